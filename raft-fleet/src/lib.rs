@@ -80,4 +80,7 @@ pub use crate::{disaster_recovery::*, discovery::*, former_names::*, info::*, li
 
 // Public only for the crates that are built on this one.
 #[doc(hidden)]
-pub use crate::{fleet::group::LedReplica, upgrade::held_note};
+pub use crate::{
+    fleet::group::LedReplica,
+    upgrade::{held_note, released_forms},
+};

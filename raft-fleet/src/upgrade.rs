@@ -248,6 +248,13 @@ pub fn held_note(nodes: &[NodeInfo]) -> Option<String> {
     holds.max().filter(|hold| hold.is_held).map(|hold| hold.note)
 }
 
+/// Returns the version of the data formats that the cluster writes, according to the attributes of `nodes`.
+#[doc(hidden)]
+pub fn released_forms(nodes: &[NodeInfo]) -> u32 {
+    let states = nodes.iter().filter_map(|node| node.attributes.get(ATTRIBUTE));
+    states.map(|text| UpgradeState::read(text).agreed.released).max().unwrap_or(Forms::FIRST)
+}
+
 /// Returns the other nodes that may be about to release data formats. Dead nodes count, too, because they may return.
 pub(crate) fn releasing(cluster: &Cluster, except: &str) -> Vec<String> {
     let releasing =

@@ -20,6 +20,7 @@
 //! code that panics changes nothing.
 
 mod activity;
+mod queries;
 mod pieces;
 mod splitting;
 mod copying;
@@ -46,7 +47,7 @@ use rafted_value::{
 
 use self::archive::Key;
 use self::cells::{Cells, Measure};
-use self::copying::{NotExported, Partial};
+use self::copying::Partial;
 use self::decisions::ShardDecider;
 use self::forwarding::Redirects;
 use self::idempotency::{KeptReply, Retention, Verdict};
@@ -170,30 +171,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn query_in(&self, context: &Context<'_>, query: Self::Query) -> Self::Answer {
-        match query {
-            ShardQuery::Get { key, query } => self.get(context, &key, query),
-            ShardQuery::List { prefix, after, limit } => self.list(&prefix, after.as_deref(), clamp_limit(limit)),
-            ShardQuery::Scan { range, after, limit, query } => {
-                let scanned = self.scan(context, range, after.as_deref(), clamp_limit(limit.max(1)), query.as_deref());
-                scanned.unwrap_or_else(ShardAnswer::Unreadable)
-            }
-            ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
-            ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
-            // While an upgrade can still be rolled back, refuse to export values that the older program cannot read. A
-            // frozen range is exported anyway: no shard serves it, and a refusal would keep it unavailable for longer.
-            ShardQuery::Export { .. } if context.keeps_log() && self.ownership.tracked_range().is_some() => {
-                ShardAnswer::Unreadable(
-                    "an older program could not read these values; they can move once the upgrade is released".into(),
-                )
-            }
-            ShardQuery::Export { workflow, round, chunk, from } => {
-                match self.export(context, workflow, round, chunk, from) {
-                    Ok(chunk) => ShardAnswer::Exported(chunk),
-                    Err(NotExported::NotNow(reason)) => ShardAnswer::NotExported(reason),
-                    Err(NotExported::NoOlderForm(reason)) => ShardAnswer::Unreadable(reason),
-                }
-            }
-        }
+        self.answer(context, query)
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
@@ -276,6 +254,12 @@ impl<K: KeyedValue> Shard<K> {
         let (keys, bytes) = self.cells.totals();
         let (phase, noted) = (self.ownership.phase().clone(), self.changed_keys.len() as u64);
         ShardStats { keys, bytes, load: self.load, phase, noted }
+    }
+
+    /// Estimates the memory that this replica needs for its keys and their idempotency records, in bytes. Includes the
+    /// keys that it has received in an unfinished move.
+    pub fn memory_bytes(&self) -> u64 {
+        self.cells.memory_bytes().saturating_add(self.received.memory_bytes())
     }
 
     /// Returns the load of all commands so far, and of the queries that this replica has answered.
@@ -538,79 +522,6 @@ impl<K: KeyedValue> Shard<K> {
         self.garbage.push(cells);
     }
 
-    fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> ShardAnswer<K::Answer> {
-        let hash = KeyHash::of(key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        let found = self.cells.get(hash, key);
-        if !context.is_look() {
-            let load = found.map_or(self.queries.missing_load(), |record| record.value.query_load(&query));
-            self.queries.add(load);
-            self.cells.add_load(hash, load, self.queries.now(context.log_time()));
-        }
-        let Some(record) = found else { return ShardAnswer::NotFound };
-        ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version }
-    }
-
-    /// Returns one page of the keys in `range`. The page stops at the end of the range that this shard serves.
-    fn scan(
-        &self,
-        context: &Context<'_>,
-        range: HashRange,
-        after: Option<&str>,
-        limit: usize,
-        query: Option<&[u8]>,
-    ) -> Result<ShardAnswer<K::Answer>, String> {
-        let from = after.map_or(range.lower(), KeyHash::of);
-        if let Owner::Moved { wait } = self.ownership.owner(from) {
-            return Ok(ShardAnswer::Moved { wait, to: self.redirects.find(from).filter(|_| !wait) });
-        }
-        let served = self.ownership.served().map_or(from, HashRange::upper);
-        let upper = served.min(range.upper());
-        let Some(part) = HashRange::new(from, upper) else {
-            return Ok(ShardAnswer::Scanned(Scanned { keys: Vec::new(), upper, next: None }));
-        };
-        let walked = self.cells.walk(part, after, limit);
-        let (mut keys, mut bytes, mut next) = (Vec::new(), 0, None);
-        for (at, key) in walked.iter().enumerate() {
-            let key = key.as_str();
-            // Skip keys without a value. `walk` also returns keys that only have idempotency records.
-            if let Some(record) = self.cells.record_of(key) {
-                let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
-                let answer = query.map(|query| record.value.query_in(context, key, query));
-                // `KeyedValue::size` says nothing about the size of a query's answer, so encode the answer to measure
-                // it.
-                let answer_bytes = answer.as_ref().map_or(Ok(0), |answer| encode(answer).map(|bytes| bytes.len()));
-                bytes += key.len() + answer_bytes.map_err(|error| error.to_string())?;
-                keys.push((key.to_owned(), answer));
-            }
-            if at + 1 == limit || bytes >= ANSWER_BYTES {
-                next = Some(key.to_owned());
-                break;
-            }
-        }
-        Ok(ShardAnswer::Scanned(Scanned { keys, upper, next }))
-    }
-
-    fn list(&self, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {
-        let Some(range) = self.ownership.served() else { return self.moved() };
-        let (mut keys, mut bytes, mut more) = (Vec::new(), 0, false);
-        for key in self.cells.list(range, prefix, after) {
-            more = keys.len() == limit || bytes >= ANSWER_BYTES;
-            if more {
-                break;
-            }
-            bytes += key.as_str().len();
-            keys.push(key.as_str().to_owned());
-        }
-        ShardAnswer::Keys { range, keys, more }
-    }
-
-    fn moved(&self) -> ShardAnswer<K::Answer> {
-        ShardAnswer::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None }
-    }
-
     /// Returns the next key version: `max(last_version + 1, log time in ms << VERSIONS_PER_MILLISECOND_BITS)`. Because
     /// versions follow the log time, a version is never reused, even after the keyspace (the set of keys to which this
     /// shard belongs) is recreated or restored.
@@ -633,10 +544,6 @@ const SCHEMA_MASK: u32 = (1 << SCHEMA_BITS) - 1;
 
 /// The number of cells that one `Step::Sweep` frees. They hold some tens of thousands of keys.
 const SWEPT_AT_ONCE: u64 = 32;
-
-/// The size limit of a list or scan answer. Keys are added until the answer reaches this size, so the last key may
-/// exceed the limit.
-const ANSWER_BYTES: usize = 256 << 10;
 
 /// Each command also cleans up: it removes expired records of named requests from up to this many keys. A command adds
 /// at most one such record, so expired records do not pile up.

@@ -27,6 +27,9 @@ use crate::keyed_value::{KeyedValue, Next};
 /// together count as one more.
 pub(crate) const MAX_CELL_ENTRIES: usize = 1_024;
 
+/// The memory that a key needs in addition to its name and value, in bytes.
+const OVERHEAD_BYTES_PER_KEY: u64 = 130;
+
 /// The keys of a hash range.
 #[derive(Debug, Clone)]
 pub(crate) struct Cells<K> {
@@ -170,6 +173,11 @@ impl<K: KeyedValue> Cells<K> {
     /// Returns the number of keys and bytes.
     pub(crate) fn totals(&self) -> (u64, u64) {
         (self.keys, self.bytes)
+    }
+
+    /// Estimates the memory that the keys need, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.bytes.saturating_add(self.keys * OVERHEAD_BYTES_PER_KEY)
     }
 
     /// Counts the keys in the range by account (`KeyedValue::account`).

@@ -271,6 +271,18 @@ rafted_value::messages! {
             /// An encoded query for each key; without one, only the keys are returned.
             query: Option<Vec<u8>>,
         },
+        /// Like [`ShardQuery::Scan`], but also returns the deadline of each key. Only programs that read forms 3 know
+        /// this query.
+        ScanWithDeadlines {
+            /// The hash range.
+            range: HashRange,
+            /// The key after which to begin.
+            after: Option<String>,
+            /// The maximum number of keys.
+            limit: u32,
+            /// An encoded query for each key.
+            query: Option<Vec<u8>>,
+        },
     }
 
     /// The answer of a shard to a query.
@@ -314,6 +326,9 @@ rafted_value::messages! {
         /// be encoded. An export fails during an upgrade if, after a rollback, the older program would be unable to
         /// read the moving keys.
         Unreadable(String),
+        /// The keys of a hash range, and for each of them its deadline in milliseconds of log time. The box keeps this
+        /// enum at the size that older programs expect.
+        ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
     }
 
     /// Keys of a hash range, in the order of their hashes.

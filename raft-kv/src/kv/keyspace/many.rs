@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
-use rafted_value::{NotHappened, encode};
+use rafted_value::{LogTime, NotHappened, encode};
 
 use super::{Keyspace, MAX_SHARDS_AT_ONCE, error_after_changes, worst_error};
 use crate::error::KvError;
@@ -66,7 +66,12 @@ struct Pass {
     /// The id of the keyspace. If the keyspace is deleted and created again, the pass ends with an error.
     keyspace: u64,
     limit: TimeLimit,
+    /// Whether the pass reads the deadlines of the values.
+    has_deadlines: bool,
 }
+
+/// A key, its answer if there was a query, and its deadline if the pass reads deadlines.
+type ScannedKey<A> = (String, Option<A>, Option<LogTime>);
 
 /// The commands for one shard, grouped by key. Each key's commands keep their original order, and each command is
 /// paired with its index in the request.
@@ -105,7 +110,7 @@ impl<K: KeyedValue> Keyspace<K> {
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             let (done, route) = (AtomicU64::new(0), keyspace.route(limit).await?);
             let at_once = MAX_COMMANDS_AT_ONCE / route.shards.len().clamp(1, MAX_SHARDS_AT_ONCE);
-            let pass = Pass { keyspace: route.id, limit };
+            let pass = Pass { keyspace: route.id, limit, has_deadlines: false };
             let part = |range| keyspace.command_part(range, &command, &done, at_once, pass);
             let parts: Vec<_> = route.shards.iter().map(|shard| part(shard.range)).collect();
             let ended = run_concurrently(MAX_SHARDS_AT_ONCE, parts.into_iter()).await;
@@ -130,7 +135,7 @@ impl<K: KeyedValue> Keyspace<K> {
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             let query = encode(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
             let route = keyspace.route(limit).await?;
-            let pass = Pass { keyspace: route.id, limit };
+            let pass = Pass { keyspace: route.id, limit, has_deadlines: false };
             let mut waiting: Vec<RangeCursor> =
                 route.shards.iter().rev().map(|shard| RangeCursor::of(shard.range)).collect();
             let (mut running, mut folded) = (FuturesUnordered::new(), first);
@@ -142,7 +147,7 @@ impl<K: KeyedValue> Keyspace<K> {
                 }
                 let Some(page) = running.next().await else { return Ok(folded) };
                 let (keys, cursor) = page?;
-                for (key, answer) in keys {
+                for (key, answer, _) in keys {
                     if let Some(answer) = answer {
                         folded = next(folded, &key, answer);
                     }
@@ -159,6 +164,27 @@ impl<K: KeyedValue> Keyspace<K> {
     /// after a failure. All answers of one scan are read at the same moment, but different scans see the keyspace at
     /// different moments. A key that exists throughout the pass is returned exactly once.
     pub fn scan(&self, query: K::Query, from: Option<ScanCursor>) -> Request<Scan<K::Answer>> {
+        self.scan_as(query, from, false, |answer, _| answer)
+    }
+
+    /// Like [`Keyspace::scan`], but also returns the [deadline](KeyedValue::deadline) of each value. Fails if the
+    /// shard's leader runs a program that does not read forms 3.
+    #[doc(hidden)]
+    pub fn scan_with_deadlines(
+        &self,
+        query: K::Query,
+        from: Option<ScanCursor>,
+    ) -> Request<Scan<(K::Answer, Option<LogTime>)>> {
+        self.scan_as(query, from, true, |answer, deadline| (answer, deadline))
+    }
+
+    fn scan_as<T: 'static>(
+        &self,
+        query: K::Query,
+        from: Option<ScanCursor>,
+        has_deadlines: bool,
+        row: fn(K::Answer, Option<LogTime>) -> T,
+    ) -> Request<Scan<T>> {
         let keyspace = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             let query = encode(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
@@ -168,10 +194,11 @@ impl<K: KeyedValue> Keyspace<K> {
             };
             let ScanCursor { keyspace_id, lower, after } = from;
             let range = HashRange::new(lower, HashRange::ALL.upper()).unwrap_or(HashRange::ALL);
-            let pass = Pass { keyspace: keyspace_id, limit };
+            let pass = Pass { keyspace: keyspace_id, limit, has_deadlines };
             let (keys, next) = keyspace.page(RangeCursor { range, after }, Some(&query), pass).await?;
             let next = next.map(|RangeCursor { range, after }| ScanCursor { keyspace_id, lower: range.lower(), after });
-            Ok(Scan { keys: keys.into_iter().filter_map(|(key, answer)| Some((key, answer?))).collect(), next })
+            let keys = keys.into_iter().filter_map(|(key, answer, deadline)| Some((key, row(answer?, deadline))));
+            Ok(Scan { keys: keys.collect(), next })
         })
     }
 
@@ -217,12 +244,12 @@ impl<K: KeyedValue> Keyspace<K> {
         let mut next = Some(RangeCursor::of(range));
         while let Some(cursor) = next {
             let (keys, next_cursor) = self.page(cursor, None, pass).await?;
-            let run = |(key, _): (String, _)| {
+            let run = |(key, ..): ScannedKey<_>| {
                 let command = command(&key);
                 Run { key, precondition: Precondition::Present, once: None, command }
             };
             let mut failed = Vec::new();
-            let Pass { keyspace, limit } = pass;
+            let Pass { keyspace, limit, .. } = pass;
             for ran in self.run_many(Some(keyspace), keys.into_iter().map(run).collect(), at_once, limit).await? {
                 match ran {
                     Ok(_) => drop(done.fetch_add(1, Ordering::Relaxed)),
@@ -245,20 +272,26 @@ impl<K: KeyedValue> Keyspace<K> {
         cursor: RangeCursor,
         query: Option<&[u8]>,
         pass: Pass,
-    ) -> Result<(Vec<(String, Option<K::Answer>)>, Option<RangeCursor>), KvError> {
+    ) -> Result<(Vec<ScannedKey<K::Answer>>, Option<RangeCursor>), KvError> {
         let RangeCursor { range, after } = cursor;
         let hash = after.as_deref().map_or(range.lower(), KeyHash::of);
         let key = after.as_deref().unwrap_or_default();
         let target = Target { id: Some(pass.keyspace), hash, ..self.target(key) };
         let query = query.map(<[u8]>::to_vec);
-        let scan = ShardQuery::Scan { range, after: after.clone(), limit: KEYS_PER_SCAN, query };
+        let scan = match pass.has_deadlines {
+            true => ShardQuery::ScanWithDeadlines { range, after: after.clone(), limit: KEYS_PER_SCAN, query },
+            false => ShardQuery::Scan { range, after: after.clone(), limit: KEYS_PER_SCAN, query },
+        };
         let read = |answer| match answer {
-            ShardAnswer::Scanned(scanned) => Ok(Ok(scanned)),
+            ShardAnswer::Scanned(scanned) => Ok(Ok((scanned, Vec::new()))),
+            ShardAnswer::ScannedWithDeadlines(scanned) => Ok(Ok(*scanned)),
             ShardAnswer::Unreadable(reason) => Ok(Err(reason)),
             other => Err(other.into()),
         };
         let scanned = self.dispatcher.query::<Shard<K>, _>(target, &scan, pass.limit, read).await?;
-        let Scanned { keys, upper, next } = scanned.map_err(NotHappened::Malformed)?;
+        let (Scanned { keys, upper, next }, deadlines) = scanned.map_err(NotHappened::Malformed)?;
+        let mut deadlines = deadlines.into_iter().map(|millis| millis.map(LogTime::from_millis));
+        let keys = keys.into_iter().map(|(key, answer)| (key, answer, deadlines.next().flatten())).collect();
         Ok((keys, RangeCursor { range, after }.next_cursor(upper, next)))
     }
 }
