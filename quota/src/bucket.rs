@@ -1,19 +1,15 @@
 //! A single token bucket: pure arithmetic on the times that the caller passes in.
 //!
-//! The bucket does not store its number of tokens. Instead, it stores `credit`: the time that its tokens take to
-//! accrue, in whole nanoseconds. For example, at 100 ms per token, 2.5 tokens are a credit of 250 ms. With this
-//! representation, fractions of a token are not lost, the waiting time is exact, and `take` needs only one comparison.
-//!
-//! ```text
-//!   credit     0 ........................ refill = time_per_token x max_tokens
-//!   cost of n  time_per_token x n; `take` subtracts cost from credit, or returns cost - credit as the time to wait
-//! ```
+//! A [`Meter`] counts the tokens, with nanoseconds as its time. So fractions of a token are not lost, and the waiting
+//! time is exact.
 
+use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use crate::error::{RateError, TakeError};
+use crate::meter::{Meter, Refill, Rule};
 
-/// The maximum time per token. With this bound, no multiplication in this module overflows 128 bits.
+/// The maximum time per token.
 pub const MAX_TIME_PER_TOKEN: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How fast tokens are added to a bucket, and how many it can hold.
@@ -71,13 +67,14 @@ impl Rate {
     /// How long it takes to fill an empty bucket.
     #[must_use]
     pub fn refill(&self) -> Duration {
-        self.time_for(self.max_tokens)
+        // This cannot overflow: 2^32 tokens at one token per day take 3.7e14 seconds.
+        self.time_per_token * self.max_tokens
     }
 
-    /// The time that it takes to add `tokens`. This cannot overflow: 2^32 tokens at one token per day take 3.7e14
-    /// seconds.
-    fn time_for(&self, tokens: u32) -> Duration {
-        self.time_per_token * tokens
+    #[inline]
+    fn rule(&self) -> Rule {
+        let every = NonZeroU64::new(nanos(self.time_per_token)).unwrap_or(NonZeroU64::MIN);
+        Rule::new(self.max_tokens.into(), Refill::Steady { units: 1, every })
     }
 }
 
@@ -86,9 +83,9 @@ impl Rate {
 pub struct Bucket {
     /// The rate that was last passed to `new` or `take`. Tokens accrue at this rate from `updated` on.
     rate: Rate,
-    /// The tokens in the bucket, expressed as a time: `tokens * time_per_token`. It is at most `rate.refill()`.
-    credit: Duration,
-    /// When `credit` was last brought up to date. This time never decreases.
+    /// The tokens that are missing from a full bucket. The meter's time 0 is `updated`.
+    meter: Meter,
+    /// When `meter` was last brought up to date. This time never decreases.
     updated: Instant,
 }
 
@@ -96,7 +93,7 @@ impl Bucket {
     /// Creates a full bucket.
     #[must_use]
     pub fn new(rate: Rate, now: Instant) -> Bucket {
-        Bucket { rate, credit: rate.refill(), updated: now }
+        Bucket { rate, meter: Meter::default(), updated: now }
     }
 
     /// Takes `tokens` from the bucket, or takes nothing if the bucket has too few. Each call may pass a different
@@ -114,14 +111,14 @@ impl Bucket {
         }
         self.advance(now);
         self.change_rate(rate);
-        let cost = rate.time_for(tokens);
-        match self.credit.checked_sub(cost) {
-            Some(left) => {
-                self.credit = left;
+        match self.meter.available_at(rate.rule(), tokens.into()).unwrap_or(u64::MAX) {
+            0 => {
+                self.meter.charge(tokens.into());
                 Ok(())
             }
-            None => {
-                Err(TakeError::Wait { retry_after: (cost - self.credit) + self.updated.saturating_duration_since(now) })
+            wait => {
+                let retry_after = Duration::from_nanos(wait) + self.updated.saturating_duration_since(now);
+                Err(TakeError::Wait { retry_after })
             }
         }
     }
@@ -131,8 +128,7 @@ impl Bucket {
     pub fn tokens(&self, now: Instant) -> u32 {
         let mut copy = *self;
         copy.advance(now);
-        let whole = copy.credit.as_nanos() / copy.rate.time_per_token.as_nanos();
-        u32::try_from(whole).unwrap_or(u32::MAX) // at most `max_tokens`, which is a u32
+        u32::try_from(copy.meter.left(copy.rate.rule())).unwrap_or(0)
     }
 
     /// The rate that was last passed to [`Bucket::new`] or [`Bucket::take`].
@@ -149,34 +145,24 @@ impl Bucket {
 
     /// Adds the tokens for the time since `updated`.
     fn advance(&mut self, now: Instant) {
-        let elapsed = now.saturating_duration_since(self.updated);
-        self.credit = self.credit.saturating_add(elapsed).min(self.rate.refill());
+        self.meter.advance(self.rate.rule(), nanos(now.saturating_duration_since(self.updated)));
+        self.meter.restart_clock();
         self.updated = self.updated.max(now);
     }
 
-    /// Applies a new rate. The number of tokens stays the same, so `credit` is converted to the new rate, rounded down.
+    /// Applies a new rate. The number of tokens stays the same, up to the new maximum.
     fn change_rate(&mut self, rate: Rate) {
-        if rate == self.rate {
-            return;
+        if rate != self.rate {
+            self.meter.keep_left(self.rate.rule(), rate.rule());
+            self.rate = rate;
         }
-        if rate.time_per_token != self.rate.time_per_token {
-            // The product fits into 128 bits: `credit` is at most 3.7e23 ns (below 2^79), and the time per token is at
-            // most a day, or 8.7e13 ns (below 2^47).
-            let nanos = self.credit.as_nanos() * rate.time_per_token.as_nanos() / self.rate.time_per_token.as_nanos();
-            self.credit = duration_from_nanos(nanos);
-        }
-        self.credit = self.credit.min(rate.refill());
-        self.rate = rate;
     }
 }
 
-/// Converts nanoseconds to a `Duration`. Saturates at [`Duration::MAX`].
-fn duration_from_nanos(nanos: u128) -> Duration {
-    const NANOS_PER_SECOND: u128 = 1_000_000_000;
-    match (u64::try_from(nanos / NANOS_PER_SECOND), u32::try_from(nanos % NANOS_PER_SECOND)) {
-        (Ok(seconds), Ok(rest)) => Duration::new(seconds, rest),
-        _ => Duration::MAX,
-    }
+/// Converts a time to nanoseconds. Saturates at about 584 years.
+#[inline]
+fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -1,0 +1,287 @@
+//! The arithmetic of one limit: how many units are left, and when more will be. A [`Rule`] defines the limit, and a
+//! [`Meter`] counts its use.
+//!
+//! ```text
+//!   left = rule.units + added - used
+//! ```
+//!
+//! Time is a plain number that the caller passes in. Any unit works, except that [`Refill::Calendar`] needs
+//! milliseconds since 1970. The result does not depend on how often a meter is advanced, because no fraction is lost.
+
+use std::num::NonZeroU64;
+
+use crate::calendar::Period;
+
+/// A limit: its number of units, and how used units come back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Rule {
+    units: u64,
+    refill: Refill,
+}
+
+/// How used units come back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Refill {
+    /// Used units stay used.
+    Never,
+    /// Units come back at a constant rate, as in a token bucket.
+    Steady {
+        /// The number of units that come back in the time `every`.
+        units: u64,
+        /// The time in which `units` come back.
+        every: NonZeroU64,
+    },
+    /// The first use opens a window of this length. All units come back when the window ends.
+    Window(NonZeroU64),
+    /// All units come back at the end of each period.
+    Calendar(Period),
+}
+
+impl Rule {
+    /// Creates a limit of `units`.
+    #[must_use]
+    pub const fn new(units: u64, refill: Refill) -> Self {
+        Self { units, refill }
+    }
+}
+
+/// Counts the use of one limit. Call [`Meter::advance`] with the current time before any other method.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "rkyv", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub struct Meter {
+    used: u64,
+    /// With a steady refill, the part of the next unit that has come back, in multiples of `1 / every`.
+    fraction: u64,
+    added: u64,
+    /// The latest time that was passed to `advance`. While a window is open, the time at which it began.
+    since: u64,
+}
+
+impl Meter {
+    /// The number of units that are in use.
+    #[must_use]
+    pub fn used(&self) -> u64 {
+        self.used
+    }
+
+    /// The number of units that [`Meter::add`] has added, minus those that a refill has found spent.
+    #[must_use]
+    pub fn added(&self) -> u64 {
+        self.added
+    }
+
+    /// The number of units that are left. It is negative if more were charged than the limit allows.
+    #[must_use]
+    pub fn left(&self, rule: Rule) -> i128 {
+        i128::from(rule.units) + i128::from(self.added) - i128::from(self.used)
+    }
+
+    /// Brings back the units that are due at `now`. An earlier time than in the previous call changes nothing.
+    #[inline]
+    pub fn advance(&mut self, rule: Rule, now: u64) {
+        let now = now.max(self.since);
+        match (rule.refill, self.resets_at(rule)) {
+            (Refill::Steady { units, every }, _) => {
+                self.spend_added(rule);
+                let parts = u128::from(now - self.since) * u128::from(units) + u128::from(self.fraction);
+                let every = u128::from(every.get());
+                if parts >= u128::from(self.used) * every {
+                    (self.used, self.fraction) = (0, 0);
+                } else {
+                    // The casts are lossless: the quotient is below `used`, and the remainder is below `every`.
+                    let whole = if parts < every { 0 } else { parts / every };
+                    (self.used, self.fraction) = (self.used - whole as u64, (parts - whole * every) as u64);
+                }
+            }
+            (_, Some(end)) if end <= now => {
+                self.spend_added(rule);
+                self.used = 0;
+            }
+            (Refill::Window(_), Some(_)) => return,
+            _ => {}
+        }
+        self.since = now;
+    }
+
+    /// Counts `units` as used, even if fewer are left.
+    pub fn charge(&mut self, units: u64) {
+        self.used = self.used.saturating_add(units);
+    }
+
+    /// Adds units on top of the limit. They are spent after the limit's own units, and a refill does not remove them.
+    pub fn add(&mut self, units: u64) {
+        self.added = self.added.saturating_add(units);
+    }
+
+    /// Takes back up to `units` of a charge that was made at the time `charged_at`, and returns how many. Takes back
+    /// nothing if a refill may have brought these units back already.
+    pub fn refund(&mut self, rule: Rule, units: u64, charged_at: u64) -> u64 {
+        let is_counted = match rule.refill {
+            Refill::Never => true,
+            Refill::Steady { .. } => false,
+            Refill::Window(_) => self.since <= charged_at,
+            Refill::Calendar(period) => self.since < period.end(charged_at),
+        };
+        let refunded = if is_counted { units.min(self.used) } else { 0 };
+        self.used -= refunded;
+        refunded
+    }
+
+    /// Switches from the rule `old` to the rule `new` at the time `now`. The used units stay used.
+    pub fn change_rule(&mut self, old: Rule, new: Rule, now: u64) {
+        self.advance(old, now);
+        self.fraction = match (old.refill, new.refill) {
+            // The cast is lossless, because `fraction` is below `from`.
+            (Refill::Steady { every: from, .. }, Refill::Steady { every: to, .. }) => {
+                (u128::from(self.fraction) * u128::from(to.get()) / u128::from(from.get())) as u64
+            }
+            _ => 0,
+        };
+        if !matches!((old.refill, new.refill), (Refill::Window(_), Refill::Window(_))) {
+            self.since = self.since.max(now);
+        }
+    }
+
+    /// Returns the earliest time at which `units` are left if nothing more is charged; `None` if that never happens. If
+    /// the units are left already, the result is not later than the time that was last passed to [`Meter::advance`].
+    #[must_use]
+    #[inline]
+    pub fn available_at(&self, rule: Rule, units: u64) -> Option<u64> {
+        let Ok(missing @ 1..) = u128::try_from(i128::from(units) - self.left(rule)) else { return Some(self.since) };
+        let mut refilled = *self;
+        refilled.spend_added(rule);
+        if units > rule.units.saturating_add(refilled.added) {
+            return None;
+        }
+        let Refill::Steady { units: rate, every } = rule.refill else { return self.resets_at(rule) };
+        let parts = missing.saturating_mul(every.get().into()).saturating_sub(self.fraction.into());
+        let wait = (rate > 0).then(|| parts.div_ceil(rate.into()))?;
+        Some(self.since.saturating_add(u64::try_from(wait).unwrap_or(u64::MAX)))
+    }
+
+    /// Returns the time at which all units come back at once: the end of the open window, or of the calendar's period.
+    #[must_use]
+    #[inline]
+    pub fn resets_at(&self, rule: Rule) -> Option<u64> {
+        match rule.refill {
+            Refill::Window(length) if self.used > 0 => Some(self.since.saturating_add(length.get())),
+            Refill::Calendar(period) => Some(period.end(self.since)),
+            _ => None,
+        }
+    }
+
+    /// Makes the latest time that was passed to `advance` the time 0.
+    pub(crate) fn restart_clock(&mut self) {
+        self.since = 0;
+    }
+
+    /// Like [`Meter::change_rule`], but keeps the units that are left instead of those that are used.
+    pub(crate) fn keep_left(&mut self, old: Rule, new: Rule) {
+        self.change_rule(old, new, self.since);
+        self.used = new.units.saturating_sub(old.units.saturating_sub(self.used));
+        self.spend_added(new);
+    }
+
+    /// Pays for the use above the limit with added units. Without this step, a refill would bring added units back.
+    fn spend_added(&mut self, rule: Rule) {
+        let spent = self.used.saturating_sub(rule.units).min(self.added);
+        (self.used, self.added) = (self.used - spent, self.added - spent);
+        if self.used == 0 {
+            self.fraction = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 86_400_000;
+
+    fn steady(units: u64, every: u64) -> Rule {
+        Rule::new(units, Refill::Steady { units, every: NonZeroU64::new(every).unwrap() })
+    }
+
+    fn window(units: u64, length: u64) -> Rule {
+        Rule::new(units, Refill::Window(NonZeroU64::new(length).unwrap()))
+    }
+
+    /// Returns a meter on which `units` were charged at the time `now`.
+    fn charged(rule: Rule, units: u64, now: u64) -> Meter {
+        let mut meter = Meter::default();
+        meter.advance(rule, now);
+        meter.charge(units);
+        meter
+    }
+
+    fn left_at(mut meter: Meter, rule: Rule, now: u64) -> i128 {
+        meter.advance(rule, now);
+        meter.left(rule)
+    }
+
+    #[test]
+    fn units_are_available_exactly_at_the_announced_time() {
+        let daily = Rule::new(7, Refill::Calendar(Period::Day));
+        for rule in [steady(7, 1_000), steady(7, 3), window(7, 1_000), daily] {
+            for (used, added, asked) in [(7, 0, 1), (7, 0, 7), (30, 0, 2), (9, 3, 8), (5, 3, 10)] {
+                let mut meter = charged(rule, used, 500);
+                meter.add(added);
+                let at = meter.available_at(rule, asked).unwrap();
+                assert!(left_at(meter, rule, at - 1) < asked.into(), "{rule:?} {used} {added} {asked}");
+                assert!(left_at(meter, rule, at) >= asked.into(), "{rule:?} {used} {added} {asked}");
+            }
+            assert_eq!(charged(rule, 1, 0).available_at(rule, 8), None, "{rule:?}");
+        }
+        let never = Rule::new(7, Refill::Never);
+        assert_eq!(charged(never, 7, 0).available_at(never, 1), None);
+    }
+
+    #[test]
+    fn many_small_steps_bring_back_as_much_as_one_large_step() {
+        let rule = steady(7, 1_000);
+        let (mut stepped, mut jumped) = (charged(rule, 50, 0), charged(rule, 50, 0));
+        (1..=2_345).for_each(|now| stepped.advance(rule, now));
+        jumped.advance(rule, 2_345);
+        assert_eq!((stepped, stepped.used()), (jumped, 34));
+    }
+
+    #[test]
+    fn added_units_are_spent_last_and_never_come_back() {
+        for rule in [steady(10, DAY), window(10, DAY), Rule::new(10, Refill::Calendar(Period::Day))] {
+            for (used, left) in [(4, 15), (12, 13), (40, 10)] {
+                let mut meter = charged(rule, used, 0);
+                meter.add(5);
+                assert_eq!(left_at(meter, rule, 9 * DAY), left, "{rule:?} {used}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_refund_never_returns_units_twice() {
+        let refund = |rule, now| {
+            let mut meter = charged(rule, 5, 100);
+            meter.advance(rule, now);
+            meter.charge(5);
+            meter.refund(rule, 3, 100)
+        };
+        assert_eq!(refund(Rule::new(10, Refill::Never), 9 * DAY), 3);
+        assert_eq!(refund(steady(10, 1_000), 600), 0);
+        assert_eq!([refund(window(10, 1_000), 1_099), refund(window(10, 1_000), 1_100)], [3, 0]);
+        let daily = Rule::new(10, Refill::Calendar(Period::Day));
+        assert_eq!([refund(daily, DAY - 1), refund(daily, DAY)], [3, 0]);
+    }
+
+    #[test]
+    fn the_largest_numbers_do_not_overflow() {
+        for rule in [steady(u64::MAX, 1), steady(u64::MAX, u64::MAX), steady(1, u64::MAX), window(u64::MAX, u64::MAX)] {
+            let mut meter = charged(rule, u64::MAX, 1);
+            meter.charge(1);
+            assert!(meter.available_at(rule, 1).is_some());
+            meter.add(u64::MAX);
+            meter.advance(rule, u64::MAX);
+            assert!(meter.left(rule) > 0);
+        }
+    }
+}
