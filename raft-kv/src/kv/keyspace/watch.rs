@@ -13,6 +13,9 @@ use crate::shard::{Shard, ShardAnswer, ShardQuery};
 /// useful: it confirms that the answering node is still the leader.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
+/// The pause between two answers that change with the time alone.
+const DRIFT_PAUSE: Duration = Duration::from_millis(250);
+
 /// Watches one key: see [`Keyspace::watch`].
 pub struct Watch<K: KeyedValue> {
     keyspace: Keyspace<K>,
@@ -20,6 +23,10 @@ pub struct Watch<K: KeyedValue> {
     query: ShardQuery<K::Query>,
     /// A hash of the last answer and of the value's version; `None` before the first answer.
     last_fingerprint: Option<u64>,
+    /// The version of the value in the last answer.
+    last_version: Option<u64>,
+    /// Whether the last answer changed without a write. Such an answer depends on the time, and may change constantly.
+    is_drifting: bool,
 }
 
 /// The state of a watched key.
@@ -36,7 +43,7 @@ impl<K: KeyedValue> Keyspace<K> {
         check_key(key)?;
         let (keyspace, key) = (self.clone(), key.to_owned());
         let query = ShardQuery::Get { key: key.clone(), query };
-        Ok(Watch { keyspace, key, query, last_fingerprint: None })
+        Ok(Watch { keyspace, key, query, last_fingerprint: None, last_version: None, is_drifting: false })
     }
 }
 
@@ -48,6 +55,9 @@ impl<K: KeyedValue> Watch<K> {
     /// elects a new leader, or if the key moves to another shard. After an error, call this method again. The method is
     /// cancel safe: if you drop its future, the next call still returns the answer for the latest write.
     pub async fn next(&mut self) -> Result<WatchedKey<K::Answer>, KvError> {
+        if self.is_drifting {
+            tokio::time::sleep(DRIFT_PAUSE).await;
+        }
         loop {
             let read = |answer| match answer {
                 ShardAnswer::Got { answer, version } => Ok(WatchedKey { value: Some((answer, version)) }),
@@ -60,6 +70,9 @@ impl<K: KeyedValue> Watch<K> {
             let asked = keyspace.dispatcher.query_until::<Shard<K>, _>(target, &self.query, until, limit, read);
             let (seen, fingerprint) = asked.await?;
             if self.last_fingerprint.replace(fingerprint) != Some(fingerprint) {
+                let version = seen.value.as_ref().map(|(_, version)| *version);
+                self.is_drifting = version.is_some() && version == self.last_version;
+                self.last_version = version;
                 return Ok(seen);
             }
         }
