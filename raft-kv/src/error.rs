@@ -10,7 +10,7 @@ use rafted_value::{CommandError, NotHappened, QueryError, UnknownOutcome};
 
 use crate::keyspaces::MAX_KEYSPACES;
 use crate::policy::PolicyError;
-use crate::shard::{KEPT_FOR, MAX_CLIENTS_PER_KEY, PROGRAM, TEXT, WINDOW};
+use crate::shard::{KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_REQUEST_NAMES_PER_KEY, PROGRAM, TEXT, WINDOW};
 
 /// The maximum length of a key, in bytes.
 pub const MAX_KEY_BYTES: usize = 2_048;
@@ -171,9 +171,9 @@ pub enum KvError {
     },
     /// The command did not run: the key already remembers the maximum number of clients and request names.
     #[error(
-        "nothing happened: the key already remembers the maximum number of clients and request names \
-         ({MAX_CLIENTS_PER_KEY}, or 256 while an upgrade from the first release can still be rolled back); retry when \
-         some have expired, and set a shorter retention time for requests"
+        "nothing happened: the key already remembers the maximum number of clients ({MAX_CLIENTS_PER_KEY}) or \
+         request names ({MAX_REQUEST_NAMES_PER_KEY}; fewer while an upgrade can be rolled back); retry when some have \
+         expired, and set a shorter retention time for requests"
     )]
     TooManyClients,
 }

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A *named* request carries a client name and a serial number. The shard uses them to recognize retries, so the
-//! request runs only once (`idempotency.rs`). The keys are stored in *cells*, each of which covers a part of the hash
+//! request runs only once (`named_requests.rs`). The keys are stored in *cells*, each of which covers a part of the hash
 //! range (`cells.rs`). A *move* copies a range from a source shard to a target shard in several passes, called *rounds*
 //! (`ownership.rs`). For the last round, the source *freezes* the range: it stops serving it. *Log time* is the clock
 //! that the group's log entries carry, so it is the same on all replicas. Commands and queries report their cost as a
@@ -28,6 +28,9 @@ mod decisions;
 mod timeouts;
 mod cells;
 mod load;
+mod changes;
+mod named_requests;
+mod receipts;
 mod keys;
 mod idempotency;
 mod archive;
@@ -40,20 +43,22 @@ mod step;
 use std::sync::Arc;
 use std::time::Duration;
 
-use imbl::OrdSet;
 use rafted_value::{
     Context, Decider, Forms, LogTime, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode,
 };
 
 use self::archive::Key;
 use self::cells::{Cells, Measure};
+use self::changes::Changes;
 use self::copying::Partial;
 use self::decisions::ShardDecider;
 use self::forwarding::Redirects;
 use self::idempotency::{KeptReply, Retention, Verdict};
 use self::keys::Record;
 use self::load::QueryLoads;
+use self::named_requests::Rules;
 use self::ownership::{KeyAction, Owner, Ownership};
+use self::receipts::{NameHash, hash_name};
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
@@ -69,6 +74,7 @@ pub use self::message::{
     Accounts, Chunk, Fragment, MAX_KEYS_PER_REQUEST, Once, Precondition, Refused, Removed, Run, Scanned, ShardAnswer,
     ShardCommand, ShardQuery, ShardReply, ShardStats, StepTaken, Ticked, VersionedReply,
 };
+pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 
 /// The keys of one hash range, which a shard's group replicates.
@@ -85,10 +91,10 @@ pub struct Shard<K: KeyedValue> {
     received: Cells<K>,
     /// The fragments received so far of a key that is too large for one chunk.
     partial: Option<Partial>,
-    /// The keys that have changed since the current round of a move began.
-    changed_keys: OrdSet<Key>,
-    /// The keys that the current round copies. Unused in the first round, which copies all keys.
-    round_keys: OrdSet<Key>,
+    /// The changes since the current round of a move began.
+    changed: Changes,
+    /// The changes that the current round copies. Unused in the first round, which copies all keys.
+    round: Changes,
     /// The removed cells that this replica still has in memory.
     garbage: Vec<Cells<K>>,
     /// The number of removed cells that `Step::Sweep` has yet to free. This count is replicated, but `garbage` is not.
@@ -116,8 +122,8 @@ impl<K: KeyedValue> Default for Shard<K> {
             cells: Cells::default(),
             received: Cells::default(),
             partial: None,
-            changed_keys: OrdSet::new(),
-            round_keys: OrdSet::new(),
+            changed: Changes::default(),
+            round: Changes::default(),
             garbage: Vec::new(),
             unswept: 0,
             queries: QueryLoads::default(),
@@ -156,7 +162,7 @@ impl<K: KeyedValue> Value for Shard<K> {
         match command {
             ShardCommand::Run(mut run) => {
                 let retention = run.once.as_mut().map_or(Retention::FirstRelease, Once::take_retention);
-                self.run(context, run, retention)
+                self.run(context, run, Rules::new(retention, has_receipts(context)))
             }
             ShardCommand::Tick { limit } => self.tick(context, limit),
             ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(&prefix, limit),
@@ -252,7 +258,7 @@ impl<K: KeyedValue> Shard<K> {
     /// removes them from this shard.
     pub fn stats(&self) -> ShardStats {
         let (keys, bytes) = self.cells.totals();
-        let (phase, noted) = (self.ownership.phase().clone(), self.changed_keys.len() as u64);
+        let (phase, noted) = (self.ownership.phase().clone(), self.changed.len() as u64);
         ShardStats { keys, bytes, load: self.load, phase, noted }
     }
 
@@ -338,7 +344,13 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.next_deadline(self.ownership.served()?)
     }
 
-    fn run(&mut self, context: &Context<'_>, run: Run<K::Command>, retention: Retention) -> ShardReply<K::Reply> {
+    /// Whether the shard needs a tick to remove expired records of named requests.
+    pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
+        let earlier = LogTime::from_millis(now.as_millis().saturating_sub(CLEANED_AFTER.as_millis() as u64));
+        has_receipts(context) && self.cells.has_expired_requests(earlier)
+    }
+
+    fn run(&mut self, context: &Context<'_>, run: Run<K::Command>, rules: Rules) -> ShardReply<K::Reply> {
         let Run { key, precondition, once, command } = run;
         let hash = KeyHash::of(&key);
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
@@ -347,7 +359,7 @@ impl<K: KeyedValue> Shard<K> {
         let now = context.log_time();
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
         if let Some(once) = &once {
-            match self.cells.check(hash, &key, once, retention, now) {
+            match self.cells.check(hash, &key, once, rules, now) {
                 Verdict::Run => {}
                 Verdict::Ran(kept) => return repeat_reply(&kept),
                 Verdict::Refused(refused) => return ShardReply::Refused(refused),
@@ -357,7 +369,9 @@ impl<K: KeyedValue> Shard<K> {
         let found = current.map(|record| record.version);
         if !precondition.holds(found) {
             if let Some(once) = once {
-                self.cells.record(hash, &key, once, KeptReply::PreconditionFailed { version: found }, retention, now);
+                let kept = KeptReply::PreconditionFailed { version: found };
+                let receipt = self.cells.record(hash, &key, once, kept, rules, now);
+                self.mark_receipt_changed(hash, &key, receipt);
                 self.mark_changed(hash, &key);
             }
             return ShardReply::Refused(Refused::PreconditionFailed { version: found });
@@ -380,7 +394,8 @@ impl<K: KeyedValue> Shard<K> {
         if let Some(once) = once
             && outcome.ran
         {
-            self.cells.record(hash, &key, once, to_kept_reply(&outcome.reply, version), retention, now);
+            let receipt = self.cells.record(hash, &key, once, to_kept_reply(&outcome.reply, version), rules, now);
+            self.mark_receipt_changed(hash, &key, receipt);
         }
         ShardReply::Ran(VersionedReply { reply: outcome.reply, version, repeated: false })
     }
@@ -422,14 +437,28 @@ impl<K: KeyedValue> Shard<K> {
         if is_known {
             self.mark_changed(hash, key);
         }
-        ShardReply::Forgot(is_known)
+        let receipt = Some(hash_name(client)).filter(|name| is_past && self.cells.receipt_of(key, *name).is_some());
+        if let Some(name) = receipt {
+            self.cells.remove_receipt(key, name);
+        }
+        self.mark_receipt_changed(hash, key, receipt);
+        ShardReply::Forgot(is_known || receipt.is_some())
     }
 
     /// If the key's range is being copied to another shard, marks the key as changed, so that the next round copies it
     /// again.
     fn mark_changed(&mut self, hash: KeyHash, key: &str) {
         if self.ownership.tracked_range().is_some_and(|range| range.contains(hash)) {
-            self.changed_keys.insert(Key::new(key));
+            self.changed.keys.insert(Key::new(key));
+        }
+    }
+
+    /// Like [`Self::mark_changed`], but for one receipt of the key.
+    fn mark_receipt_changed(&mut self, hash: KeyHash, key: &str, receipt: Option<NameHash>) {
+        if let Some(name) = receipt
+            && self.ownership.tracked_range().is_some_and(|range| range.contains(hash))
+        {
+            self.changed.receipts.insert((Key::new(key), name));
         }
     }
 
@@ -453,12 +482,12 @@ impl<K: KeyedValue> Shard<K> {
         match taken {
             KeyAction::Already | KeyAction::Changed => {}
             KeyAction::NextRound { with_last } => {
-                let mut changed = std::mem::take(&mut self.changed_keys);
+                let mut changed = std::mem::take(&mut self.changed);
                 if with_last {
-                    std::mem::swap(&mut changed, &mut self.round_keys);
-                    self.round_keys.extend(changed);
+                    std::mem::swap(&mut changed, &mut self.round);
+                    self.round.extend(changed);
                 } else {
-                    self.round_keys = changed;
+                    self.round = changed;
                 }
             }
             KeyAction::Join(range) => {
@@ -480,14 +509,14 @@ impl<K: KeyedValue> Shard<K> {
                 let received = std::mem::take(&mut self.received);
                 self.discard(received);
             }
-            KeyAction::ForgetNoted => (self.changed_keys, self.round_keys) = Default::default(),
+            KeyAction::ForgetNoted => (self.changed, self.round) = Default::default(),
             KeyAction::Forget(range) => {
-                (self.changed_keys, self.round_keys) = Default::default();
+                (self.changed, self.round) = Default::default();
                 let moved = self.cells.take_range(range);
                 self.discard(moved);
             }
             KeyAction::ForgetAll => {
-                (self.changed_keys, self.round_keys, self.partial) = Default::default();
+                (self.changed, self.round, self.partial) = Default::default();
                 let (cells, received) = (std::mem::take(&mut self.cells), std::mem::take(&mut self.received));
                 self.discard(cells);
                 self.discard(received);
@@ -532,8 +561,11 @@ impl<K: KeyedValue> Shard<K> {
 
 /// The version of the shard's own format, as opposed to that of the user's values. Raise it when the stored format or
 /// the behaviour of the shard's commands changes. Version 5 lets a client set how long a key remembers its named
-/// requests; everything else is the same as in version 4.
-const FORMAT: u32 = 5;
+/// requests. Version 6 adds receipts, and lets ticks remove expired records of named requests.
+const FORMAT: u32 = 6;
+
+/// The first `FORMAT` with receipts (`receipts.rs`).
+const RECEIPTS_SINCE: u32 = 6;
 
 /// The `FORMAT` of the first published version of this crate.
 const FIRST_FORMAT: u32 = 4;
@@ -549,6 +581,9 @@ const SWEPT_AT_ONCE: u64 = 32;
 /// at most one such record, so expired records do not pile up.
 const FORGOTTEN_PER_COMMAND: usize = 4;
 
+/// A shard without commands gets a tick to clean up, once a record of a named request has been expired for this long.
+const CLEANED_AFTER: Duration = Duration::from_secs(600);
+
 /// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below
 /// 2^53, so a JSON number can represent it exactly.
 const VERSIONS_PER_MILLISECOND_BITS: u32 = 10;
@@ -558,6 +593,11 @@ const VERSIONS_PER_MILLISECOND_BITS: u32 = 10;
 /// results for its commands and timeouts.
 pub fn written_version(context: &Context<'_>) -> u32 {
     context.written_version().unwrap_or(0) & SCHEMA_MASK
+}
+
+/// Whether the current command has a format with receipts.
+fn has_receipts(context: &Context<'_>) -> bool {
+    context.written_version().is_none_or(|version| version >> SCHEMA_BITS >= RECEIPTS_SINCE)
 }
 
 /// Returns the approximate log time at which a key got this version.

@@ -144,6 +144,23 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
+    /// Returns how long to wait after [`KvError::TooManyClients`] until the key can remember the refused request, unless
+    /// other requests take the room first. `client` and `serial` are those of the request. Fails if the shard's leader
+    /// runs a program that does not read forms 3.
+    #[doc(hidden)]
+    pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Duration> {
+        let (keyspace, key) = (self.clone(), key.to_owned());
+        let once = Once { client: client.to_owned(), serial, fingerprint: 0 };
+        Request::new(DEFAULT_TIMEOUT, async move |limit| {
+            let read = |answer| match answer {
+                ShardAnswer::Room { wait_ms } => Ok(Duration::from_millis(wait_ms)),
+                other => Err(other.into()),
+            };
+            let query = ShardQuery::Room { key: key.clone(), once };
+            keyspace.dispatcher.query::<Shard<K>, _>(keyspace.target(&key), &query, limit, read).await
+        })
+    }
+
     /// Removes all keys that begin with `prefix`, and returns how many were removed. The keys are removed directly,
     /// without running a command on their values.
     ///
@@ -397,9 +414,9 @@ impl<K: KeyedValue> CommandRequest<K> {
 
     /// Sets for how long the key remembers a request that has a name or a serial number. The time is measured in log
     /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 24 hours, which is the default. If the
-    /// request is sent again after that time, it runs again. A key remembers a [limited
-    /// number](crate::limits::MAX_CLIENTS_PER_KEY) of clients and request names, so choose the shortest time that you
-    /// need.
+    /// request is sent again after that time, it runs again. A key remembers a limited number of
+    /// [clients](crate::limits::MAX_CLIENTS_PER_KEY) and [request names](crate::limits::MAX_REQUEST_NAMES_PER_KEY), so
+    /// choose the shortest time that you need.
     pub fn keep_for(mut self, keep: Duration) -> Self {
         self.keep = keep;
         self

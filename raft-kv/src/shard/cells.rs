@@ -2,7 +2,7 @@
 //! first hash of the next cell. When a hash range moves to another shard, it is added or removed as a sequence of whole
 //! cells, instead of key by key. Each cell's counters show where the shard is large or busy. A client can number its
 //! requests, so that each runs only once (`idempotency.rs`). For each key, the cell records which of these requests
-//! have run. These records are called the key's *clients*.
+//! have run. These records are called the key's *clients*. A request without a number gets a *receipt* instead.
 //!
 //! A cell that has grown too large is divided at its median hash, and an empty cell is removed. Both changes depend
 //! only on the commands in the log, so every replica has the same cells. Within a cell, keys are sorted by name, so a
@@ -10,21 +10,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
 use itertools::Itertools;
 use rafted_value::LogTime;
 
-use super::archive::{Entries, Key};
-use super::idempotency::{Clients, KeptReply, KeyClients, Retention, Verdict, has_expired};
+use super::archive::Key;
+use super::idempotency::{KeptReply, KeyClients, Verdict, has_expired};
 use super::keys::{Keys, Record, update_index};
 use super::load::RecentLoad;
 use super::message::Once;
+use super::named_requests::{NamedRequests, Rules};
+use super::receipts::{NameHash, PageId, Receipt};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
 
-/// A cell with more entries than this is divided. A key's value counts as one entry, and all of the key's clients
-/// together count as one more.
+/// A cell with more entries than this is divided. A key has up to three entries: its value, its clients and its
+/// receipts.
 pub(crate) const MAX_CELL_ENTRIES: usize = 1_024;
 
 /// The memory that a key needs in addition to its name and value, in bytes.
@@ -41,13 +44,15 @@ pub(crate) struct Cells<K> {
     idle: OrdSet<(LogTime, u32)>,
     keys: u64,
     bytes: u64,
+    /// The memory for the records of named requests.
+    request_bytes: u64,
 }
 
 /// The keys of one cell.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell<K> {
     pub(super) keys: Keys<K>,
-    pub(super) clients: Clients,
+    pub(super) requests: NamedRequests,
     recent_load: RecentLoad,
 }
 
@@ -110,8 +115,8 @@ impl<K: KeyedValue> Cells<K> {
     }
 
     /// Finds out whether a numbered request has run. Changes nothing.
-    pub(crate) fn check(&self, hash: KeyHash, key: &str, once: &Once, retention: Retention, now: LogTime) -> Verdict {
-        self.cell(hash).map_or(Verdict::Run, |cell| cell.clients.check(key, once, retention, now))
+    pub(crate) fn check(&self, hash: KeyHash, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
+        self.cell(hash).map_or(Verdict::Run, |cell| cell.requests.check(key, once, rules, now))
     }
 
     /// Sets the next value of a key. This calls methods of the user's value type, which may panic. They are called
@@ -123,17 +128,47 @@ impl<K: KeyedValue> Cells<K> {
         });
     }
 
-    /// Records a numbered request.
+    /// Returns the time until a key that has refused `once` for lack of room can remember that request.
+    pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
+        self.cell(KeyHash::of(key)).map_or(Duration::ZERO, |cell| cell.requests.time_until_room(key, once, rules, now))
+    }
+
+    /// Records a named request. If the request gets a receipt, returns the hash of its name.
     pub(crate) fn record(
         &mut self,
         hash: KeyHash,
         key: &str,
         once: Once,
         reply: KeptReply,
-        retention: Retention,
+        rules: Rules,
         now: LogTime,
-    ) {
-        self.change(hash, |cell| cell.clients.record(key, once, reply, retention, now));
+    ) -> Option<NameHash> {
+        self.change(hash, |cell| cell.requests.record(key, once, reply, rules, now))
+    }
+
+    /// Inserts a receipt of a key, as copied from another shard.
+    pub(crate) fn put_receipt(&mut self, key: &str, receipt: Receipt<'_>) {
+        self.change(KeyHash::of(key), |cell| cell.requests.receipts.insert(key, receipt, LogTime::default()));
+    }
+
+    pub(crate) fn remove_receipt(&mut self, key: &str, name: NameHash) {
+        self.change(KeyHash::of(key), |cell| cell.requests.receipts.remove(key, name));
+    }
+
+    pub(crate) fn receipt_of(&self, key: &str, name: NameHash) -> Option<Receipt<'_>> {
+        self.cell(KeyHash::of(key))?.requests.receipts.find(key, name)
+    }
+
+    /// Returns the pages of receipts in the range, in order. If `from` is given, begins with the page that has this
+    /// position.
+    pub(crate) fn receipt_pages<'a>(
+        &'a self,
+        range: HashRange,
+        from: Option<&'a PageId>,
+    ) -> impl Iterator<Item = (&'a PageId, &'a Arc<[u8]>)> {
+        let left = from.map_or(Some(range), |from| HashRange::new(from.hash(), range.upper()));
+        let cells = left.into_iter().flat_map(|left| self.overlapping(left));
+        cells.flat_map(move |cell| cell.requests.receipts.pages(from)).filter(move |(id, _)| range.contains(id.hash()))
     }
 
     /// Inserts the record of a key, as copied from another shard.
@@ -143,7 +178,7 @@ impl<K: KeyedValue> Cells<K> {
 
     /// Inserts the clients of a key, as copied from another shard.
     pub(crate) fn put_clients(&mut self, key: Key, clients: Arc<KeyClients>) {
-        self.change(KeyHash::of(key.as_str()), |cell| cell.clients.replace(key, clients));
+        self.change(KeyHash::of(key.as_str()), |cell| cell.requests.clients.replace(key, clients));
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
@@ -151,22 +186,27 @@ impl<K: KeyedValue> Cells<K> {
     }
 
     pub(crate) fn remove_clients(&mut self, key: &Key) {
-        self.change(KeyHash::of(key.as_str()), |cell| drop(cell.clients.take(key)));
+        self.change(KeyHash::of(key.as_str()), |cell| drop(cell.requests.clients.take(key)));
     }
 
     /// Forgets a client of a key. Returns whether the client was known.
     pub(crate) fn forget_client(&mut self, hash: KeyHash, key: &str, client: &str) -> bool {
-        self.change(hash, |cell| cell.clients.forget(key, client))
+        self.change(hash, |cell| cell.requests.clients.forget(key, client))
     }
 
-    /// Forgets clients that have been idle for too long. Handles at most `limit` keys.
+    /// Whether a record of a named request had expired at the time `now`, and is still stored.
+    pub(crate) fn has_expired_requests(&self, now: LogTime) -> bool {
+        self.idle.get_min().is_some_and(|(since, _)| has_expired(*since, now))
+    }
+
+    /// Forgets expired records of named requests. Handles at most `limit` keys, and as many pages of receipts.
     pub(crate) fn forget_idle(&mut self, now: LogTime, limit: usize) {
         for _ in 0..limit {
             let Some(&(since, lower)) = self.idle.get_min() else { return };
             if !has_expired(since, now) {
                 return;
             }
-            self.change(KeyHash(lower), |cell| cell.clients.forget_idle(now, 1));
+            self.change(KeyHash(lower), |cell| cell.requests.forget_idle(now));
         }
     }
 
@@ -175,9 +215,9 @@ impl<K: KeyedValue> Cells<K> {
         (self.keys, self.bytes)
     }
 
-    /// Estimates the memory that the keys need, in bytes.
+    /// Estimates the memory that the keys and their named requests need, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.keys * OVERHEAD_BYTES_PER_KEY)
+        self.bytes.saturating_add(self.keys * OVERHEAD_BYTES_PER_KEY + self.request_bytes)
     }
 
     /// Counts the keys in the range by account (`KeyedValue::account`).
@@ -315,7 +355,7 @@ impl<K: KeyedValue> Cells<K> {
             let start = found.len();
             let keys = cell.keys.entries().map(|(key, _)| key);
             let clients =
-                cell.clients.entries().map(|(key, _)| key).filter(|key| cell.keys.get(key.as_str()).is_none());
+                cell.requests.clients.entries().map(|(key, _)| key).filter(|key| cell.keys.get(key.as_str()).is_none());
             let hashed = keys.chain(clients).map(|key| (KeyHash::of(key.as_str()), key));
             let is_after = |hash: KeyHash, key: &Key| after.is_none_or(|after| (hash, key.as_str()) > (from, after));
             let wanted = hashed.filter(|&(hash, key)| left.contains(hash) && is_after(hash, key));
@@ -336,7 +376,7 @@ impl<K: KeyedValue> Cells<K> {
 
     /// Returns the stored clients of a key.
     pub(crate) fn clients_of(&self, key: &str) -> Option<&Arc<KeyClients>> {
-        self.cell(KeyHash::of(key))?.clients.get(key)
+        self.cell(KeyHash::of(key))?.requests.clients.get(key)
     }
 
     /// Returns the cells with their first hashes.
@@ -362,11 +402,10 @@ impl<K: KeyedValue> Cells<K> {
         self.cells().map(stats).collect()
     }
 
-    /// Adds keys from a snapshot to the cell that begins at `lower`. The keys must not be present yet.
-    pub(super) fn restore(&mut self, lower: u32, keys: Entries<Record<K>>, clients: Entries<KeyClients>) {
+    /// Calls `restore` to add a piece of a snapshot to the cell that begins at `lower`.
+    pub(super) fn restore(&mut self, lower: u32, restore: impl FnOnce(&mut Cell<K>)) {
         let mut cell = self.remove_cell(lower).map(Arc::unwrap_or_clone).unwrap_or_default();
-        cell.keys.restore(keys);
-        cell.clients.restore(clients);
+        restore(&mut cell);
         self.insert_cell(lower, cell);
     }
 
@@ -449,6 +488,7 @@ impl<K: KeyedValue> Cells<K> {
     fn update_totals(&mut self, lower: u32, before: CellSummary, after: CellSummary) {
         self.keys = self.keys - before.keys + after.keys;
         self.bytes = self.bytes.saturating_sub(before.bytes).saturating_add(after.bytes);
+        self.request_bytes = self.request_bytes - before.request_bytes + after.request_bytes;
         update_index(&mut self.deadlines, &lower, before.deadline, after.deadline);
         update_index(&mut self.idle, &lower, before.idle, after.idle);
     }
@@ -461,6 +501,7 @@ const DIVISION_CHECKED_EVERY: usize = 64;
 struct CellSummary {
     keys: u64,
     bytes: u64,
+    request_bytes: u64,
     deadline: Option<LogTime>,
     idle: Option<LogTime>,
 }
@@ -471,12 +512,13 @@ impl<K: KeyedValue> Cell<K> {
             keys: self.keys.len(),
             bytes: self.keys.bytes(),
             deadline: self.keys.next_deadline(),
-            idle: self.clients.idle_since(),
+            request_bytes: self.requests.memory_bytes(),
+            idle: self.requests.idle_since(),
         }
     }
 
     fn entries(&self) -> usize {
-        self.keys.len() as usize + self.clients.len()
+        self.keys.len() as usize + self.requests.clients.len() + self.requests.receipts.key_count()
     }
 
     /// Returns the size or load at each hash. The cell's hot hash gets its estimated load, and the remaining load is
@@ -506,7 +548,7 @@ impl<K: KeyedValue> Cell<K> {
     /// Returns the hash at which to divide the cell in halves; `None` if all keys have the same hash.
     fn middle(&self) -> Option<KeyHash> {
         let keys = self.keys.entries().map(|(key, _)| key);
-        let keys = keys.chain(self.clients.entries().map(|(key, _)| key));
+        let keys = keys.chain(self.requests.clients.entries().map(|(key, _)| key)).chain(self.requests.receipts.keys());
         let mut hashes: Vec<KeyHash> = keys.map(|key| KeyHash::of(key.as_str())).collect();
         hashes.sort_unstable();
         let (first, middle) = (*hashes.first()?, *hashes.get(hashes.len() / 2)?);
@@ -521,24 +563,35 @@ impl<K: KeyedValue> Cell<K> {
         let (lower, upper): (Vec<_>, Vec<_>) = self.keys.entries().map(owned).partition(|(key, _)| side(key));
         let owned = |(key, entry): (&Key, &Arc<KeyClients>)| (key.clone(), entry.clone());
         let (lower_clients, upper_clients): (Vec<_>, Vec<_>) =
-            self.clients.entries().map(owned).partition(|(key, _)| side(key));
+            self.requests.clients.entries().map(owned).partition(|(key, _)| side(key));
         (below.recent_load, above.recent_load) = self.recent_load.divide(at, lower.len(), lower.len() + upper.len());
         below.keys.restore(lower);
         above.keys.restore(upper);
-        below.clients.restore(lower_clients);
-        above.clients.restore(upper_clients);
+        below.requests.clients.restore(lower_clients);
+        above.requests.clients.restore(upper_clients);
+        for (id, page) in self.requests.receipts.pages(None) {
+            let half = if id.hash() < at { &mut below } else { &mut above };
+            half.requests.receipts.put_page(id.clone(), page.clone());
+        }
         (below, above)
     }
 }
 
 impl<K> Default for Cells<K> {
     fn default() -> Self {
-        Self { cells: OrdMap::new(), deadlines: OrdSet::new(), idle: OrdSet::new(), keys: 0, bytes: 0 }
+        Self {
+            cells: OrdMap::new(),
+            deadlines: OrdSet::new(),
+            idle: OrdSet::new(),
+            keys: 0,
+            bytes: 0,
+            request_bytes: 0,
+        }
     }
 }
 
 impl<K> Default for Cell<K> {
     fn default() -> Self {
-        Self { keys: Keys::default(), clients: Clients::default(), recent_load: RecentLoad::default() }
+        Self { keys: Keys::default(), requests: NamedRequests::default(), recent_load: RecentLoad::default() }
     }
 }

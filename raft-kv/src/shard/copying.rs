@@ -4,11 +4,14 @@
 //! *clients*, which are the key's idempotency records. If a key has no value or no clients, the chunk says so. The
 //! target then removes the value or the clients that it received earlier for that key. The source always exports a
 //! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next.
+//! A key may have millions of receipts (`receipts.rs`), so these follow in chunks of their own.
 //!
 //! The user's value type has a version. A chunk encodes its values in the version that the source uses for its
 //! snapshots. During an upgrade, the source keeps using the old version until it has run a command of the new version.
 //! The old program can therefore read the chunks, and shards can be split and merged even while the upgrade can still
 //! be rolled back.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 use rafted_value::{Context, Wire, decode, encode};
@@ -18,6 +21,7 @@ use super::archive::{AsList, Entries, Key};
 use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::message::{Chunk, Fragment};
+use super::receipts::{NameHash, PageId, Receipt, take_pages};
 use super::step::{Cursor, StepRefused};
 use crate::hash::{HashRange, fingerprint};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
@@ -29,6 +33,8 @@ const MAX_KEYS_PER_CHUNK: usize = 512;
 const MAX_SIZE_PER_CHUNK: u64 = 256 << 10;
 /// The maximum encoded size of a chunk's keys. A single key that is larger is sent in fragments.
 pub(super) const MAX_BYTES_PER_CHUNK: usize = 512 << 10;
+/// The target size of a chunk of receipts. It is small, because the target inserts the receipts one by one.
+const MAX_RECEIPT_BYTES_PER_CHUNK: u64 = 128 << 10;
 
 /// The bytes received so far of a key that is too large for one chunk.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
@@ -50,6 +56,16 @@ struct Batch<K: Archive> {
     without_record: Vec<Key>,
     /// The keys that have no clients.
     without_clients: Vec<Key>,
+}
+
+/// The content of a chunk that begins at [`Cursor::Receipts`].
+#[derive(Default, Archive, Serialize, Deserialize)]
+#[rkyv(crate = rafted_value::rkyv)]
+struct ReceiptBatch {
+    /// Keys, each with some of its encoded receipts.
+    present: Vec<(Key, Vec<u8>)>,
+    /// The receipts that the source has forgotten.
+    absent: Vec<(Key, NameHash)>,
 }
 
 /// Why a shard does not export a chunk.
@@ -102,6 +118,7 @@ impl<K: KeyedValue> Shard<K> {
             Cursor::Start => self.export_keys(range, round, None, is_last, schema)?,
             Cursor::Key(key) => self.export_keys(range, round, Some(key), is_last, schema)?,
             Cursor::Within { key, offset, stamp } => self.export_fragment(key, *offset, *stamp, schema)?,
+            Cursor::Receipts(from) => self.export_receipts(range, round, from.as_ref(), is_last)?,
             Cursor::End => return Err(format!("round {round} of workflow {workflow} has no more chunks").into()),
         };
         let ChunkContent { keys, fragment, to } = content;
@@ -117,12 +134,11 @@ impl<K: KeyedValue> Shard<K> {
         is_last: bool,
         schema: u32,
     ) -> Result<ChunkContent, NotExported> {
-        use std::ops::Bound::{Excluded, Unbounded};
         let following = (after.map_or(Unbounded, Excluded), Unbounded);
         let mut keys: Vec<Key> = if round == 0 {
             self.cells.walk(range, after, MAX_KEYS_PER_CHUNK)
         } else {
-            self.round_keys.range::<_, str>(following).take(MAX_KEYS_PER_CHUNK).cloned().collect()
+            self.round.keys.range::<_, str>(following).take(MAX_KEYS_PER_CHUNK).cloned().collect()
         };
         let is_full = keys.len() == MAX_KEYS_PER_CHUNK;
         let fitting = self.count_fitting(&keys);
@@ -136,7 +152,11 @@ impl<K: KeyedValue> Shard<K> {
             bytes = self.encoded(&keys, schema)?;
             was_halved = true;
         }
-        let after_keys = if is_last { Cursor::Sessions(None) } else { Cursor::End };
+        let has_receipts = match round {
+            0 => self.cells.receipt_pages(range, None).next().is_some(),
+            _ => !self.round.receipts.is_empty(),
+        };
+        let after_keys = if has_receipts { Cursor::Receipts(None) } else { after_receipts(is_last) };
         let Some(last) = keys.last().map(|key| key.as_str().to_owned()) else {
             return Ok(ChunkContent { keys: Vec::new(), fragment: None, to: after_keys });
         };
@@ -145,6 +165,46 @@ impl<K: KeyedValue> Shard<K> {
         }
         let to = if is_full || is_cut || was_halved { Cursor::Key(last) } else { after_keys };
         Ok(ChunkContent { keys: bytes, fragment: None, to })
+    }
+
+    /// Encodes the next receipts. The first round copies whole pages, and later rounds copy single receipts.
+    fn export_receipts(
+        &self,
+        range: HashRange,
+        round: u32,
+        from: Option<&(String, NameHash)>,
+        is_last: bool,
+    ) -> Result<ChunkContent, NotExported> {
+        let from = from.map(|(key, name)| (Key::new(key), *name));
+        let mut batch = ReceiptBatch::default();
+        let next = if round == 0 {
+            let from = from.map(|(key, name)| PageId::new(key, name));
+            let mut pages = self.cells.receipt_pages(range, from.as_ref());
+            let taken = take_pages(&mut pages, MAX_RECEIPT_BYTES_PER_CHUNK);
+            batch.present.extend(taken.into_iter().map(|(key, _, page)| (key, page)));
+            pages.next().map(|(id, _)| (id.key.clone(), id.lower))
+        } else {
+            let (mut changed, mut bytes) =
+                (self.round.receipts.range((from.map_or(Unbounded, Included), Unbounded)), 0);
+            while bytes < MAX_RECEIPT_BYTES_PER_CHUNK
+                && let Some((key, name)) = changed.next()
+            {
+                let mut encoded = Vec::new();
+                if let Some(receipt) = self.cells.receipt_of(key.as_str(), *name) {
+                    receipt.write(&mut encoded);
+                }
+                bytes += (size_of::<(Key, NameHash)>() + key.as_str().len() + encoded.len()) as u64;
+                match encoded.is_empty() {
+                    true => batch.absent.push((key.clone(), *name)),
+                    false => batch.present.push((key.clone(), encoded)),
+                }
+            }
+            changed.next().cloned()
+        };
+        let to =
+            next.map_or(after_receipts(is_last), |(key, name)| Cursor::Receipts(Some((key.as_str().into(), name))));
+        let keys = encode(&batch).map_err(|error| error.to_string())?.to_vec();
+        Ok(ChunkContent { keys, fragment: None, to })
     }
 
     /// Returns the next fragment of a large key. If the key has changed since its first fragment was exported, skips
@@ -156,7 +216,7 @@ impl<K: KeyedValue> Shard<K> {
         if now == stamp && offset < bytes.len() {
             return Ok(fragment(key.to_owned(), &bytes, offset, stamp));
         }
-        if self.changed_keys.contains(key) {
+        if self.changed.keys.contains(key) {
             return Ok(ChunkContent { keys: Vec::new(), fragment: None, to });
         }
         // Restart from the key's first byte. No command has written the key, but its encoding has changed since the
@@ -211,6 +271,15 @@ impl<K: KeyedValue> Shard<K> {
         // First check everything that may be refused, and only then change the shard.
         let mut ownership = self.ownership.clone();
         if !ownership.install(chunk.workflow, (chunk.round, chunk.chunk), &chunk.from, &chunk.to)? {
+            return Ok(());
+        }
+        if let Cursor::Receipts(_) = chunk.from {
+            let batch: ReceiptBatch = decode(&chunk.keys).map_err(|error| unreadable(error.to_string()))?;
+            self.ownership = ownership;
+            for (key, receipts) in batch.present {
+                Receipt::all(&receipts).for_each(|receipt| self.received.put_receipt(key.as_str(), receipt));
+            }
+            batch.absent.into_iter().for_each(|(key, name)| self.received.remove_receipt(key.as_str(), name));
             return Ok(());
         }
         let (batch, partial) = self.decode_batch(chunk.schema, chunk.keys, chunk.fragment).map_err(unreadable)?;
@@ -313,6 +382,10 @@ impl<K: KeyedValue> OlderForms<K> for ReadBatch<'_> {
     fn unknown(self) -> Self::Found {
         Err("this program does not know the version of the chunk's values".to_owned())
     }
+}
+
+fn after_receipts(is_last: bool) -> Cursor {
+    if is_last { Cursor::Sessions(None) } else { Cursor::End }
 }
 
 fn fragment(key: String, bytes: &[u8], offset: usize, stamp: u64) -> ChunkContent {

@@ -20,7 +20,8 @@
 //!
 //! For each client, a key keeps a *window*: the records of the 64 highest serials that have run. So serials can have
 //! gaps, and up to 64 requests can be in flight at the same time, in any order. A request can also be named by a
-//! free-form text instead of a client and a serial. It then counts as a separate client with a single serial.
+//! free-form text instead of a client and a serial. It then gets a compact receipt (`receipts.rs`). In formats without
+//! receipts, it counts as a separate client with a single serial.
 //!
 //! Each client chooses a retention time. The key forgets a client that has been idle for that long, measured in *log
 //! time* (the group's replicated clock). No record is evicted early to make room for another client, because the
@@ -46,7 +47,7 @@ use super::message::{Once, Refused};
 /// the client's requests.
 pub const WINDOW: usize = 64;
 
-/// The maximum number of clients that a key remembers. The key remembers up to [`WINDOW`] requests of each client.
+/// The maximum number of clients with serial numbers that a key remembers. The key remembers up to [`WINDOW`] requests of each client.
 pub const MAX_CLIENTS_PER_KEY: usize = 10_000;
 
 /// The maximum number of clients per key in the first published version of this crate (`Retention::FirstRelease`).
@@ -81,7 +82,12 @@ pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
 const FEW_CLIENTS: usize = 8;
 
-/// The rules by which a key remembers a request.
+/// The memory that a key with clients, a client and a record need in addition to names and replies, in bytes.
+const KEY_OVERHEAD_BYTES: u64 = 160;
+const CLIENT_OVERHEAD_BYTES: u64 = 80;
+const RECORD_OVERHEAD_BYTES: u64 = 80;
+
+/// How long a key remembers a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
     /// The rules of this crate's first published version: a client is remembered for a day, and a key has at most
@@ -100,6 +106,7 @@ pub(crate) struct Clients {
     by_key: SharedMap<KeyClients>,
     /// For each key, the time since which its longest-idle client has been idle.
     idle: OrdSet<(LogTime, Key)>,
+    memory_bytes: u64,
 }
 
 /// The clients of one key by name; never empty.
@@ -119,6 +126,7 @@ struct Totals {
     /// The time since which the longest-idle client has been idle.
     idle_since: LogTime,
     reply_bytes: u64,
+    records: u64,
 }
 
 #[derive(Debug, Clone, Archive, Serialize, Deserialize)]
@@ -230,6 +238,21 @@ impl Clients {
         }
     }
 
+    /// Whether a key remembers a client at log time `now`.
+    pub(crate) fn knows(&self, key: &str, client: &str, now: LogTime) -> bool {
+        self.by_key.get(key).and_then(|known| known.find(client)).is_some_and(|client| !client.is_idle(now))
+    }
+
+    /// Looks at the clients of a key that count towards the same limit as `name`. Returns the time since which the one
+    /// that expires next has been idle.
+    pub(crate) fn next_idle_since(&self, key: &str, name: &str, now: LogTime) -> Option<LogTime> {
+        self.by_key.get(key)?.counted_with(name, now).map(|client| client.used).min()
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
     /// Records a request that [`Clients::check`] has allowed at the same `now`.
     pub(crate) fn record(&mut self, key: &str, once: Once, reply: KeptReply, retention: Retention, now: LogTime) {
         let key = self.by_key.get_key_value(key).map_or_else(|| Key::new(key), |(key, _)| key.clone());
@@ -301,23 +324,25 @@ impl Clients {
         if let Some(since) = known.idle_since() {
             self.idle.remove(&(since, key.clone()));
         }
+        self.memory_bytes -= known.memory_bytes(key);
         Arc::unwrap_or_clone(known)
     }
 
     fn put(&mut self, key: Key, known: Arc<KeyClients>) {
         if let Some(since) = known.idle_since() {
             self.idle.insert((since, key.clone()));
+            self.memory_bytes += known.memory_bytes(&key);
             self.by_key.insert(key, known);
         }
     }
 }
 
 impl Retention {
-    fn duration(self) -> Duration {
-        match self {
-            Self::FirstRelease => KEPT_FOR,
-            Self::Requested(keep) => keep.min(KEPT_FOR),
-        }
+    /// Returns the time to store for a request that runs at `now`. The request expires a day after the stored time, so
+    /// the time of a request with a shorter retention is backdated.
+    pub(super) fn backdated(self, now: LogTime) -> LogTime {
+        let Self::Requested(keep) = self else { return now };
+        LogTime::from_millis(now.as_millis().saturating_sub(KEPT_FOR.saturating_sub(keep).as_millis() as u64))
     }
 }
 
@@ -328,13 +353,20 @@ impl KeyClients {
         self.clients.iter().flat_map(|client| &client.records).map(of).sum()
     }
 
+    fn memory_bytes(&self, key: &Key) -> u64 {
+        let Totals { reply_bytes, records, .. } = self.totals();
+        let clients = self.clients.len() as u64 * CLIENT_OVERHEAD_BYTES;
+        KEY_OVERHEAD_BYTES + key.as_str().len() as u64 + clients + records * RECORD_OVERHEAD_BYTES + reply_bytes
+    }
+
     fn totals(&self) -> Totals {
         self.totals.unwrap_or_else(|| self.compute_totals())
     }
 
     fn compute_totals(&self) -> Totals {
         let reply_bytes = self.clients.iter().map(ClientWindow::reply_bytes).sum();
-        Totals { idle_since: self.longest_idle(), reply_bytes }
+        let records = self.clients.iter().map(|client| client.records.len() as u64).sum();
+        Totals { idle_since: self.longest_idle(), reply_bytes, records }
     }
 
     fn longest_idle(&self) -> LogTime {
@@ -348,16 +380,19 @@ impl KeyClients {
 
     /// Whether one more client can be remembered.
     fn has_room(&self, name: &str, retention: Retention, now: LogTime) -> bool {
-        let is_program = name.starts_with(PROGRAM);
         let max = match retention {
-            _ if is_program => MAX_PROGRAMS_PER_KEY,
+            _ if name.starts_with(PROGRAM) => MAX_PROGRAMS_PER_KEY,
             Retention::FirstRelease => FIRST_MAX_CLIENTS,
             Retention::Requested(_) => MAX_CLIENTS_PER_KEY,
         };
-        let is_counted =
-            |client: &&ClientWindow| client.name.starts_with(PROGRAM) == is_program && !client.is_idle(now);
         // Check the length first: most keys are far below the limit, so their clients need not be counted.
-        self.clients.len() < max || self.clients.iter().filter(is_counted).count() < max
+        self.clients.len() < max || self.counted_with(name, now).count() < max
+    }
+
+    /// Returns the clients that count towards the same limit as `name`.
+    fn counted_with(&self, name: &str, now: LogTime) -> impl Iterator<Item = &ClientWindow> + use<'_> {
+        let is_program = name.starts_with(PROGRAM);
+        self.clients.iter().filter(move |client| client.name.starts_with(PROGRAM) == is_program && !client.is_idle(now))
     }
 
     fn idle_since(&self) -> Option<LogTime> {
@@ -389,9 +424,10 @@ impl KeyClients {
         let reply = if reply.bytes() > MAX_KEPT_REPLY_BYTES as u64 { KeptReply::Gone } else { reply };
         let record = RequestRecord { serial: once.serial, at: now, fingerprint: once.fingerprint, reply };
         let client = &mut self.clients[at];
-        let (used, bytes) = (client.used, client.reply_bytes());
+        let (used, bytes, records) = (client.used, client.reply_bytes(), client.records.len());
         client.remember(record, retention, now);
         totals.reply_bytes = totals.reply_bytes - bytes + client.reply_bytes();
+        totals.records += (client.records.len() - records) as u64;
         totals.idle_since = totals.idle_since.min(client.used);
         if used == totals.idle_since {
             totals.idle_since = self.longest_idle();
@@ -434,9 +470,8 @@ impl ClientWindow {
     }
 
     fn remember(&mut self, record: RequestRecord, retention: Retention, now: LogTime) {
-        let less = KEPT_FOR.saturating_sub(retention.duration()).as_millis() as u64;
         // Never move `used` back: an earlier request may have asked for a longer retention time.
-        self.used = self.used.max(LogTime::from_millis(now.as_millis().saturating_sub(less)));
+        self.used = self.used.max(retention.backdated(now));
         if let Err(at) = self.records.binary_search_by_key(&record.serial, |record| record.serial) {
             self.records.reserve_exact(1);
             self.records.insert(at, record);
@@ -469,163 +504,4 @@ pub(super) fn has_expired(since: LogTime, now: LogTime) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DAY: u64 = 24 * 60 * 60 * 1_000;
-
-    fn at(millis: u64) -> LogTime {
-        LogTime::from_millis(millis)
-    }
-
-    fn once(client: &str, serial: u64) -> Once {
-        Once { client: client.into(), serial, fingerprint: 1 }
-    }
-
-    const ONE_DAY: Retention = Retention::Requested(KEPT_FOR);
-
-    fn reply(length: usize) -> KeptReply {
-        KeptReply::Reply { bytes: vec![7; length].into(), version: Some(1) }
-    }
-
-    fn run_by(retention: Retention, clients: &mut Clients, client: &str, serial: u64, now: u64) -> Verdict {
-        let verdict = clients.check("key", &once(client, serial), retention, at(now));
-        if verdict == Verdict::Run {
-            clients.record("key", once(client, serial), reply(1), retention, at(now));
-        }
-        verdict
-    }
-
-    fn run(clients: &mut Clients, client: &str, serial: u64, now: u64) -> Verdict {
-        run_by(ONE_DAY, clients, client, serial, now)
-    }
-
-    #[test]
-    fn a_request_in_the_window_runs_once_whatever_the_order_and_the_gaps() {
-        let orders: [Vec<u64>; 4] = [
-            (1..=64).collect(),
-            (1..=64).rev().collect(),
-            (1..=64).map(|n| n * 1_000).rev().collect(),
-            (0..64).map(|n| n * 37 % 64).collect(),
-        ];
-        for order in orders {
-            let mut clients = Clients::default();
-            for &serial in &order {
-                assert_eq!(run(&mut clients, "c", serial, 5), Verdict::Run, "{serial} of {order:?}");
-            }
-            for &serial in &order {
-                assert_eq!(run(&mut clients, "c", serial, 6), Verdict::Ran(reply(1)), "{serial} of {order:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn serials_below_the_window_are_refused() {
-        let mut clients = Clients::default();
-        for serial in 10..=74 {
-            assert_eq!(run(&mut clients, "c", serial, 5), Verdict::Run);
-        }
-        for serial in [0, 9, 10] {
-            assert_eq!(run(&mut clients, "c", serial, 5), Verdict::Refused(Refused::SerialTooOld), "{serial}");
-        }
-        assert_eq!(run(&mut clients, "c", 11, 5), Verdict::Ran(reply(1)));
-        assert_eq!(run(&mut clients, "other", 9, 5), Verdict::Run, "each client has its own window");
-        assert_eq!(clients.check("other key", &once("c", 9), ONE_DAY, at(5)), Verdict::Run, "windows are per key");
-    }
-
-    #[test]
-    fn another_request_under_the_same_name_is_a_conflict() {
-        let mut clients = Clients::default();
-        run(&mut clients, "c", 1, 5);
-        let other = Once { fingerprint: 2, ..once("c", 1) };
-        assert_eq!(clients.check("key", &other, ONE_DAY, at(5)), Verdict::Refused(Refused::IdempotencyConflict));
-    }
-
-    #[test]
-    fn a_reply_is_kept_for_a_day_unless_it_is_too_large() {
-        let mut clients = Clients::default();
-        clients.record("key", once("c", 1), reply(MAX_KEPT_REPLY_BYTES), ONE_DAY, at(0));
-        clients.record("key", once("c", 2), reply(MAX_KEPT_REPLY_BYTES + 1), ONE_DAY, at(0));
-        let check = |clients: &Clients, serial, now| clients.check("key", &once("c", serial), ONE_DAY, at(now));
-        assert_eq!(check(&clients, 1, DAY), Verdict::Ran(reply(MAX_KEPT_REPLY_BYTES)));
-        assert_eq!(check(&clients, 2, DAY), Verdict::Refused(Refused::AlreadyDone));
-        clients.record("key", once("c", 3), reply(1), ONE_DAY, at(DAY));
-        for serial in [1, 2] {
-            assert_eq!(check(&clients, serial, DAY + 1), Verdict::Refused(Refused::SerialTooOld), "{serial}");
-        }
-        assert_eq!(check(&clients, 4, DAY + 1), Verdict::Run);
-    }
-
-    #[test]
-    fn an_idle_client_is_forgotten_after_a_day_whether_or_not_it_was_swept() {
-        for sweep in [false, true] {
-            let mut clients = Clients::default();
-            run(&mut clients, "c", 1, 0);
-            run(&mut clients, "d", 1, 1);
-            if sweep {
-                clients.forget_idle(at(DAY + 1), 10);
-            }
-            assert_eq!(run(&mut clients, "d", 1, DAY + 1), Verdict::Ran(reply(1)), "swept: {sweep}");
-            assert_eq!(run(&mut clients, "c", 1, DAY + 1), Verdict::Run, "swept: {sweep}");
-            clients.forget_idle(at(10 * DAY), 10);
-            assert!(clients.by_key.is_empty() && clients.idle.is_empty());
-        }
-    }
-
-    #[test]
-    fn one_client_too_many_is_refused_and_none_evicted() {
-        for (retention, max) in [(Retention::FirstRelease, FIRST_MAX_CLIENTS), (ONE_DAY, MAX_CLIENTS_PER_KEY)] {
-            let mut clients = Clients::default();
-            let name = |number: usize| format!("c{number}");
-            let mut run = |client: &str, now| run_by(retention, &mut clients, client, 1, now);
-            for number in 0..max {
-                assert_eq!(run(&name(number), number as u64), Verdict::Run);
-            }
-            let refused = Verdict::Refused(Refused::TooManyClients);
-            assert_eq!(run("new", DAY), refused);
-            for number in 0..max {
-                assert_eq!(run(&name(number), DAY), Verdict::Ran(reply(1)));
-            }
-            assert_eq!(run("new", DAY + 1), Verdict::Run, "the first client is idle for a day");
-            assert_eq!(run("newer", DAY + 1), refused);
-            assert_eq!(run("~program", DAY + 1), Verdict::Run, "`PROGRAM` clients are counted separately");
-        }
-    }
-
-    #[test]
-    fn the_retention_time_counts_from_the_clients_last_request() {
-        const MINUTE: u64 = 60_000;
-        let brief = Retention::Requested(Duration::from_secs(300));
-        let mut clients = Clients::default();
-        assert_eq!(run_by(brief, &mut clients, "brief", 1, DAY), Verdict::Run);
-        assert_eq!(run_by(brief, &mut clients, "brief", 2, DAY + 4 * MINUTE), Verdict::Run);
-        assert_eq!(run_by(brief, &mut clients, "once", 1, DAY), Verdict::Run);
-        // Once a client has asked for a day, it is remembered for a day, even if it asks for less later.
-        assert_eq!(run_by(ONE_DAY, &mut clients, "both", 1, DAY), Verdict::Run);
-        assert_eq!(run_by(brief, &mut clients, "both", 2, DAY), Verdict::Run);
-        let now = DAY + 5 * MINUTE;
-        assert_eq!(run_by(brief, &mut clients, "once", 1, now), Verdict::Ran(reply(1)));
-        assert_eq!(run_by(brief, &mut clients, "once", 1, now + 1), Verdict::Run, "the client was forgotten");
-        assert_eq!(run_by(brief, &mut clients, "brief", 1, now + 1), Verdict::Ran(reply(1)));
-        assert_eq!(run_by(brief, &mut clients, "both", 1, 2 * DAY), Verdict::Ran(reply(1)));
-        clients.forget_idle(at(2 * DAY), 10);
-        assert_eq!(clients.get("key").unwrap().clients.len(), 1, "only the client `both` should remain");
-    }
-
-    #[test]
-    fn old_replies_are_dropped_but_their_requests_do_not_run_again() {
-        let mut clients = Clients::default();
-        let full = (MAX_KEPT_BYTES_PER_KEY as usize / MAX_KEPT_REPLY_BYTES) as u64;
-        let name = |number: u64| format!("c{number}");
-        for number in 0..=full {
-            clients.record("key", once(&name(number), 1), reply(MAX_KEPT_REPLY_BYTES), ONE_DAY, at(number));
-        }
-        let check = |number| clients.check("key", &once(&name(number), 1), ONE_DAY, at(full));
-        let kept = Verdict::Ran(reply(MAX_KEPT_REPLY_BYTES));
-        assert_eq!([check(full), check(full / 2 + 1)], [kept.clone(), kept]);
-        let gone = Verdict::Refused(Refused::AlreadyDone);
-        assert_eq!([check(full / 2), check(0)], [gone.clone(), gone]);
-        let known = clients.get("key").unwrap();
-        assert_eq!(known.totals().reply_bytes, MAX_KEPT_BYTES_PER_KEY / 2);
-    }
-}
+mod tests;

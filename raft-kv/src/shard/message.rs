@@ -283,6 +283,14 @@ rafted_value::messages! {
             /// An encoded query for each key.
             query: Option<Vec<u8>>,
         },
+        /// Asks when a key that has refused a request with [`Refused::TooManyClients`] can remember that request. Only
+        /// programs that read forms 3 know this query.
+        Room {
+            /// The key.
+            key: String,
+            /// The name of the request.
+            once: Once,
+        },
     }
 
     /// The answer of a shard to a query.
@@ -329,6 +337,11 @@ rafted_value::messages! {
         /// The keys of a hash range, and for each of them its deadline in milliseconds of log time. The box keeps this
         /// enum at the size that older programs expect.
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
+        /// The answer to [`ShardQuery::Room`].
+        Room {
+            /// The time from the shard's last command until the key has room.
+            wait_ms: u64,
+        },
     }
 
     /// Keys of a hash range, in the order of their hashes.

@@ -8,9 +8,9 @@
 //!
 //! ```text
 //! 1. the header
-//! 2. the keys and clients of each cell that the shard owns
-//! 3. the keys and clients of each cell that the shard has received in an unfinished move
-//! 4. the keys that were recorded as changed during a move
+//! 2. the keys, clients and receipts of each cell that the shard owns
+//! 3. the keys, clients and receipts of each cell that the shard has received in an unfinished move
+//! 4. the keys and receipts that were recorded as changed during a move
 //! 5. the new owners of ranges that have moved to other shards
 //! ```
 
@@ -24,11 +24,13 @@ use rafted_value::{PieceError, PieceReader, PieceWriter, UpgradeError, Value, Wi
 
 use super::Shard;
 use super::archive::{AsList, Entries, Key};
+use super::cells::Cell;
 use super::copying::Partial;
 use super::forwarding::Destination;
 use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::ownership::Ownership;
+use super::receipts::{NameHash, PageId, take_pages};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
 /// A piece ends as soon as its entries reach this size. The size is an estimate, based on the sizes that values report.
@@ -63,6 +65,13 @@ enum Piece<K: Archive> {
     },
     /// The new owners of ranges that have moved from this shard.
     Redirects(Vec<Destination>),
+    /// Pages of receipts, each with its key and its lower bound.
+    Receipts(CellId, Vec<(Key, NameHash, Vec<u8>)>),
+    /// Like `ChangedKeys`, but for receipts.
+    ChangedReceipts {
+        since: bool,
+        receipts: Vec<(Key, NameHash)>,
+    },
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -71,6 +80,12 @@ enum Piece<K: Archive> {
 struct CellId {
     lower: u32,
     is_received: bool,
+}
+
+impl CellId {
+    fn restore<K: KeyedValue>(self, shard: &mut Shard<K>, restore: impl FnOnce(&mut Cell<K>)) {
+        if self.is_received { &mut shard.received } else { &mut shard.cells }.restore(self.lower, restore);
+    }
 }
 
 pub(super) fn write<K: KeyedValue>(shard: &Shard<K>, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
@@ -92,13 +107,22 @@ fn write_as<K: KeyedValue, V: Wire>(
             let write_keys = |batch| pieces.write(&Piece::<V>::Keys(id, downgrade(batch)?));
             in_batches(cell.keys.entries(), |record| record.size, write_keys)?;
             let write_clients = |batch| pieces.write(&Piece::<V>::Clients(id, batch));
-            in_batches(cell.clients.entries(), KeyClients::size, write_clients)?;
+            in_batches(cell.requests.clients.entries(), KeyClients::size, write_clients)?;
+            let mut pages = cell.requests.receipts.pages(None).peekable();
+            while pages.peek().is_some() {
+                pieces.write(&Piece::<V>::Receipts(id, take_pages(&mut pages, PIECE_BYTES)))?;
+            }
         }
     }
-    for (since, changed) in [(false, &shard.round_keys), (true, &shard.changed_keys)] {
-        let mut keys = changed.iter().cloned().peekable();
+    for (since, changed) in [(false, &shard.round), (true, &shard.changed)] {
+        let mut keys = changed.keys.iter().cloned().peekable();
         while keys.peek().is_some() {
             pieces.write(&Piece::<V>::ChangedKeys { since, keys: keys.by_ref().take(PIECE_ENTRIES).collect() })?;
+        }
+        let mut receipts = changed.receipts.iter().cloned().peekable();
+        while receipts.peek().is_some() {
+            let receipts = receipts.by_ref().take(PIECE_ENTRIES).collect();
+            pieces.write(&Piece::<V>::ChangedReceipts { since, receipts })?;
         }
     }
     if !shard.redirects.all().is_empty() {
@@ -123,20 +147,22 @@ fn read_as<K: KeyedValue, V: Wire>(
     let ShardHeader { ownership, last_version, load, partial, unswept } = pieces.read()?.ok_or(PieceError::Missing)?;
     let mut shard = Shard { ownership, last_version, load, partial, unswept, ..Shard::default() };
     while let Some(piece) = pieces.read::<Piece<V>>()? {
-        let (id, keys, clients) = match piece {
-            Piece::Keys(id, batch) => (id, upgrade(batch), Entries::new()),
-            Piece::Clients(id, batch) => (id, Entries::new(), batch),
+        match piece {
+            Piece::Keys(id, batch) => id.restore(&mut shard, |cell| cell.keys.restore(upgrade(batch))),
+            Piece::Clients(id, batch) => id.restore(&mut shard, |cell| cell.requests.clients.restore(batch)),
+            Piece::Receipts(id, pages) => id.restore(&mut shard, |cell| {
+                for (key, lower, page) in pages {
+                    cell.requests.receipts.put_page(PageId::new(key, lower), page.into());
+                }
+            }),
             Piece::ChangedKeys { since, keys } => {
-                if since { &mut shard.changed_keys } else { &mut shard.round_keys }.extend(keys);
-                continue;
+                if since { &mut shard.changed } else { &mut shard.round }.keys.extend(keys);
             }
-            Piece::Redirects(redirects) => {
-                redirects.into_iter().for_each(|redirects| shard.redirects.add(redirects));
-                continue;
+            Piece::ChangedReceipts { since, receipts } => {
+                if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
             }
-        };
-        let cells = if id.is_received { &mut shard.received } else { &mut shard.cells };
-        cells.restore(id.lower, keys, clients);
+            Piece::Redirects(redirects) => redirects.into_iter().for_each(|redirect| shard.redirects.add(redirect)),
+        }
     }
     Ok(shard)
 }

@@ -3,10 +3,12 @@
 use rafted_value::{Context, LogTime, decode, encode};
 
 use super::copying::NotExported;
-use super::message::{Scanned, ShardAnswer, ShardQuery, ShardStats};
+use super::idempotency::{KEPT_FOR, Retention};
+use super::message::{Once, Scanned, ShardAnswer, ShardQuery, ShardStats};
+use super::named_requests::Rules;
 use super::ownership::Owner;
 use super::step::Phase;
-use super::{Shard, clamp_limit};
+use super::{Shard, clamp_limit, has_receipts};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -26,6 +28,7 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
                 self.with_deadlines(self.answer(context, ShardQuery::Scan { range, after, limit, query }))
             }
+            ShardQuery::Room { key, once } => self.room(context, &key, &once),
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
             // While an upgrade can still be rolled back, refuse to export values that the older program cannot read. A
@@ -43,6 +46,16 @@ impl<K: KeyedValue> Shard<K> {
                 }
             }
         }
+    }
+
+    fn room(&self, context: &Context<'_>, key: &str, once: &Once) -> ShardAnswer<K::Answer> {
+        let hash = KeyHash::of(key);
+        if let Owner::Moved { wait } = self.ownership.owner(hash) {
+            return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
+        }
+        let rules = Rules::new(Retention::Requested(KEPT_FOR), has_receipts(context));
+        let wait = self.cells.time_until_room(key, once, rules, context.log_time());
+        ShardAnswer::Room { wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX) }
     }
 
     /// Adds the deadline of each key to the answer of a scan.

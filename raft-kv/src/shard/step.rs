@@ -77,6 +77,9 @@ rafted_value::messages! {
         Sessions(Option<(u128, u64)>),
         /// At the end.
         End,
+        /// Within the receipts of named requests, which are copied between the keys and the session records. The field
+        /// has the key and the hash of the name at which the copy continues; `None` before the first receipt.
+        Receipts(Option<(String, u128)>),
     }
 
     /// The state of the source when it stopped serving the moving range. Before the target serves the range, it must

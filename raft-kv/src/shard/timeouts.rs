@@ -8,9 +8,12 @@ use rafted_value::{Context, LogTime};
 use super::archive::Key;
 use super::keys::Record;
 use super::message::{DueKey, ShardReply, Ticked};
-use super::{Shard, clamp_limit};
+use super::{Shard, clamp_limit, has_receipts};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
+
+/// The maximum number of keys, and of pages of receipts, from which one tick removes expired records.
+const FORGOTTEN_PER_TICK: usize = 1_000;
 
 /// A key with its current value.
 type Current<K> = (String, Arc<Record<K>>);
@@ -30,6 +33,7 @@ impl<K: KeyedValue> Shard<K> {
     /// Runs the timeouts of up to `limit` due keys. Each timeout runs only once per call, even if its key is still due
     /// afterwards.
     pub(super) fn tick(&mut self, context: &Context<'_>, limit: u32) -> ShardReply<K::Reply> {
+        self.clean(context);
         let (due, more) = self.due_records(context.log_time(), clamp_limit(limit));
         let mut ticked = Ticked { more, ..Ticked::default() };
         for (key, current) in due {
@@ -46,6 +50,7 @@ impl<K: KeyedValue> Shard<K> {
         keys: Vec<DueKey<K::Command>>,
         more: bool,
     ) -> ShardReply<K::Reply> {
+        self.clean(context);
         let mut ticked = Ticked { more, ..Ticked::default() };
         for DueKey { key, command } in keys {
             let is_served = self.ownership.served().is_some_and(|range| range.contains(KeyHash::of(&key)));
@@ -65,6 +70,13 @@ impl<K: KeyedValue> Shard<K> {
             }
         }
         ShardReply::Ticked(ticked)
+    }
+
+    /// Removes expired records of named requests. Commands do this, too, but a shard may get no commands.
+    fn clean(&mut self, context: &Context<'_>) {
+        if has_receipts(context) {
+            self.cells.forget_idle(context.log_time(), FORGOTTEN_PER_TICK);
+        }
     }
 
     fn run_timeout(

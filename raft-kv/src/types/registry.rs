@@ -193,7 +193,10 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
 
     fn timeouts(&self, fleet: &Fleet, group: &str) -> Option<BoxFuture<()>> {
         let shard = LedShard::new(group.into(), fleet.led::<Shard<K>>(group)?);
-        let is_due = shard.next_deadline().is_some_and(|deadline| deadline <= shard.latest_log_time());
+        let now = shard.latest_log_time();
+        let is_due = shard.read(|shard, context| {
+            shard.next_deadline().is_some_and(|deadline| deadline <= now) || shard.needs_cleaning(context, now)
+        })?;
         // With `K::DECIDES`, the leader computes the results of commands before it logs them. After an upgrade, it
         // starts to do so only when the shard has applied a command in the newest format. Clients with older programs
         // never send such a command, but a `Tick` command from this node has that format. So once the upgrade is

@@ -138,3 +138,54 @@ fn keys_that_change_during_a_copy_reach_the_target_in_their_final_state() {
     }
     assert_eq!(all(&target), expected, "a request that moved with its key runs once");
 }
+
+/// Sends an order under its name, and returns whether it ran now.
+fn order(shard: &mut Shard<List>, key: &str, number: u32) -> bool {
+    let once = Once { client: format!("order-{number}"), serial: 0, fingerprint: 1 }.kept_for(raft_kv::KEPT_FOR);
+    let run = Run { key: key.into(), precondition: Precondition::None, once: Some(once), command: ListCommand::Look };
+    match shard.command_in(&at(15), ShardCommand::Run(run)) {
+        ShardReply::Ran(VersionedReply { repeated, .. }) => !repeated,
+        other => panic!("order {number} of {key}: {other:?}"),
+    }
+}
+
+#[test]
+fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
+    const ORDERS: u32 = 12_000;
+    let restored =
+        |shard: &Shard<List>| rafted_value::decode::<Shard<List>>(&rafted_value::encode(shard).unwrap()).unwrap();
+    let key_of = |number: u32| if number % 8 == 0 { key(number) } else { "hot".to_owned() };
+    let (mut source, mut target) = (Shard::default(), Shard::default());
+    source.command_in(&at(1), ShardCommand::Take(Step::Serve { id: ID, range: HashRange::ALL }));
+    (0..ORDERS).for_each(|number| assert!(order(&mut source, &key_of(number), number)));
+    let transfer = Transfer { workflow: 3, range: HashRange::ALL };
+    source.command_in(&at(10), ShardCommand::Take(Step::Send { transfer }));
+    target.command_in(&at(10), ShardCommand::Take(Step::Receive { id: ShardId { shard: 1, ..ID }, transfer }));
+
+    // More orders arrive between the chunks of the first round, and divide pages on both sides of the cursor.
+    let (mut chunk, mut cursor, mut next) = (0, Cursor::Start, ORDERS);
+    while cursor != Cursor::End {
+        let query = ShardQuery::Export { workflow: 3, round: 0, chunk, from: cursor };
+        let ShardAnswer::Exported(exported) = source.query_in(&at(20), query) else { panic!("the export failed") };
+        assert!(exported.keys.len() < 200_000);
+        (chunk, cursor) = (chunk + 1, exported.to.clone());
+        assert!(matches!(target.command_in(&at(20), ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
+        (next..next + 150).for_each(|number| assert!(order(&mut source, &key_of(number), number)));
+        next += 150;
+    }
+    let forget = ShardCommand::ForgetClient { key: "hot".into(), client: "order-1".into(), after: 0 };
+    assert_eq!(source.command_in(&at(20), forget), ShardReply::Forgot(true));
+    let noted = source.stats().noted;
+    assert!(noted < 2 * u64::from(next - ORDERS), "the last round would copy {noted} items");
+
+    let (mut source, mut target) = (restored(&source), restored(&target));
+    hand_over(&mut source, &mut target, (0, chunk));
+    let mut target = restored(&target);
+    let ran_again: Vec<u32> = (0..next).filter(|number| order(&mut target, &key_of(*number), *number)).collect();
+    assert_eq!(ran_again, [1], "only the forgotten order runs again");
+
+    let later = Context::new(LogTime::from_millis(21).saturating_add(raft_kv::KEPT_FOR), 30, None);
+    assert!(target.memory_bytes() > 40 * u64::from(next));
+    (0..5).for_each(|_| drop(target.command_in(&later, ShardCommand::Tick { limit: 1 })));
+    assert_eq!(target.memory_bytes(), 0, "ticks remove the expired names");
+}

@@ -1,0 +1,131 @@
+//! Decides where a key remembers a named request, so that the request runs only once. A client that numbers its
+//! requests gets a window of serials (`idempotency.rs`). A request without a number gets a receipt (`receipts.rs`).
+//!
+//! A request without a number has the serial 0. So its name may also be that of a client which starts to count at 0. At
+//! such a client's second request, the receipt becomes the first record of the client's window.
+
+use std::time::Duration;
+
+use rafted_value::LogTime;
+
+use super::idempotency::{Clients, KEPT_FOR, KeptReply, PROGRAM, Retention, Verdict, has_expired};
+use super::message::{Once, Refused};
+use super::receipts::{MAX_REQUEST_NAMES_PER_KEY, NameHash, Receipt, Receipts, hash_name};
+
+/// The named requests that have run on a cell's keys.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct NamedRequests {
+    pub(super) clients: Clients,
+    pub(super) receipts: Receipts,
+}
+
+/// The rules for remembering one request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rules {
+    pub(crate) retention: Retention,
+    /// The maximum number of a key's receipts. It is 0 if the request's log entry has a format without receipts.
+    pub(crate) max_receipts: usize,
+}
+
+impl Rules {
+    pub(crate) fn new(retention: Retention, has_receipts: bool) -> Self {
+        let has_receipts = has_receipts && retention != Retention::FirstRelease;
+        Self { retention, max_receipts: if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 } }
+    }
+
+    fn gives_receipt(self, once: &Once) -> bool {
+        self.max_receipts > 0 && once.serial == 0 && !once.client.starts_with(PROGRAM)
+    }
+}
+
+impl NamedRequests {
+    /// Decides whether a request may run at log time `now`. Changes nothing.
+    pub(crate) fn check(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
+        if once.serial == 0 && !self.clients.knows(key, &once.client, now) {
+            match self.receipt(key, &once.client, now).map(|receipt| (receipt.fingerprint(), receipt.kept())) {
+                Some((other, _)) if other != once.fingerprint => return Verdict::Refused(Refused::IdempotencyConflict),
+                Some((_, KeptReply::Gone)) => return Verdict::Refused(Refused::AlreadyDone),
+                Some((_, kept)) => return Verdict::Ran(kept),
+                None if !rules.gives_receipt(once) => {}
+                None if self.receipts_full_for(key, rules, now).is_zero() => return Verdict::Run,
+                None => return Verdict::Refused(Refused::TooManyClients),
+            }
+        }
+        self.clients.check(key, once, rules.retention, now)
+    }
+
+    /// Records a request that [`NamedRequests::check`] has allowed at the same `now`. If the request gets a receipt,
+    /// returns the hash of its name.
+    pub(crate) fn record(
+        &mut self,
+        key: &str,
+        once: Once,
+        reply: KeptReply,
+        rules: Rules,
+        now: LogTime,
+    ) -> Option<NameHash> {
+        let gets_receipt = rules.gives_receipt(&once);
+        if (gets_receipt || !self.receipts.is_empty()) && !self.clients.knows(key, &once.client, now) {
+            if gets_receipt {
+                let name = hash_name(&once.client);
+                let bytes = Receipt::encode(name, once.fingerprint, rules.retention.backdated(now), &reply);
+                Receipt::all(&bytes).for_each(|receipt| self.receipts.insert(key, receipt, now));
+                return Some(name);
+            }
+            if let Some(first) = self.receipt(key, &once.client, now) {
+                let (kept, left) = (first.kept(), until(first.time(), now).saturating_sub(Duration::from_millis(1)));
+                let first = Once { client: once.client.clone(), serial: 0, fingerprint: first.fingerprint() };
+                self.clients.record(key, first, kept, Retention::Requested(left), now);
+            }
+        }
+        self.clients.record(key, once, reply, rules.retention, now);
+        None
+    }
+
+    /// Returns the time until a key that has refused `once` for lack of room can remember that request.
+    pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
+        match rules.gives_receipt(once) {
+            true => self.receipts_full_for(key, rules, now),
+            false => {
+                self.clients.next_idle_since(key, &once.client, now).map_or(Duration::ZERO, |since| until(since, now))
+            }
+        }
+    }
+
+    /// Removes some expired records, if there are any: the idle clients of one key, and the receipts of one page.
+    pub(crate) fn forget_idle(&mut self, now: LogTime) {
+        self.clients.forget_idle(now, 1);
+        self.receipts.forget_expired(now);
+    }
+
+    /// Returns the time of the record that expires first.
+    pub(crate) fn idle_since(&self) -> Option<LogTime> {
+        match self.receipts.idle_since() {
+            None => self.clients.idle_since(),
+            Some(since) => Some(self.clients.idle_since().map_or(since, |other| other.min(since))),
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.clients.memory_bytes() + self.receipts.memory_bytes()
+    }
+
+    fn receipt(&self, key: &str, client: &str, now: LogTime) -> Option<Receipt<'_>> {
+        let found = (self.receipts.count(key) > 0).then(|| self.receipts.find(key, hash_name(client)))?;
+        found.filter(|receipt| !has_expired(receipt.time(), now))
+    }
+
+    /// Returns the time until a key has room for another receipt; zero if it has room now.
+    fn receipts_full_for(&self, key: &str, rules: Rules, now: LogTime) -> Duration {
+        let is_full = self.receipts.count(key) >= rules.max_receipts;
+        is_full.then(|| self.receipts.idle_since_of(key)).flatten().map_or(Duration::ZERO, |since| until(since, now))
+    }
+}
+
+/// Returns the time from `now` until a record with the time `since` has expired.
+fn until(since: LogTime, now: LogTime) -> Duration {
+    Duration::from_millis(since.saturating_add(KEPT_FOR).as_millis().saturating_add(1).saturating_sub(now.as_millis()))
+}
+
+#[cfg(test)]
+mod tests;

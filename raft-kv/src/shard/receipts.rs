@@ -1,0 +1,320 @@
+//! Remembers requests that have a name but no serial number, such as `order-4711`. One key may have millions of them,
+//! so each is stored as a *receipt*: 40 bytes and the reply, however long the name is.
+//!
+//! ```text
+//!   receipt:  hash of the name (16) | fingerprint (8) | version (8) | time (6) | kind and length (2) | reply
+//! ```
+//!
+//! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. It has
+//! the hashes from its own lower bound up to that of the key's next page. A request reads and rewrites only one page,
+//! so its cost does not depend on the number of receipts. Snapshots and moves also work page by page.
+
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+use rafted_value::LogTime;
+use ring::digest::{SHA256, digest};
+
+use super::archive::Key;
+use super::idempotency::{KeptReply, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, has_expired};
+use super::keys::update_index;
+use crate::hash::KeyHash;
+
+/// The maximum number of requests without a serial number that a key remembers.
+pub const MAX_REQUEST_NAMES_PER_KEY: usize = 5_000_000;
+
+/// A page with more receipts than this is divided.
+const MAX_PAGE_RECEIPTS: usize = 64;
+
+/// A page keeps replies up to its share of [`MAX_KEPT_BYTES_PER_KEY`], but at least up to this size. So a key keeps all
+/// replies of up to 128 bytes, however many it has.
+const MIN_PAGE_REPLY_BYTES: u64 = 2 * MAX_KEPT_REPLY_BYTES as u64;
+
+/// The memory that a page needs in addition to its receipts: its entries in the maps, and its allocation.
+const PAGE_OVERHEAD_BYTES: u64 = 250;
+
+const HEAD_BYTES: usize = 40;
+
+/// In the last two bytes of a receipt's head, the bits that hold the length of the reply. The other bits hold its kind.
+const LENGTH_MASK: u16 = (1 << 13) - 1;
+const HAS_VERSION: u16 = 1 << 13;
+const IS_GONE: u16 = 1 << 14;
+const HAS_FAILED: u16 = 1 << 15;
+
+/// The first 128 bits of the SHA-256 hash of a request's name. Callers choose the names, so the hash must be one for
+/// which they cannot find collisions.
+pub(crate) type NameHash = u128;
+
+pub(crate) fn hash_name(name: &str) -> NameHash {
+    digest(&SHA256, name.as_bytes()).as_ref().first_chunk().map_or(0, |bytes| u128::from_le_bytes(*bytes))
+}
+
+/// The receipts of a cell's keys.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Receipts {
+    pages: OrdMap<PageId, Page>,
+    /// For each page, the time of the receipt that expires first.
+    idle: OrdSet<(LogTime, PageId)>,
+    /// The number of receipts of each key that has any.
+    counts: OrdMap<Key, usize>,
+    memory_bytes: u64,
+}
+
+/// The position of a page. Pages are sorted by the hash of their key first, as cells are.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PageId {
+    hash: KeyHash,
+    pub(super) key: Key,
+    pub(super) lower: NameHash,
+}
+
+#[derive(Debug, Clone)]
+struct Page {
+    bytes: Arc<[u8]>,
+    count: usize,
+    oldest: LogTime,
+}
+
+/// One encoded receipt.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Receipt<'a> {
+    head: &'a [u8; HEAD_BYTES],
+    reply: &'a [u8],
+}
+
+impl PageId {
+    pub(super) fn new(key: Key, lower: NameHash) -> Self {
+        Self { hash: KeyHash::of(key.as_str()), key, lower }
+    }
+
+    pub(super) fn hash(&self) -> KeyHash {
+        self.hash
+    }
+}
+
+impl<'a> Receipt<'a> {
+    /// Encodes a receipt. It expires a day after `time`.
+    pub(super) fn encode(name: NameHash, fingerprint: u64, time: LogTime, kept: &KeptReply) -> Vec<u8> {
+        let (kind, version, reply) = match kept {
+            // The cast is lossless, because `MAX_KEPT_REPLY_BYTES` is below `LENGTH_MASK`.
+            KeptReply::Reply { bytes, version } if bytes.len() <= MAX_KEPT_REPLY_BYTES => {
+                (bytes.len() as u16, *version, &bytes[..])
+            }
+            KeptReply::Reply { .. } | KeptReply::Gone => (IS_GONE, None, &[][..]),
+            KeptReply::PreconditionFailed { version } => (HAS_FAILED, *version, &[][..]),
+        };
+        let kind = kind | version.map_or(0, |_| HAS_VERSION);
+        let (version, time) = (version.unwrap_or(0).to_le_bytes(), time.as_millis().to_le_bytes());
+        [&name.to_le_bytes()[..], &fingerprint.to_le_bytes(), &version, &time[..6], &kind.to_le_bytes(), reply].concat()
+    }
+
+    /// Splits an array of encoded receipts.
+    pub(super) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+            let reply;
+            (reply, bytes) = rest.split_at_checked((Self { head, reply: &[] }.kind() & LENGTH_MASK).into())?;
+            Some(Self { head, reply })
+        })
+    }
+
+    pub(super) fn name(self) -> NameHash {
+        u128::from(self.word(0)) | u128::from(self.word(1)) << 64
+    }
+
+    pub(super) fn fingerprint(self) -> u64 {
+        self.word(2)
+    }
+
+    /// The receipt expires a day after this time. If the caller has asked for a shorter time, this time is backdated.
+    pub(super) fn time(self) -> LogTime {
+        LogTime::from_millis(self.word(4) & ((1 << 48) - 1))
+    }
+
+    pub(super) fn kept(self) -> KeptReply {
+        let version = (self.kind() & HAS_VERSION != 0).then(|| self.word(3));
+        match self.kind() {
+            kind if kind & IS_GONE != 0 => KeptReply::Gone,
+            kind if kind & HAS_FAILED != 0 => KeptReply::PreconditionFailed { version },
+            _ => KeptReply::Reply { bytes: self.reply.into(), version },
+        }
+    }
+
+    pub(super) fn write(self, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(self.head);
+        bytes.extend_from_slice(self.reply);
+    }
+
+    fn write_without_reply(self, bytes: &mut Vec<u8>) {
+        bytes.extend(Self::encode(self.name(), self.fingerprint(), self.time(), &KeptReply::Gone));
+    }
+
+    fn kind(self) -> u16 {
+        (self.word(4) >> 48) as u16
+    }
+
+    fn word(self, index: usize) -> u64 {
+        u64::from_le_bytes(self.head.as_chunks().0[index])
+    }
+}
+
+impl Receipts {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.counts.is_empty()
+    }
+
+    /// Returns the keys that have receipts.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.counts.keys()
+    }
+
+    pub(crate) fn key_count(&self) -> usize {
+        self.counts.len()
+    }
+
+    /// Returns the number of a key's receipts, including expired ones that are still stored.
+    pub(crate) fn count(&self, key: &str) -> usize {
+        self.counts.get(key).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    /// Returns a receipt, even if it has expired.
+    pub(crate) fn find(&self, key: &str, name: NameHash) -> Option<Receipt<'_>> {
+        let (key, _) = self.counts.get_key_value(key)?;
+        let (_, page) = self.page_of(&PageId::new(key.clone(), name))?;
+        Receipt::all(&page.bytes).find(|receipt| receipt.name() == name)
+    }
+
+    /// Stores a receipt in place of any other with the same name. Also removes the receipts of its page that have
+    /// expired at `now`.
+    pub(crate) fn insert(&mut self, key: &str, receipt: Receipt<'_>, now: LogTime) {
+        self.replace(key, receipt.name(), Some(receipt), now);
+    }
+
+    pub(crate) fn remove(&mut self, key: &str, name: NameHash) {
+        self.replace(key, name, None, LogTime::default());
+    }
+
+    /// Returns the time of the receipt that expires first.
+    pub(crate) fn idle_since(&self) -> Option<LogTime> {
+        self.idle.get_min().map(|(since, _)| *since)
+    }
+
+    /// Returns the time of a key's receipt that expires first.
+    pub(crate) fn idle_since_of(&self, key: &str) -> Option<LogTime> {
+        self.idle.iter().find(|(_, id)| id.key.as_str() == key).map(|(since, _)| *since)
+    }
+
+    /// Removes the expired receipts of one page, if there are any.
+    pub(crate) fn forget_expired(&mut self, now: LogTime) {
+        let Some((_, id)) = self.idle.get_min().filter(|(since, _)| has_expired(*since, now)).cloned() else { return };
+        let Some(page) = self.pages.get(&id).cloned() else { return };
+        let live: Vec<_> = Receipt::all(&page.bytes).filter(|receipt| !has_expired(receipt.time(), now)).collect();
+        self.write(id, &live, u64::MAX);
+    }
+
+    /// Returns the pages in order. If `from` is given, begins with the page that has this position.
+    pub(super) fn pages(&self, from: Option<&PageId>) -> impl Iterator<Item = (&PageId, &Arc<[u8]>)> + use<'_> {
+        use std::ops::Bound::{Included, Unbounded};
+        let first = from.map(|from| self.page_of(from).map_or(from, |(id, _)| id).clone());
+        self.pages.range((first.map_or(Unbounded, Included), Unbounded)).map(|(id, page)| (id, &page.bytes))
+    }
+
+    /// Stores a page that [`Receipts::pages`] has returned, or removes the page if `bytes` is empty.
+    pub(super) fn put_page(&mut self, mut id: PageId, bytes: Arc<[u8]>) {
+        // Share the key's text with the key's other pages.
+        let known = self.counts.get_key_value(id.key.as_str()).map(|(key, count)| (key.clone(), *count));
+        let mut count;
+        (id.key, count) = known.unwrap_or((id.key, 0));
+        let oldest = Receipt::all(&bytes).map(Receipt::time).min();
+        let old = match oldest {
+            Some(oldest) => {
+                let page = Page { count: Receipt::all(&bytes).count(), oldest, bytes };
+                count += page.count;
+                self.memory_bytes += page.memory_bytes();
+                self.pages.insert(id.clone(), page)
+            }
+            None => self.pages.remove(&id),
+        };
+        count -= old.as_ref().map_or(0, |old| old.count);
+        self.memory_bytes -= old.as_ref().map_or(0, Page::memory_bytes);
+        update_index(&mut self.idle, &id, old.map(|old| old.oldest), oldest);
+        match count {
+            0 => self.counts.remove(&id.key),
+            count => self.counts.insert(id.key, count),
+        };
+    }
+
+    /// Returns the page that covers `position`, if its key has one.
+    fn page_of(&self, position: &PageId) -> Option<(&PageId, &Page)> {
+        self.pages.get_prev(position).filter(|(id, _)| id.key == position.key)
+    }
+
+    fn replace(&mut self, key: &str, name: NameHash, new: Option<Receipt<'_>>, now: LogTime) {
+        let key = self.counts.get_key_value(key).map_or_else(|| Key::new(key), |(key, _)| key.clone());
+        let position = PageId::new(key, name);
+        let (id, old) = match self.page_of(&position) {
+            Some((id, page)) => (id.clone(), page.bytes.clone()),
+            None => (PageId { lower: 0, ..position }, Arc::default()),
+        };
+        let mut receipts = Vec::with_capacity(MAX_PAGE_RECEIPTS + 1);
+        receipts.extend(Receipt::all(&old).filter(|other| other.name() != name && !has_expired(other.time(), now)));
+        receipts.extend(new);
+        if receipts.len() > MAX_PAGE_RECEIPTS {
+            let mut names: Vec<NameHash> = receipts.iter().map(|receipt| receipt.name()).collect();
+            let (_, &mut middle, _) = names.select_nth_unstable(receipts.len() / 2);
+            let upper: Vec<_> = receipts.extract_if(.., |receipt| receipt.name() >= middle).collect();
+            self.write(PageId { lower: middle, ..id.clone() }, &upper, u64::MAX);
+        }
+        let reply_bytes: u64 = receipts.iter().map(|receipt| receipt.reply.len() as u64).sum();
+        let allowed = if reply_bytes > MIN_PAGE_REPLY_BYTES { self.allowed_reply_bytes(&id) } else { u64::MAX };
+        self.write(id, &receipts, allowed);
+    }
+
+    /// Returns the total size of the replies that a page may keep. It is proportional to the page's range of hashes.
+    fn allowed_reply_bytes(&self, id: &PageId) -> u64 {
+        let next = self.pages.get_next(&PageId { lower: id.lower.saturating_add(1), ..id.clone() });
+        let upper = next.filter(|(next, _)| next.key == id.key).map_or(NameHash::MAX, |(next, _)| next.lower);
+        let share = ((upper - id.lower) >> 64) * u128::from(MAX_KEPT_BYTES_PER_KEY);
+        ((share >> 64) as u64).max(MIN_PAGE_REPLY_BYTES)
+    }
+
+    /// Replaces a page. Drops the oldest replies until the others have at most `allowed_reply_bytes`.
+    fn write(&mut self, id: PageId, receipts: &[Receipt<'_>], allowed_reply_bytes: u64) {
+        let mut reply_bytes: usize = receipts.iter().map(|receipt| receipt.reply.len()).sum();
+        let mut bytes = Vec::with_capacity(receipts.len() * HEAD_BYTES + reply_bytes);
+        for receipt in receipts {
+            if reply_bytes as u64 > allowed_reply_bytes && !receipt.reply.is_empty() {
+                reply_bytes -= receipt.reply.len();
+                receipt.write_without_reply(&mut bytes);
+            } else {
+                receipt.write(&mut bytes);
+            }
+        }
+        self.put_page(id, bytes.into());
+    }
+}
+
+impl Page {
+    fn memory_bytes(&self) -> u64 {
+        self.bytes.len() as u64 + PAGE_OVERHEAD_BYTES
+    }
+}
+
+/// Takes pages until they have about `max_bytes`. Returns each page with its key and its lower bound.
+pub(super) fn take_pages<'a>(
+    pages: &mut impl Iterator<Item = (&'a PageId, &'a Arc<[u8]>)>,
+    max_bytes: u64,
+) -> Vec<(Key, NameHash, Vec<u8>)> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while bytes < max_bytes
+        && let Some((id, page)) = pages.next()
+    {
+        bytes += (size_of::<PageId>() + id.key.as_str().len() + page.len()) as u64;
+        batch.push((id.key.clone(), id.lower, page.to_vec()));
+    }
+    batch
+}
