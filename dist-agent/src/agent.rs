@@ -22,7 +22,7 @@ pub(crate) mod timers;
 
 use std::time::Duration;
 
-use rafted_value::{LogTime, UpgradeError, Wire, encode};
+use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
 
 use crate::agent::effect::{Effect, EffectKind};
 use crate::agent::timers::{OnTick, tick_at, tick_begins};
@@ -61,6 +61,10 @@ pub trait Agent: Wire {
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
     /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
     const QUERY_VERSION: u32 = 1;
+    /// The version of the cluster's data formats (*forms*) that the module needs. Its commands are refused until an
+    /// upgrade has released these formats. Only built-in modules set this.
+    #[doc(hidden)]
+    const FORMS: u32 = Forms::FIRST;
     /// The type of commands, which can change an agent.
     type Command: Wire;
     /// The reply to a command.
@@ -100,6 +104,21 @@ pub trait Agent: Wire {
     fn handle_timeout_at(&self, moment: Moment, id: &AgentId) -> Outcome<Self, ()> {
         let _ = moment;
         self.handle_timeout(id)
+    }
+
+    /// Like [`Agent::handle_query`], but also receives the current time. The runtime calls this method, and its default
+    /// implementation calls `handle_query`.
+    fn handle_query_at(&self, moment: Moment, id: &AgentId, query: Self::Query) -> Self::Answer {
+        let _ = moment;
+        self.handle_query(id, query)
+    }
+
+    /// Returns the reason if `reply` means that the command was not valid. The command then changes nothing, and its
+    /// caller gets [`AgentError::Malformed`](crate::AgentError::Malformed) instead of the reply.
+    #[doc(hidden)]
+    fn invalid_command(reply: &Self::Reply) -> Option<&str> {
+        let _ = reply;
+        None
     }
 
     /// Decodes a command that was encoded for a different [`Agent::VERSION`]. Commands of earlier versions stay in the
@@ -175,6 +194,9 @@ pub struct Moment {
 }
 
 impl Moment {
+    /// The start of log time.
+    pub(crate) const ZERO: Self = Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1) };
+
     /// Creates a `Moment` for tests. In a running node, the runtime passes one to the handler. Log time is in
     /// milliseconds since 1970.
     pub fn new(log_time: LogTime, tick_interval: Duration) -> Self {
@@ -225,6 +247,8 @@ rafted_value::messages! {
         Set(S),
         /// The agent ends.
         Remove,
+        /// The state is unchanged, and the command does not count as run.
+        Refuse,
     }
 }
 
@@ -232,6 +256,15 @@ impl<S, R> Outcome<S, R> {
     /// Keeps the state. An agent that does not exist is not created.
     pub fn keep(reply: R) -> Self {
         Self { next: StateChange::Keep, reply, on_tick: OnTick::Keep, effects: Vec::new() }
+    }
+
+    /// Keeps the state, and does not count the command as run. Its idempotency key is not remembered, so the caller can
+    /// send the same request again later. Use this for a "not now", such as a limit that is reached.
+    ///
+    /// A refusal cannot have effects or set the timer, and hooks are not called for it. A command from another agent is
+    /// never sent again, so its refusal counts as [`Outcome::keep`].
+    pub fn refuse(reply: R) -> Self {
+        Self { next: StateChange::Refuse, reply, on_tick: OnTick::Keep, effects: Vec::new() }
     }
 
     /// Sets the next state. If the agent does not exist, it is created, unless its tenant (its *quota*) already has the
@@ -271,7 +304,7 @@ impl<S, R> Outcome<S, R> {
     /// does not exist. Use it in tests that run one command after the other.
     pub fn after(self, before: Option<S>) -> Option<S> {
         match self.next {
-            StateChange::Keep => before,
+            StateChange::Keep | StateChange::Refuse => before,
             StateChange::Set(state) => Some(state),
             StateChange::Remove => None,
         }

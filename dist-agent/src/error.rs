@@ -47,12 +47,12 @@ pub enum AgentError {
         /// The modules that are registered.
         known: Vec<String>,
     },
-    /// The module cannot read the command or query.
-    #[error("the module {module:?} does not understand the request: {reason}")]
+    /// The module cannot read the command or query, or finds it invalid. Nothing happened.
+    #[error("the request is not valid for the module {module:?}: {reason}")]
     Malformed {
         /// The module.
         module: String,
-        /// Why the module does not understand the request.
+        /// Why the request is not valid.
         reason: String,
     },
     /// The quota does not exist.

@@ -19,6 +19,7 @@ extern crate self as dist_agent;
 mod macros;
 #[cfg(feature = "node")]
 mod node;
+pub mod budget;
 mod builder;
 mod former_names;
 pub mod testing;

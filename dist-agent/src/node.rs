@@ -69,6 +69,7 @@ pub struct NodeBuilder {
     /// The function that starts the live workers. The function is not `Sync`, so the mutex is needed to make the
     /// builder `Sync`.
     begin: Mutex<Option<Begin>>,
+    has_built_in_modules: bool,
 }
 
 impl Node {
@@ -126,8 +127,10 @@ impl NodeBuilder {
         self
     }
 
-    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer.
-    pub fn built_in_modules(self) -> Self {
+    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer and budget. If your
+    /// program has its own module named `budget`, that module is used instead.
+    pub fn built_in_modules(mut self) -> Self {
+        self.has_built_in_modules = true;
         self.agent::<modules::Counter>()
             .agent::<modules::Register>()
             .agent::<modules::Log>()
@@ -150,7 +153,10 @@ impl NodeBuilder {
         program::main(self)
     }
 
-    fn parts(self) -> Result<(Arc<Registry>, Codecs, Option<Begin>), RegisterError> {
+    fn parts(mut self) -> Result<(Arc<Registry>, Codecs, Option<Begin>), RegisterError> {
+        if self.has_built_in_modules && !self.modules.has_name(<modules::Budget as crate::agent::Agent>::MODULE) {
+            self = self.agent::<modules::Budget>().show_state::<modules::Budget>();
+        }
         let begin = self.begin.into_inner();
         Ok((self.modules.build()?, self.codecs, begin))
     }

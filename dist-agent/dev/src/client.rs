@@ -211,6 +211,8 @@ impl<'a> Request<'a> {
             head = head.header("Idempotency-Key", key);
             if !is_reusable {
                 head = head.header("Idempotency-Keep-Ms", (deadline + KEPT_AFTER_CALL).as_millis().to_string());
+                // This key is never sent again after a refusal, so a delayed attempt must not run after one.
+                head = head.header("Idempotency-Refusals", "keep");
             }
         }
         self.headers.iter().fold(head, |head, (name, value)| head.header(*name, value))

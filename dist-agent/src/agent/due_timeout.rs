@@ -107,7 +107,7 @@ pub(super) fn store(
         .map_err(|_| "the agent has too many effects waiting".to_owned())?;
     let schedule = Schedule::after_timeout(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
-        StateChange::Keep => (cell.version, cell.state.clone(), cell.name, cell.form),
+        StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.name, cell.form),
         StateChange::Set(state) => (handled.version, Some(state), name, handled.form),
         StateChange::Remove => return Ok(cell.end_agent(outbox, ())),
     };

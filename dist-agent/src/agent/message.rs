@@ -39,6 +39,9 @@ pub(crate) const TIMEOUT_RETRY_AFTER: Duration = Duration::from_secs(10);
 /// introduced the limit on the size of states.
 pub(crate) const RETRIES_TIMEOUTS_SINCE: u32 = 4;
 
+/// Starting with this version of [`AgentCell`], a command that its handler refuses does not count as run.
+pub(crate) const REFUSES_SINCE: u32 = 4;
+
 /// The version of `SavedCell`, the format in which the first two releases of dist-agent stored an agent. Backups also
 /// use this format.
 pub(crate) const SAVED_VERSION: u32 = 3;
@@ -126,7 +129,7 @@ rafted_value::messages! {
         pub(crate) tick_millis: u64,
         /// The slot that the agent takes if it is created.
         pub(crate) grant: Option<SlotGrant>,
-        /// Set if another agent sent this command as an effect.
+        /// Set if another agent sent this command as an effect, or to [`Origin::FINAL`].
         pub(crate) origin: Option<Origin>,
         pub(crate) command: Vec<u8>,
     }
@@ -253,6 +256,12 @@ rafted_value::messages! {
         /// the state.
         Any,
     }
+}
+
+impl Origin {
+    /// Marks a caller's command that is never sent again after a refusal. The agent remembers a refusal of such a
+    /// command, as it does for an effect. In all other respects, the command is an ordinary one.
+    pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };
 }
 
 impl AgentCell {

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use rafted_value::{UpgradeError, encode_to_vec};
+use rafted_value::{Clock, LogTime, UpgradeError, encode_to_vec};
 use tokio::sync::Notify;
 
 use crate::agent::conversions::{
@@ -50,6 +50,8 @@ pub struct Registry {
     /// Records for each module when this node last found a stored state in an unexpected format.
     pub(crate) other_forms: Arc<ModuleEvents>,
     handler_limit: Arc<OnceLock<Duration>>,
+    /// The node's clock, from which queries get their time.
+    clock: Arc<OnceLock<Arc<dyn Clock>>>,
     /// The node's data directory, if the node has one. The directory contains a record of the state and message types
     /// of the programs that have run there. The flag is `true` if that record already listed all of this program's
     /// types when the node started.
@@ -230,6 +232,16 @@ impl Registry {
         self.handler_limit.get().copied().unwrap_or(DEFAULT_HANDLER_LIMIT)
     }
 
+    /// Sets the node's clock. Only the first call has an effect.
+    pub(crate) fn use_clock(&self, clock: Arc<dyn Clock>) {
+        self.clock.get_or_init(|| clock);
+    }
+
+    /// Returns the time for a query. `logged` is the time of the shard's last command, which may be long ago.
+    pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
+        self.clock.get().map_or(logged, |clock| clock.wall().max(logged))
+    }
+
     /// Sets the function that returns the newest version of a module that all nodes support.
     pub(crate) fn learn_versions_from(&self, in_use: VersionInUse) {
         *self.in_use.write() = Some(in_use);
@@ -286,6 +298,12 @@ impl RegistryBuilder {
         }
     }
 
+    /// Whether a module of this name is registered or retired.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_name(&self, module: &str) -> bool {
+        self.registry.module(module).is_some() || self.registry.is_retired(module)
+    }
+
     pub(crate) fn build(self) -> Result<Arc<Registry>, RegisterError> {
         self.error.map_or(Ok(Arc::new(self.registry)), Err)
     }
@@ -323,6 +341,8 @@ pub(crate) trait Module: Send + Sync {
     fn name(&self) -> &'static str;
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
+    /// The version of the cluster's data formats that the module needs.
+    fn forms(&self) -> u32;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
@@ -348,7 +368,13 @@ pub(crate) trait Module: Send + Sync {
     /// Whether the module can answer queries of `version`.
     fn answers(&self, version: u32) -> bool;
     /// Runs a query. The answer is encoded for the same version as the query.
-    fn query(&self, id: &AgentId, state: StoredState<'_>, query: (u32, &[u8])) -> Result<Vec<u8>, HandlerError>;
+    fn query(
+        &self,
+        moment: Moment,
+        id: &AgentId,
+        state: StoredState<'_>,
+        query: (u32, &[u8]),
+    ) -> Result<Vec<u8>, HandlerError>;
     /// Converts a query from the module's current format to the format of the earlier `version`.
     fn older_query(&self, version: u32, query: &[u8]) -> Option<Vec<u8>>;
     /// Converts an answer from the format of the earlier `version` to the module's current format.
@@ -394,6 +420,10 @@ impl<A: Agent> Module for TypedModule<A> {
         A::QUERY_VERSION
     }
 
+    fn forms(&self) -> u32 {
+        A::FORMS
+    }
+
     fn oldest(&self) -> u32 {
         oldest_read(A::VERSION, |version| read_command::<A>(version, &[]).map(drop))
     }
@@ -415,9 +445,11 @@ impl<A: Agent> Module for TypedModule<A> {
         let written = state.map_or(version, |state| state.version.max(version));
         let state = state.map(read::<A>).transpose()?;
         catch_panic(id, || {
-            encode_outcome(A::handle_command_at(moment, id, state.as_ref(), command), written, |reply| {
-                write_reply::<A>(version, reply)
-            })
+            let outcome = A::handle_command_at(moment, id, state.as_ref(), command);
+            match A::invalid_command(&outcome.reply) {
+                Some(reason) => Err(HandlerError::Malformed(reason.to_owned())),
+                None => encode_outcome(outcome, written, |reply| write_reply::<A>(version, reply)),
+            }
         })?
     }
 
@@ -447,13 +479,14 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn query(
         &self,
+        moment: Moment,
         id: &AgentId,
         state: StoredState<'_>,
         (version, query): (u32, &[u8]),
     ) -> Result<Vec<u8>, HandlerError> {
         let query = conversions::read_query::<A>(version, query)?;
         let state = read::<A>(state)?;
-        let answer = catch_panic(id, || state.handle_query(id, query))?;
+        let answer = catch_panic(id, || state.handle_query_at(moment, id, query))?;
         conversions::write_answer::<A>(version, &answer)
     }
 
@@ -509,6 +542,10 @@ fn encode_outcome<A: Agent, R>(
             StateChange::Set(bytes)
         }
         StateChange::Remove => StateChange::Remove,
+        StateChange::Refuse if outcome.effects.is_empty() && outcome.on_tick == OnTick::Keep => StateChange::Refuse,
+        StateChange::Refuse => {
+            return Err(failed("Outcome::refuse cannot have effects or set the timer: use Outcome::keep for that"));
+        }
     };
     let reply = write_reply(&outcome.reply)?;
     let effects = outcome.effects.into_iter().map(|effect| effect.0).collect::<Result<_, _>>();

@@ -25,7 +25,7 @@ pub(super) fn make(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
     if old.len() < MIN_BYTES || new.len() < MIN_BYTES {
         return None;
     }
-    let begin = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let begin = common_prefix(old, new);
     let mut rest = new[begin..].to_vec();
     subtract(&mut rest, &old[begin..]);
     let mut patch = vec![0; HEAD_BYTES + get_maximum_output_size(rest.len())];
@@ -52,6 +52,14 @@ pub(super) fn apply(old: &[u8], patch: &[u8], max_bytes: usize) -> Option<Vec<u8
     }
     add(&mut new[begin..], &old[begin..]);
     Some(new)
+}
+
+/// Returns the length of the common prefix. Compares whole blocks first, which is many times faster than single bytes.
+fn common_prefix(old: &[u8], new: &[u8]) -> usize {
+    const BLOCK_BYTES: usize = 64;
+    let blocks = old.as_chunks::<BLOCK_BYTES>().0.iter().zip(new.as_chunks::<BLOCK_BYTES>().0);
+    let equal = BLOCK_BYTES * blocks.take_while(|(old, new)| old == new).count();
+    equal + old[equal..].iter().zip(&new[equal..]).take_while(|(old, new)| old == new).count()
 }
 
 fn subtract(rest: &mut [u8], old: &[u8]) {

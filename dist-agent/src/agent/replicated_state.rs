@@ -164,7 +164,11 @@ impl KeyedValue for AgentCell {
             return AgentAnswer::OtherVersion { known: module.query_version() };
         }
         let Some(state) = self.stored() else { return AgentAnswer::NotFound { newer: false } };
-        match module.query(&id, state, (query.version, &query.query)) {
+        let mut moment = self.moment(context);
+        if let Some(registry) = context.environment::<Registry>() {
+            moment.log_time = registry.query_time(moment.log_time);
+        }
+        match module.query(moment, &id, state, (query.version, &query.query)) {
             Ok(answer) => AgentAnswer::Answer(answer),
             Err(HandlerError::Malformed(reason)) => AgentAnswer::Malformed(reason),
             Err(error) => {

@@ -11,8 +11,8 @@ use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
 use super::message::{
-    Activation, AgentCell, AgentReply, Decision, MAX_STATE_BYTES, RETRIES_TIMEOUTS_SINCE, Refusal, StateName,
-    UserCommand,
+    Activation, AgentCell, AgentReply, Decision, MAX_STATE_BYTES, REFUSES_SINCE, RETRIES_TIMEOUTS_SINCE, Refusal,
+    StateName, UserCommand,
 };
 use super::module_registry::{HandlerOutcome, Module, Registry};
 use super::outbox::{Outbox, OutboxFull};
@@ -116,6 +116,12 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
+    // Count a refusal as run in two cases. A command with an origin is never sent again on purpose, so a delayed copy of
+    // it must not run later. And replicas with an earlier release of dist-agent remember every command.
+    if handled.next == StateChange::Refuse {
+        let ran = command.origin.is_some() || written_version(context) < REFUSES_SINCE;
+        return Outcome { ran, ..Outcome::keep(AgentReply::Ran { reply: handled.reply, activated: false }) };
+    }
     if let Some(reason) = too_large(context, known.and_then(AgentCell::stored), &handled) {
         return Outcome::keep(AgentReply::Failed(reason));
     }
@@ -175,6 +181,7 @@ pub(crate) fn change(
     let counted = cell.schedule.rescaled(cell.tick_interval(), Duration::from_millis(tick_millis));
     let schedule = counted.after_command(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
+        StateChange::Refuse => return Outcome::keep(reply),
         StateChange::Keep if schedule == cell.schedule && outbox == cell.outbox => return Outcome::keep(reply),
         StateChange::Keep if cell.state.is_none() => return cell.end_agent(outbox, reply),
         StateChange::Keep => (cell.version, cell.state.clone(), cell.name, cell.form),
@@ -194,7 +201,7 @@ pub(crate) fn activate(
 ) -> Outcome<AgentCell, AgentReply> {
     let state = match handled.next {
         StateChange::Set(state) => Some(state),
-        StateChange::Keep | StateChange::Remove => None,
+        StateChange::Keep | StateChange::Remove | StateChange::Refuse => None,
     };
     if state.is_none() && outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty()) {
         return Outcome::keep(AgentReply::Ran { reply: handled.reply, activated: false });

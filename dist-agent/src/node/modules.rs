@@ -1,10 +1,13 @@
-//! The modules (agent types) that are built into the program `dist-agent`: counter, register, log, lease and timer.
+//! The modules (agent types) that are built into the program `dist-agent`: counter, register, log, lease, timer and
+//! [budget](crate::budget).
+//!
 //! Leases and timers measure time in *ticks*, which last one second by default.
 
 use rafted_value::LogTime;
 
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome};
+pub use crate::budget::Budget;
 use crate::id::AgentId;
 pub use crate::node::json::Json;
 

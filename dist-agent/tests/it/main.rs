@@ -8,6 +8,7 @@ mod agents_in_process;
 mod agents_that_move;
 mod backup_over_http;
 mod bad_starts;
+mod budgets;
 mod built_nodes;
 mod clients_in_process;
 mod clients_over_http;

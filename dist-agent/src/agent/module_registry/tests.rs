@@ -114,7 +114,8 @@ fn commands_and_queries_go_through_bytes() {
     assert_eq!(decode::<i64>(&handled.reply).unwrap(), 7);
     let registry = registry();
     let stored = StoredState { version: 1, form: 0, bytes: &state };
-    let answer = registry.module("sum").unwrap().query(&id(), stored, (1, &encode(&()).unwrap())).unwrap();
+    let answer =
+        registry.module("sum").unwrap().query(Moment::ZERO, &id(), stored, (1, &encode(&()).unwrap())).unwrap();
     assert_eq!(decode::<i64>(&answer).unwrap(), 3);
 }
 

@@ -48,7 +48,7 @@ impl Harness {
 
     fn put(&mut self, next: StateChange<Vec<u8>>) {
         match next {
-            StateChange::Keep => {}
+            StateChange::Keep | StateChange::Refuse => {}
             StateChange::Set(state) => self.state = Some(state),
             StateChange::Remove => self.state = None,
         }
@@ -61,7 +61,7 @@ impl Harness {
         let query = codec.query(query.to_string().as_bytes(), Integers::Exact).unwrap();
         let module = self.registry.module(self.id.module()).unwrap();
         let answer = module
-            .query(&self.id, StoredState { version: 1, form: 0, bytes }, (module.query_version(), &query))
+            .query(Moment::ZERO, &self.id, StoredState { version: 1, form: 0, bytes }, (module.query_version(), &query))
             .unwrap();
         serde_json::from_str(&codec.answer(&answer).unwrap()).unwrap()
     }

@@ -1,0 +1,303 @@
+//! Typed requests to a budget. Each request is a builder, which sends the request when you await it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rafted_value::{BoxFuture, LogTime};
+
+use super::messages::{
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Reserve, Settle, Take, Units,
+    Usage, by_name, millis,
+};
+use super::state::Budget;
+use crate::agents::{AgentHandle, Agents};
+use crate::config::DEFAULT_TIMEOUT;
+use crate::error::{AgentError, IdempotencyKey};
+use crate::id::IdError;
+
+/// A handle to one budget, which does not have to exist. Clones are cheap.
+#[derive(Debug, Clone)]
+pub struct BudgetHandle {
+    agent: AgentHandle<Budget>,
+}
+
+/// A handle to a hold: units that are reserved under a name. Dropping the handle sends nothing, so the hold then stays
+/// open until its time ends. Clones are cheap.
+#[derive(Debug, Clone)]
+pub struct Hold {
+    budget: BudgetHandle,
+    name: Arc<str>,
+    /// Whether this process has begun to settle or release the hold.
+    is_closed: Arc<AtomicBool>,
+}
+
+/// The result of [`BudgetHandle::take`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Taken {
+    /// The units that the named limits have left.
+    pub left: Left,
+}
+
+/// The error of a request to a budget.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum BudgetError {
+    /// A limit has too few units, so nothing was taken or reserved.
+    #[error("the limit {limit:?} is reached: {}", remedy(*retry_after))]
+    #[non_exhaustive]
+    LimitReached {
+        /// The limit that needs the longest wait.
+        limit: String,
+        /// The time after which the request fits, unless other callers take the units first. `None` if waiting does not
+        /// help.
+        retry_after: Option<Duration>,
+    },
+    /// The hold was not extended, because it is not open.
+    #[error("the hold {hold:?} has ended: reserve its units again")]
+    #[non_exhaustive]
+    HoldEnded {
+        /// The name of the hold.
+        hold: String,
+    },
+    /// The request failed. An unknown limit, or more units than a limit can ever have, is [`AgentError::Malformed`].
+    #[error(transparent)]
+    Agent(#[from] AgentError),
+}
+
+fn remedy(retry_after: Option<Duration>) -> String {
+    retry_after.map_or_else(|| "raise it, or add units".to_owned(), |time| format!("retry in {time:?}"))
+}
+
+/// A request to a budget, which is sent when it is awaited.
+#[must_use = "a request is sent when it is awaited"]
+pub struct BudgetRequest<T> {
+    budget: BudgetHandle,
+    kind: Kind<T>,
+    key: Option<IdempotencyKey>,
+    timeout: Duration,
+}
+
+/// A command or query, with the function that extracts its result. The function returns `None` for an unexpected reply.
+enum Kind<T> {
+    Command(BudgetCommand, Box<dyn FnOnce(BudgetReply) -> Option<T> + Send>),
+    Query(BudgetQuery, fn(BudgetAnswer) -> Option<T>),
+}
+
+impl Agents {
+    /// Returns a handle to the [budget](crate::budget) with this quota and key. The nodes need the module [`Budget`].
+    pub fn budget(&self, quota: &str, key: &str) -> Result<BudgetHandle, IdError> {
+        Ok(BudgetHandle { agent: self.agent(quota, key)? })
+    }
+}
+
+impl BudgetHandle {
+    /// The budget as an ordinary agent, which you can watch or end.
+    pub fn agent(&self) -> &AgentHandle<Budget> {
+        &self.agent
+    }
+
+    /// Creates or changes limits. A changed limit keeps its used, held and added units.
+    pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
+        self.command(BudgetCommand::Set(by_name(limits)), left)
+    }
+
+    /// Uses units of all named limits. If a limit has too few, uses nothing and returns [`BudgetError::LimitReached`].
+    pub fn take(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Taken> {
+        self.command(BudgetCommand::Take(Take::new(units)), |reply| left(reply).map(|left| Taken { left }))
+    }
+
+    /// Holds units of all named limits for `time`. If a limit has too few, holds nothing and returns
+    /// [`BudgetError::LimitReached`]. Give each hold its own name, such as the id of a request.
+    pub fn reserve(
+        &self,
+        hold: &str,
+        units: impl IntoIterator<Item = (impl Into<String>, u64)>,
+        time: Duration,
+    ) -> BudgetRequest<Hold> {
+        let (command, hold) = (BudgetCommand::Reserve(Reserve::new(hold, units, time)), self.hold(hold));
+        self.command(command, |reply| left(reply).map(|_| hold))
+    }
+
+    /// Returns a handle to a hold that was reserved earlier, perhaps by another process.
+    pub fn hold(&self, name: &str) -> Hold {
+        Hold { budget: self.clone(), name: name.into(), is_closed: Arc::default() }
+    }
+
+    /// Counts units as used that were not reserved, even if fewer are left.
+    pub fn charge(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
+        self.command(BudgetCommand::Settle(Settle::new(None, units)), left)
+    }
+
+    /// Adds units on top of limits. They are spent after a limit's own units, and do not expire.
+    pub fn add(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
+        self.command(BudgetCommand::Add(by_name(units)), left)
+    }
+
+    /// Removes limits. The budget ends with its last limit.
+    pub fn drop_limits(&self, names: impl IntoIterator<Item = impl Into<String>>) -> BudgetRequest<()> {
+        self.command(BudgetCommand::Drop(names.into_iter().map(Into::into).collect()), |reply| left(reply).map(drop))
+    }
+
+    /// Reads the use of each limit.
+    pub fn usage(&self) -> BudgetRequest<BTreeMap<String, Usage>> {
+        let read = |answer| if let BudgetAnswer::Usage(usage) = answer { Some(usage) } else { None };
+        self.request(Kind::Query(BudgetQuery::Usage, read))
+    }
+
+    /// Reads a page of the open holds. Pass `None` for the first page, and [`HoldPage::next`] for each further page.
+    pub fn holds(&self, after: Option<&str>) -> BudgetRequest<HoldPage> {
+        let read = |answer| if let BudgetAnswer::Holds(page) = answer { Some(page) } else { None };
+        self.request(Kind::Query(BudgetQuery::Holds { after: after.map(str::to_owned) }, read))
+    }
+
+    fn command<T>(
+        &self,
+        command: BudgetCommand,
+        read: impl FnOnce(BudgetReply) -> Option<T> + Send + 'static,
+    ) -> BudgetRequest<T> {
+        self.request(Kind::Command(command, Box::new(read)))
+    }
+
+    fn request<T>(&self, kind: Kind<T>) -> BudgetRequest<T> {
+        BudgetRequest { budget: self.clone(), kind, key: None, timeout: DEFAULT_TIMEOUT }
+    }
+}
+
+fn left(reply: BudgetReply) -> Option<Left> {
+    use BudgetReply::{Changed, Released, Reserved, Settled, Taken};
+    match reply {
+        Changed { left } | Taken { left } | Reserved { left } | Settled { left } | Released { left } => Some(left),
+        _ => None,
+    }
+}
+
+impl Hold {
+    /// The name of the hold.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Runs `work`, and then ends the hold unless `work` has settled or released it. If `work` fails, nothing is
+    /// charged. If it succeeds, the reserved units are charged. If it panics or is cancelled, the hold stays open until
+    /// its time ends.
+    pub async fn run<T, E: From<BudgetError>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        let result = work.await;
+        match &result {
+            _ if self.is_closed.load(Ordering::Relaxed) => {}
+            Ok(_) => drop(self.settle(Units::new()).await?),
+            // Return the error of `work` even if the release fails. The hold then ends when its time ends.
+            Err(_) => drop(self.release().await),
+        }
+        result
+    }
+
+    /// Charges the units that were really used, and ends the hold. The hold's other limits are charged as reserved. The
+    /// units count even if the hold's time has ended, or if they exceed a limit.
+    pub fn settle(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
+        self.is_closed.store(true, Ordering::Relaxed);
+        self.budget.command(BudgetCommand::Settle(Settle::new(Some(&self.name), units)), left)
+    }
+
+    /// Ends the hold, and charges nothing.
+    pub fn release(&self) -> BudgetRequest<Left> {
+        self.is_closed.store(true, Ordering::Relaxed);
+        self.budget.command(BudgetCommand::Release { hold: self.name.to_string() }, left)
+    }
+
+    /// Makes the hold end after `time` from now, and returns that end. If the hold is no longer open, returns
+    /// [`BudgetError::HoldEnded`].
+    pub fn extend(&self, time: Duration) -> BudgetRequest<LogTime> {
+        let command = BudgetCommand::Extend { hold: self.name.to_string(), for_ms: millis(time) };
+        self.budget.command(command, |reply| match reply {
+            BudgetReply::Extended { ends_at_ms } => Some(LogTime::from_millis(ends_at_ms)),
+            _ => None,
+        })
+    }
+}
+
+impl<T> BudgetRequest<T> {
+    /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets an idempotency key, so that a command runs only once even if it is sent again. A refusal is not remembered.
+    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
+        self.key = Some(key);
+        self
+    }
+
+    fn with_limits(mut self, given: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
+        if let Kind::Command(
+            BudgetCommand::Take(Take { limits, .. }) | BudgetCommand::Reserve(Reserve { limits, .. }),
+            _,
+        ) = &mut self.kind
+        {
+            *limits = by_name(given);
+        }
+        self
+    }
+
+    async fn run(self) -> Result<T, BudgetError> {
+        let result = match self.kind {
+            Kind::Query(query, read) => read(self.budget.agent.query(query).timeout(self.timeout).await?),
+            Kind::Command(command, read) => {
+                let mut request = self.budget.agent.command(command).timeout(self.timeout);
+                if let Some(key) = self.key {
+                    request = request.idempotency(key);
+                }
+                match request.await? {
+                    BudgetReply::Refused { limit, retry_after_ms } => {
+                        let retry_after = retry_after_ms.map(Duration::from_millis);
+                        return Err(BudgetError::LimitReached { limit, retry_after });
+                    }
+                    BudgetReply::Ended { hold } => return Err(BudgetError::HoldEnded { hold }),
+                    reply => read(reply),
+                }
+            }
+        };
+        let reason = || "the budget's reply does not match the request".to_owned();
+        result.ok_or_else(|| AgentError::Unknown { reason: reason() }.into())
+    }
+}
+
+impl BudgetRequest<Taken> {
+    /// Creates these limits first, unless they exist. With this, a budget needs no `set` before its first use.
+    pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
+        self.with_limits(limits)
+    }
+}
+
+impl BudgetRequest<Hold> {
+    /// Creates these limits first, unless they exist. With this, a budget needs no `set` before its first use.
+    pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
+        self.with_limits(limits)
+    }
+
+    /// Sets the fate of the units if the hold's time ends. The default is [`AtEnd::Return`].
+    pub fn at_end(mut self, at_end: AtEnd) -> Self {
+        if let Kind::Command(BudgetCommand::Reserve(reserve), _) = &mut self.kind {
+            reserve.at_end = at_end;
+        }
+        self
+    }
+}
+
+impl<T: Send + 'static> IntoFuture for BudgetRequest<T> {
+    type Output = Result<T, BudgetError>;
+    type IntoFuture = BoxFuture<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl<T> std::fmt::Debug for BudgetRequest<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BudgetRequest").field("budget", &self.budget).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,195 @@
+//! The holds of a budget, stored as one array of bytes. Each command decodes and encodes the agent's whole state. A
+//! list of structs would need several allocations for each hold, while an array is only copied. New holds are appended,
+//! and a hold that ends changes in place. So the difference between two states, which goes into the log, is short.
+//!
+//! ```text
+//!   record:  stage (1) | time (8) | length of name (1) | number of shares (1) | name | shares
+//!   share:   position of the limit in the budget (2) | units (8)
+//! ```
+//!
+//! A record stays for a while after its hold has ended. With it, a late or repeated `settle` corrects the hold's charge
+//! instead of adding a second one.
+
+use std::ops::Range;
+
+use super::messages::AtEnd;
+
+const HEAD_BYTES: usize = 11;
+const SHARE_BYTES: usize = 10;
+
+/// The number of settled or released holds that a budget remembers at least.
+pub(super) const KEPT_SETTLED: usize = 16;
+
+/// The number of timed-out holds that a budget remembers at least, for up to [`KEPT_MILLIS`].
+pub(super) const KEPT_TIMED_OUT: usize = 1_000;
+
+/// How long an ended hold is remembered, unless later holds displace it.
+pub(super) const KEPT_MILLIS: u64 = 24 * 60 * 60 * 1_000;
+
+rafted_value::messages! {
+    /// The open holds of a budget, and those that have ended recently.
+    #[derive(Default)]
+    pub(super) struct Holds { records: Vec<u8> }
+}
+
+/// The stage of a hold.
+///
+/// ```text
+///   Open --- its time ends ---> TimedOut --- settle, release ---> Settled
+///     '--------------------- settle, release ------------------------^
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The shares are held.
+    Open(AtEnd),
+    /// The shares are the units that were held. They were returned or charged.
+    TimedOut(AtEnd),
+    /// The shares are the units that were charged.
+    Settled,
+}
+
+/// The stages, in the order of the numbers by which they are stored.
+const STAGES: [Stage; 5] = [
+    Stage::Open(AtEnd::Return),
+    Stage::Open(AtEnd::Charge),
+    Stage::TimedOut(AtEnd::Return),
+    Stage::TimedOut(AtEnd::Charge),
+    Stage::Settled,
+];
+
+/// The position of a limit in the budget, and a number of its units.
+pub(super) type Share = (usize, u64);
+
+/// One hold, as a view into the array.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Record<'a> {
+    start: usize,
+    pub(super) stage: Stage,
+    /// When the hold ends, or has ended.
+    pub(super) time: u64,
+    pub(super) name: &'a [u8],
+    shares: &'a [u8],
+}
+
+/// A copy of one hold, which can be changed and stored again.
+#[derive(Debug, Clone)]
+pub(super) struct StoredHold {
+    /// The bytes of the record that this hold replaces.
+    place: Range<usize>,
+    pub(super) stage: Stage,
+    /// When the hold ends, or has ended.
+    pub(super) time: u64,
+    name: Vec<u8>,
+    pub(super) shares: Vec<Share>,
+}
+
+impl<'a> Record<'a> {
+    pub(super) fn shares(&self) -> impl Iterator<Item = Share> + use<'a> {
+        let (shares, _) = self.shares.as_chunks::<SHARE_BYTES>();
+        shares
+            .iter()
+            .map(|&[low, high, units @ ..]| (u16::from_le_bytes([low, high]).into(), u64::from_le_bytes(units)))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.stage, Stage::Open(_))
+    }
+
+    pub(super) fn copy(&self) -> StoredHold {
+        let Self { stage, time, name, .. } = *self;
+        StoredHold { place: self.place(), stage, time, name: name.to_vec(), shares: self.shares().collect() }
+    }
+
+    fn place(&self) -> Range<usize> {
+        self.start..self.start + HEAD_BYTES + self.name.len() + self.shares.len()
+    }
+}
+
+impl StoredHold {
+    /// The casts are lossless, because a budget limits the length of names, and the numbers of limits and shares.
+    fn write(&self, bytes: &mut Vec<u8>) {
+        bytes.push(STAGES.iter().position(|stage| *stage == self.stage).unwrap_or_default() as u8);
+        bytes.extend(self.time.to_le_bytes());
+        bytes.extend([self.name.len() as u8, self.shares.len() as u8]);
+        bytes.extend(&self.name);
+        for (limit, units) in &self.shares {
+            bytes.extend((*limit as u16).to_le_bytes());
+            bytes.extend(units.to_le_bytes());
+        }
+    }
+}
+
+impl Holds {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Record<'_>> {
+        let mut rest = &self.records[..];
+        std::iter::from_fn(move || {
+            let start = self.records.len() - rest.len();
+            let (&[stage, time @ .., name_bytes, shares], tail) = rest.split_first_chunk::<HEAD_BYTES>()?;
+            let (name, tail) = tail.split_at_checked(name_bytes.into())?;
+            let (shares, tail) = tail.split_at_checked(usize::from(shares) * SHARE_BYTES)?;
+            rest = tail;
+            Some(Record {
+                start,
+                stage: *STAGES.get(usize::from(stage))?,
+                time: u64::from_le_bytes(time),
+                name,
+                shares,
+            })
+        })
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<StoredHold> {
+        self.iter().find(|record| record.name == name.as_bytes()).map(|record| record.copy())
+    }
+
+    /// Returns a hold without shares, which [`Holds::store`] will append.
+    pub(super) fn draft(&self, name: &str, stage: Stage, time: u64) -> StoredHold {
+        let end = self.records.len();
+        StoredHold { place: end..end, stage, time, name: name.into(), shares: Vec::new() }
+    }
+
+    /// Stores a hold in its place. If this changes the length of the record, all other copies become invalid.
+    pub(super) fn store(&mut self, hold: &StoredHold) {
+        let mut bytes = Vec::new();
+        hold.write(&mut bytes);
+        self.records.splice(hold.place.clone(), bytes);
+    }
+
+    /// Removes the shares of the limits at `positions`, which are sorted. Each later limit moves up to close the gaps.
+    pub(super) fn remove_limits(&mut self, positions: &[usize]) {
+        let mut records = Vec::with_capacity(self.records.len());
+        for record in self.iter() {
+            let moved = |(limit, units): Share| Some((limit - positions.binary_search(&limit).err()?, units));
+            let shares = record.shares().filter_map(moved).collect();
+            StoredHold { shares, ..record.copy() }.write(&mut records);
+        }
+        self.records = records;
+    }
+
+    /// Forgets old holds that have ended. This moves most other records, and so puts the whole state into the log. To
+    /// do that rarely, the function waits until about twice as many holds have ended as must be remembered.
+    pub(super) fn forget_old(&mut self, now: u64) {
+        let (mut open, mut timed_out, mut settled, mut has_stale) = (0, 0, 0, false);
+        for record in self.iter() {
+            match record.stage {
+                Stage::Open(_) => open += 1,
+                Stage::TimedOut(_) => timed_out += 1,
+                Stage::Settled => settled += 1,
+            }
+            has_stale |= record.time.saturating_add(2 * KEPT_MILLIS) < now;
+        }
+        if settled < 2 * KEPT_SETTLED + open / 16 && timed_out < 2 * KEPT_TIMED_OUT && !has_stale {
+            return;
+        }
+        let mut newest_first: Vec<Record<'_>> = self.iter().filter(|record| !record.is_open()).collect();
+        newest_first.sort_unstable_by_key(|record| std::cmp::Reverse((record.time, record.start)));
+        let (settled, timed_out): (Vec<_>, Vec<_>) =
+            newest_first.into_iter().partition(|record| record.stage == Stage::Settled);
+        let ended = settled.into_iter().take(KEPT_SETTLED).chain(timed_out.into_iter().take(KEPT_TIMED_OUT));
+        let ended = ended.filter(|record| now <= record.time.saturating_add(KEPT_MILLIS));
+        let kept = self.iter().filter(Record::is_open).chain(ended);
+        let mut records = Vec::with_capacity(self.records.len());
+        kept.for_each(|record| records.extend_from_slice(&self.records[record.place()]));
+        self.records = records;
+    }
+}

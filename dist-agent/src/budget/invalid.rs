@@ -1,0 +1,84 @@
+//! The bounds of a budget, and the reasons why a command is not valid. With these bounds, the largest budget stays
+//! below the size limit of an agent's state.
+
+use std::time::Duration;
+
+use super::messages::{Limit, millis};
+
+/// The maximum number of limits in a budget.
+pub const MAX_LIMITS: usize = 1_000;
+
+/// The maximum number of open holds in a budget.
+pub const MAX_HOLDS: usize = 10_000;
+
+/// The maximum number of limits that one hold covers.
+pub const MAX_LIMITS_PER_HOLD: usize = 32;
+
+/// The maximum length of the name of a limit or hold, in bytes.
+pub const MAX_NAME_BYTES: usize = 128;
+
+/// The maximum number of units in a limit or command. JavaScript represents all integers up to this one exactly.
+pub const MAX_UNITS: u64 = (1 << 53) - 1;
+
+/// The maximum time of a hold, a rate or a window.
+pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+
+/// The number of names that the error for an unknown limit lists.
+pub(super) const MAX_LISTED_NAMES: usize = 10;
+
+/// Why a command is not valid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Invalid {
+    #[error("the name of a {kind} has {bytes} bytes, but 1 to {MAX_NAME_BYTES} are allowed")]
+    Name { kind: &'static str, bytes: usize },
+    #[error("{units} units were given for {limit:?}, but at most {MAX_UNITS} are allowed")]
+    Units { limit: String, units: u64 },
+    #[error("{field} is {given}, but must be from 1 to {} (366 days)", millis(MAX_TIME))]
+    Time { field: &'static str, given: u64 },
+    #[error("the limit {limit:?} has both every_ms and resets: give only one of them")]
+    TwoRefills { limit: String },
+    #[error("the limit {limit:?} has a window without a length: add every_ms")]
+    NoLength { limit: String },
+    #[error("the command names no limit: name at least one, with its units")]
+    NoLimit,
+    #[error("there is no limit {limit:?}, and the budget has {known}: create it with `set`, or send it in `limits`")]
+    UnknownLimit { limit: String, known: String },
+    #[error("{asked} units of {limit:?} were requested, but it never has more than {most}: take fewer, or raise it")]
+    NeverEnough { limit: String, asked: u64, most: u64 },
+    #[error("the budget would have more than {MAX_LIMITS} limits: drop some, or use several budgets")]
+    TooManyLimits,
+    #[error("the hold would cover {given} limits, but at most {MAX_LIMITS_PER_HOLD} are allowed")]
+    HoldTooWide { given: usize },
+    #[error(
+        "the budget has {MAX_HOLDS} open holds, which is the maximum: settle or release some, or use several budgets"
+    )]
+    TooManyHolds,
+    #[error("the hold {hold:?} is open with other units: choose another name, or release the hold first")]
+    HoldInUse { hold: String },
+}
+
+pub(super) fn check_name(kind: &'static str, name: &str) -> Result<(), Invalid> {
+    match name.len() {
+        1..=MAX_NAME_BYTES => Ok(()),
+        bytes => Err(Invalid::Name { kind, bytes }),
+    }
+}
+
+pub(super) fn check_units(limit: &str, units: u64) -> Result<(), Invalid> {
+    if units > MAX_UNITS { Err(Invalid::Units { limit: limit.to_owned(), units }) } else { Ok(()) }
+}
+
+pub(super) fn check_time(field: &'static str, given: u64) -> Result<(), Invalid> {
+    if (1..=millis(MAX_TIME)).contains(&given) { Ok(()) } else { Err(Invalid::Time { field, given }) }
+}
+
+pub(super) fn check_limit(name: &str, limit: &Limit) -> Result<(), Invalid> {
+    check_name("limit", name)?;
+    check_units(name, limit.units)?;
+    match (limit.every_ms, limit.window, limit.resets) {
+        (Some(_), _, Some(_)) => Err(Invalid::TwoRefills { limit: name.to_owned() }),
+        (Some(every), ..) => check_time("every_ms", every),
+        (None, Some(_), _) => Err(Invalid::NoLength { limit: name.to_owned() }),
+        (None, None, _) => Ok(()),
+    }
+}

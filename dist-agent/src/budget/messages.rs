@@ -1,0 +1,329 @@
+//! The commands, replies, queries and answers of a budget. Times are milliseconds, and points in time count from 1970.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use quota::{Period, Refill, Rule};
+
+/// Numbers of units, by the name of their limit.
+pub type Units = BTreeMap<String, u64>;
+
+/// Limits by name.
+pub type Limits = BTreeMap<String, Limit>;
+
+/// The units that are left, by the name of their limit. A number is negative if more units were used than allowed.
+pub type Left = BTreeMap<String, i64>;
+
+crate::messages! {
+    /// The definition of a limit.
+    #[derive(Copy, Eq)]
+    #[non_exhaustive]
+    pub struct Limit {
+        /// The number of units.
+        pub units: u64,
+        /// The time in which all units come back.
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
+        pub every_ms: Option<u64>,
+        /// How the units come back within `every_ms`. `None` means that they come back at a constant rate.
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
+        pub window: Option<Window>,
+        /// The period of the calendar after which all units come back.
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
+        pub resets: Option<Resets>,
+    }
+
+    /// A kind of time window.
+    #[derive(Copy, Eq)]
+    #[non_exhaustive]
+    pub enum Window {
+        /// The first use opens a window, and all units come back when it ends.
+        Fixed,
+    }
+
+    /// When all units of a limit come back, in UTC.
+    #[derive(Copy, Eq)]
+    #[non_exhaustive]
+    pub enum Resets {
+        /// At each full hour.
+        Hourly,
+        /// At midnight.
+        Daily,
+        /// At the start of Monday.
+        Weekly,
+        /// At the start of each month.
+        Monthly,
+        /// At the start of each year.
+        Yearly,
+    }
+
+    /// The fate of a hold's units if its time ends before it is settled or released.
+    #[derive(Copy, Eq, Default)]
+    #[non_exhaustive]
+    pub enum AtEnd {
+        /// The units are free again.
+        #[default]
+        Return,
+        /// The units count as used.
+        Charge,
+    }
+
+    /// A command of a budget.
+    #[non_exhaustive]
+    pub enum BudgetCommand {
+        /// Creates or changes limits. A changed limit keeps its used, held and added units.
+        Set(Limits),
+        /// Uses units, if all named limits have enough.
+        Take(Take),
+        /// Holds units for a while, if all named limits have enough.
+        Reserve(Reserve),
+        /// Counts units as used, even if fewer are left, and ends their hold.
+        Settle(Settle),
+        /// Makes an open hold end later or earlier.
+        Extend {
+            /// The name of the hold.
+            hold: String,
+            /// The time from now until the hold ends.
+            for_ms: u64,
+        },
+        /// Ends a hold, and charges nothing.
+        Release {
+            /// The name of the hold.
+            hold: String,
+        },
+        /// Adds units on top of limits. They are spent after a limit's own units, and do not expire.
+        Add(Units),
+        /// Removes limits. The agent ends with its last limit.
+        Drop(Vec<String>),
+    }
+
+    /// The arguments of [`BudgetCommand::Take`].
+    #[derive(Default)]
+    #[non_exhaustive]
+    #[cfg_attr(feature = "node", serde(try_from = "super::json::Members"))]
+    pub struct Take {
+        /// The units to use.
+        pub units: Units,
+        /// Limits to create first, unless they exist.
+        pub limits: Limits,
+    }
+
+    /// The arguments of [`BudgetCommand::Reserve`].
+    #[non_exhaustive]
+    pub struct Reserve {
+        /// The name of the hold. If this hold is open and has the same units, it is renewed.
+        pub hold: String,
+        /// The units to hold.
+        pub units: Units,
+        /// The time from now until the hold ends.
+        pub for_ms: u64,
+        /// The fate of the units if that time ends.
+        #[cfg_attr(feature = "node", serde(default))]
+        pub at_end: AtEnd,
+        /// Limits to create first, unless they exist.
+        #[cfg_attr(feature = "node", serde(default))]
+        pub limits: Limits,
+    }
+
+    /// The arguments of [`BudgetCommand::Settle`].
+    #[non_exhaustive]
+    pub struct Settle {
+        /// The name of the hold, if the units were reserved.
+        pub hold: Option<String>,
+        /// The units that were really used. The hold's other limits are charged as reserved.
+        #[cfg_attr(feature = "node", serde(default))]
+        pub units: Units,
+    }
+
+    /// The reply to a [`BudgetCommand`]. `left` covers the limits that the command or its hold names.
+    #[non_exhaustive]
+    pub enum BudgetReply {
+        /// The limits were set, added to or dropped.
+        Changed {
+            /// The units that are left.
+            left: Left,
+        },
+        /// The units were taken.
+        Taken {
+            /// The units that are left.
+            left: Left,
+        },
+        /// The units are held.
+        Reserved {
+            /// The units that are left.
+            left: Left,
+        },
+        /// A limit has too few units, so nothing was taken or reserved.
+        Refused {
+            /// The limit that needs the longest wait.
+            limit: String,
+            /// The time after which the command fits, unless other callers take the units first. `None` if waiting does
+            /// not help.
+            retry_after_ms: Option<u64>,
+        },
+        /// The units were charged.
+        Settled {
+            /// The units that are left.
+            left: Left,
+        },
+        /// The hold has a new end.
+        Extended {
+            /// The end of the hold.
+            ends_at_ms: u64,
+        },
+        /// The hold was not extended, because it is not open.
+        Ended {
+            /// The name of the hold.
+            hold: String,
+        },
+        /// The hold is no longer open.
+        Released {
+            /// The units that are left.
+            left: Left,
+        },
+        /// The command is not valid. Callers get [`AgentError::Malformed`](crate::AgentError::Malformed) instead of this
+        /// reply.
+        #[doc(hidden)]
+        Invalid(String),
+    }
+
+    /// A query of a budget.
+    #[non_exhaustive]
+    pub enum BudgetQuery {
+        /// Reads all limits with their use.
+        Usage,
+        /// Reads a page of the open holds.
+        Holds {
+            /// The name after which the page begins.
+            after: Option<String>,
+        },
+    }
+
+    /// The answer to a [`BudgetQuery`].
+    #[non_exhaustive]
+    pub enum BudgetAnswer {
+        /// The use of each limit, by name.
+        Usage(BTreeMap<String, Usage>),
+        /// A page of the open holds.
+        Holds(HoldPage),
+    }
+
+    /// The use of one limit.
+    #[derive(Copy, Eq)]
+    #[non_exhaustive]
+    pub struct Usage {
+        /// The definition of the limit.
+        pub limit: Limit,
+        /// The units that were used, and have not come back.
+        pub used: u64,
+        /// The units of open holds.
+        pub held: u64,
+        /// The units that were added on top of the limit.
+        pub added: u64,
+        /// `limit.units + added - used - held`.
+        pub left: i64,
+        /// The end of the open window, or of the calendar's period.
+        pub resets_at_ms: Option<u64>,
+    }
+
+    /// Up to 1,000 open holds.
+    #[non_exhaustive]
+    pub struct HoldPage {
+        /// The holds, sorted by name.
+        pub holds: Vec<OpenHold>,
+        /// The name after which the next page begins; `None` on the last page.
+        pub next: Option<String>,
+    }
+
+    /// A hold that has not ended.
+    #[non_exhaustive]
+    pub struct OpenHold {
+        /// The name of the hold.
+        pub hold: String,
+        /// The units that it holds.
+        pub units: Units,
+        /// The end of the hold.
+        pub ends_at_ms: u64,
+        /// The fate of the units at that time.
+        pub at_end: AtEnd,
+    }
+}
+
+impl Limit {
+    /// A limit whose used units never come back, such as credits or seats.
+    pub const fn total(units: u64) -> Self {
+        Self { units, every_ms: None, window: None, resets: None }
+    }
+
+    /// A token bucket of `units`, which fills at a constant rate within the time `every`. A full bucket lets up to
+    /// `2 * units` pass in the first such time.
+    pub fn rate(units: u64, every: Duration) -> Self {
+        Self { every_ms: Some(millis(every)), ..Self::total(units) }
+    }
+
+    /// A limit of `units` for each window of this length. A window begins with the first use after the previous one.
+    pub fn fixed_window(units: u64, length: Duration) -> Self {
+        Self { window: Some(Window::Fixed), ..Self::rate(units, length) }
+    }
+
+    /// A limit of `units` for each period of the calendar.
+    pub const fn resetting(units: u64, resets: Resets) -> Self {
+        Self { resets: Some(resets), ..Self::total(units) }
+    }
+
+    pub(super) fn rule(&self) -> Rule {
+        let units = self.units;
+        let refill = match (self.resets, self.every_ms.and_then(NonZeroU64::new), self.window) {
+            (Some(resets), ..) => Refill::Calendar(match resets {
+                Resets::Hourly => Period::Hour,
+                Resets::Daily => Period::Day,
+                Resets::Weekly => Period::Week,
+                Resets::Monthly => Period::Month,
+                Resets::Yearly => Period::Year,
+            }),
+            (None, Some(length), Some(Window::Fixed)) => Refill::Window(length),
+            (None, Some(every), None) => Refill::Steady { units, every },
+            (None, None, _) => Refill::Never,
+        };
+        Rule::new(units, refill)
+    }
+}
+
+impl Take {
+    /// Takes these units.
+    pub fn new(units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> Self {
+        Self { units: by_name(units), limits: Limits::new() }
+    }
+}
+
+#[cfg(feature = "node")]
+impl TryFrom<super::json::Members> for Take {
+    type Error = String;
+
+    fn try_from(members: super::json::Members) -> Result<Self, String> {
+        super::json::units_and_limits(members).map(|(units, limits)| Self { units, limits })
+    }
+}
+
+impl Reserve {
+    /// Holds these units for `time`, and returns them if that time ends.
+    pub fn new(hold: &str, units: impl IntoIterator<Item = (impl Into<String>, u64)>, time: Duration) -> Self {
+        let (hold, units, for_ms) = (hold.to_owned(), by_name(units), millis(time));
+        Self { hold, units, for_ms, at_end: AtEnd::Return, limits: Limits::new() }
+    }
+}
+
+impl Settle {
+    /// Charges these units, and ends their hold if they have one.
+    pub fn new(hold: Option<&str>, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> Self {
+        Self { hold: hold.map(str::to_owned), units: by_name(units) }
+    }
+}
+
+pub(super) fn by_name<T>(pairs: impl IntoIterator<Item = (impl Into<String>, T)>) -> BTreeMap<String, T> {
+    pairs.into_iter().map(|(name, value)| (name.into(), value)).collect()
+}
+
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

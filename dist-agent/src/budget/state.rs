@@ -1,0 +1,422 @@
+//! The state of a budget, and its rules. Time is log time, the cluster's clock.
+//!
+//! A budget needs no timer. Each command and query first ends the holds whose time has passed, each at its own time and
+//! in that order. So the result does not depend on when commands arrive, and a refusal has nothing to store.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use quota::Meter;
+
+use super::holds::{Holds, Share, Stage, StoredHold};
+use super::invalid::{
+    Invalid, MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_LISTED_NAMES, check_limit, check_name, check_time,
+    check_units,
+};
+use super::messages::{
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, OpenHold, Reserve,
+    Settle, Take, Units, Usage,
+};
+use crate::agent::{Agent, Moment, Outcome};
+use crate::id::AgentId;
+
+/// The maximum number of holds in the answer to a query.
+const MAX_HOLDS_PER_PAGE: usize = 1_000;
+
+rafted_value::messages! {
+    /// The state of the module `budget`: named limits, and holds on their units.
+    #[derive(Default)]
+    pub struct Budget {
+        holds: Holds,
+        limits: Vec<Account>,
+    }
+
+    /// A limit, and its use.
+    struct Account {
+        name: String,
+        limit: Limit,
+        meter: Meter,
+    }
+}
+
+impl Agent for Budget {
+    const MODULE: &'static str = "budget";
+    /// Earlier releases of dist-agent do not have this module, so they could not replay its commands after a rollback.
+    const FORMS: u32 = 3;
+    type Command = BudgetCommand;
+    type Reply = BudgetReply;
+    type Query = BudgetQuery;
+    type Answer = BudgetAnswer;
+
+    /// Runs the command at log time 0. The runtime calls `handle_command_at` instead.
+    fn handle_command(id: &AgentId, state: Option<&Self>, command: BudgetCommand) -> Outcome<Self, BudgetReply> {
+        Self::handle_command_at(Moment::ZERO, id, state, command)
+    }
+
+    /// Answers the query at log time 0. The runtime calls `handle_query_at` instead.
+    fn handle_query(&self, id: &AgentId, query: BudgetQuery) -> BudgetAnswer {
+        self.handle_query_at(Moment::ZERO, id, query)
+    }
+
+    fn handle_command_at(
+        moment: Moment,
+        _: &AgentId,
+        state: Option<&Self>,
+        command: BudgetCommand,
+    ) -> Outcome<Self, BudgetReply> {
+        let mut books = Books::at(state.cloned().unwrap_or_default(), moment.log_time().as_millis());
+        match books.run(command) {
+            Err(invalid) => Outcome::refuse(BudgetReply::Invalid(invalid.to_string())),
+            Ok(reply @ (BudgetReply::Refused { .. } | BudgetReply::Ended { .. })) => Outcome::refuse(reply),
+            Ok(reply) if books.budget.limits.is_empty() => Outcome::remove(reply),
+            Ok(reply) => {
+                books.budget.holds.forget_old(books.now);
+                Outcome::set(books.budget, reply)
+            }
+        }
+    }
+
+    fn handle_query_at(&self, moment: Moment, _: &AgentId, query: BudgetQuery) -> BudgetAnswer {
+        let mut books = Books::at(self.clone(), moment.log_time().as_millis());
+        match query {
+            BudgetQuery::Usage => BudgetAnswer::Usage(books.usage()),
+            BudgetQuery::Holds { after } => BudgetAnswer::Holds(books.open_holds(after.as_deref())),
+        }
+    }
+
+    fn invalid_command(reply: &BudgetReply) -> Option<&str> {
+        if let BudgetReply::Invalid(reason) = reply { Some(reason) } else { None }
+    }
+}
+
+/// Shows the use of each limit as it is stored. Unlike the query `usage`, this does not account for the time since the
+/// last command.
+#[cfg(feature = "node")]
+impl serde::Serialize for Budget {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Books::at(self.clone(), 0).usage().serialize(serializer)
+    }
+}
+
+/// A budget at one point in time. After an error or a refusal, the caller discards it.
+struct Books {
+    budget: Budget,
+    now: u64,
+    /// The units of open holds, for each limit.
+    held: Vec<u64>,
+    open_holds: usize,
+}
+
+impl Account {
+    /// Returns the meter as it is at the time `now`.
+    fn at(&mut self, now: u64) -> &mut Meter {
+        self.meter.advance(self.limit.rule(), now);
+        &mut self.meter
+    }
+}
+
+impl Books {
+    /// Ends the holds whose time has passed, and adds up the others.
+    fn at(mut budget: Budget, now: u64) -> Self {
+        let (mut held, mut open_holds, mut due) = (vec![0_u64; budget.limits.len()], 0, Vec::new());
+        for record in budget.holds.iter() {
+            match record.stage {
+                Stage::Open(at_end) if record.time <= now => due.push((record.copy(), at_end)),
+                Stage::Open(_) => {
+                    open_holds += 1;
+                    record.shares().for_each(|(limit, units)| held[limit] = held[limit].saturating_add(units));
+                }
+                Stage::TimedOut(_) | Stage::Settled => {}
+            }
+        }
+        due.sort_by_key(|(hold, _)| hold.time);
+        for (mut hold, at_end) in due {
+            if at_end == AtEnd::Charge {
+                hold.shares.iter().for_each(|&(limit, units)| budget.limits[limit].at(hold.time).charge(units));
+            }
+            hold.stage = Stage::TimedOut(at_end);
+            budget.holds.store(&hold);
+        }
+        Self { budget, now, held, open_holds }
+    }
+
+    fn run(&mut self, command: BudgetCommand) -> Result<BudgetReply, Invalid> {
+        match command {
+            BudgetCommand::Set(limits) => self.set(limits),
+            BudgetCommand::Take(take) => self.take(take),
+            BudgetCommand::Reserve(reserve) => self.reserve(reserve),
+            BudgetCommand::Settle(settle) => self.settle(settle),
+            BudgetCommand::Extend { hold, for_ms } => self.extend(hold, for_ms),
+            BudgetCommand::Release { hold } => self.release(&hold),
+            BudgetCommand::Add(units) => {
+                let shares = self.shares(&units)?;
+                shares.iter().for_each(|&(limit, units)| self.meter(limit).add(units));
+                Ok(BudgetReply::Changed { left: self.left_of(&shares) })
+            }
+            BudgetCommand::Drop(names) => self.drop_limits(names),
+        }
+    }
+
+    fn set(&mut self, limits: Limits) -> Result<BudgetReply, Invalid> {
+        self.create(&limits)?;
+        let mut left = Left::new();
+        for (name, limit) in limits {
+            let position = self.position(&name)?;
+            let account = &mut self.budget.limits[position];
+            account.meter.change_rule(account.limit.rule(), limit.rule(), self.now);
+            account.limit = limit;
+            left.insert(name, self.left(position));
+        }
+        Ok(BudgetReply::Changed { left })
+    }
+
+    fn take(&mut self, Take { units, limits }: Take) -> Result<BudgetReply, Invalid> {
+        let shares = self.requested(&units, &limits)?;
+        if let Some(refusal) = self.refusal(&shares)? {
+            return Ok(refusal);
+        }
+        shares.iter().for_each(|&(limit, units)| self.meter(limit).charge(units));
+        Ok(BudgetReply::Taken { left: self.left_of(&shares) })
+    }
+
+    fn reserve(
+        &mut self,
+        Reserve { hold: name, units, for_ms, at_end, limits }: Reserve,
+    ) -> Result<BudgetReply, Invalid> {
+        check_name("hold", &name)?;
+        check_time("for_ms", for_ms)?;
+        let shares = self.requested(&units, &limits)?;
+        let (stage, mut time) = (Stage::Open(at_end), self.now.saturating_add(for_ms));
+        let found = self.budget.holds.find(&name);
+        match found.as_ref().filter(|hold| matches!(hold.stage, Stage::Open(_))) {
+            Some(open) if open.shares == shares => time = time.max(open.time),
+            Some(_) => return Err(Invalid::HoldInUse { hold: name }),
+            None if self.open_holds >= MAX_HOLDS => return Err(Invalid::TooManyHolds),
+            None => {
+                if let Some(refusal) = self.refusal(&shares)? {
+                    return Ok(refusal);
+                }
+                shares.iter().for_each(|&(limit, units)| self.held[limit] = self.held[limit].saturating_add(units));
+            }
+        }
+        let mut hold = found.unwrap_or_else(|| self.budget.holds.draft(&name, stage, time));
+        (hold.stage, hold.time, hold.shares) = (stage, time, shares);
+        Ok(BudgetReply::Reserved { left: self.store(&hold)? })
+    }
+
+    fn settle(&mut self, Settle { hold, units }: Settle) -> Result<BudgetReply, Invalid> {
+        let used = self.shares(&units)?;
+        let Some(name) = hold else {
+            used.iter().for_each(|&(limit, units)| self.meter(limit).charge(units));
+            return if used.is_empty() {
+                Err(Invalid::NoLimit)
+            } else {
+                Ok(BudgetReply::Settled { left: self.left_of(&used) })
+            };
+        };
+        check_name("hold", &name)?;
+        let holds = &self.budget.holds;
+        let hold = holds.find(&name).unwrap_or_else(|| holds.draft(&name, Stage::Settled, self.now));
+        let total = hold.shares.iter().chain(&used).copied().collect();
+        Ok(BudgetReply::Settled { left: self.close(hold, total)? })
+    }
+
+    fn release(&mut self, name: &str) -> Result<BudgetReply, Invalid> {
+        check_name("hold", name)?;
+        let left = match self.budget.holds.find(name) {
+            None => Left::new(),
+            Some(hold) if hold.stage == Stage::Settled => self.left_of(&hold.shares),
+            Some(hold) => {
+                let nothing = hold.shares.iter().map(|&(limit, _)| (limit, 0)).collect();
+                self.close(hold, nothing)?
+            }
+        };
+        Ok(BudgetReply::Released { left })
+    }
+
+    /// Ends a hold, and makes its total charge equal to `total`, which has units for each of the hold's limits.
+    fn close(&mut self, mut hold: StoredHold, total: BTreeMap<usize, u64>) -> Result<Left, Invalid> {
+        let charged: BTreeMap<usize, u64> = match hold.stage {
+            Stage::TimedOut(AtEnd::Charge) | Stage::Settled => hold.shares.iter().copied().collect(),
+            Stage::Open(_) | Stage::TimedOut(AtEnd::Return) => {
+                hold.time = self.now;
+                BTreeMap::new()
+            }
+        };
+        if let Stage::Open(_) = hold.stage {
+            hold.shares.iter().for_each(|&(limit, units)| self.held[limit] = self.held[limit].saturating_sub(units));
+        }
+        (hold.stage, hold.shares) = (Stage::Settled, Vec::new());
+        for (limit, units) in total {
+            let (before, rule) = (charged.get(&limit).copied().unwrap_or(0), self.budget.limits[limit].limit.rule());
+            let meter = self.meter(limit);
+            meter.charge(units.saturating_sub(before));
+            let refunded = meter.refund(rule, before.saturating_sub(units), hold.time);
+            hold.shares.push((limit, units.max(before) - refunded));
+        }
+        self.store(&hold)
+    }
+
+    fn extend(&mut self, name: String, for_ms: u64) -> Result<BudgetReply, Invalid> {
+        check_name("hold", &name)?;
+        check_time("for_ms", for_ms)?;
+        let open = self.budget.holds.find(&name).filter(|hold| matches!(hold.stage, Stage::Open(_)));
+        let Some(mut hold) = open else { return Ok(BudgetReply::Ended { hold: name }) };
+        hold.time = self.now.saturating_add(for_ms);
+        self.budget.holds.store(&hold);
+        Ok(BudgetReply::Extended { ends_at_ms: hold.time })
+    }
+
+    fn drop_limits(&mut self, mut names: Vec<String>) -> Result<BudgetReply, Invalid> {
+        names.sort_unstable();
+        names.dedup();
+        let mut positions = names.iter().map(|name| self.position(name)).collect::<Result<Vec<_>, _>>()?;
+        positions.sort_unstable();
+        self.budget.holds.remove_limits(&positions);
+        positions.into_iter().rev().for_each(|position| drop(self.budget.limits.remove(position)));
+        Ok(BudgetReply::Changed { left: Left::new() })
+    }
+
+    /// Creates those of `limits` that do not exist.
+    fn create(&mut self, limits: &Limits) -> Result<(), Invalid> {
+        for (name, &limit) in limits {
+            check_limit(name, &limit)?;
+            if self.budget.limits.iter().any(|account| account.name == *name) {
+                continue;
+            }
+            if self.budget.limits.len() >= MAX_LIMITS {
+                return Err(Invalid::TooManyLimits);
+            }
+            self.budget.limits.push(Account { name: name.clone(), limit, meter: Meter::default() });
+            self.held.push(0);
+        }
+        Ok(())
+    }
+
+    /// Creates the limits that a request brings along, and returns the shares that it asks for.
+    fn requested(&mut self, units: &Units, limits: &Limits) -> Result<Vec<Share>, Invalid> {
+        self.create(limits)?;
+        if units.is_empty() { Err(Invalid::NoLimit) } else { self.shares(units) }
+    }
+
+    fn shares(&self, units: &Units) -> Result<Vec<Share>, Invalid> {
+        let share = |(name, &units): (&String, &u64)| {
+            let position = self.position(name)?;
+            check_units(name, units).map(|()| (position, units))
+        };
+        units.iter().map(share).collect()
+    }
+
+    fn position(&self, name: &str) -> Result<usize, Invalid> {
+        check_name("limit", name)?;
+        let limits = &self.budget.limits;
+        limits.iter().position(|account| account.name == name).ok_or_else(|| {
+            let names: Vec<_> = limits.iter().take(MAX_LISTED_NAMES).map(|account| &account.name).collect();
+            let known = match limits.len() - names.len() {
+                _ if names.is_empty() => "no limits".to_owned(),
+                0 => format!("only {names:?}"),
+                more => format!("{names:?} and {more} more"),
+            };
+            Invalid::UnknownLimit { limit: name.to_owned(), known }
+        })
+    }
+
+    /// Returns the refusal of a request for `shares`, or `None` if all of them fit.
+    fn refusal(&mut self, shares: &[Share]) -> Result<Option<BudgetReply>, Invalid> {
+        // The limit with the longest wait. `u64::MAX` stands for an endless wait.
+        let mut longest: Option<(usize, u64)> = None;
+        for &(position, asked) in shares {
+            if i128::from(self.left(position)) >= i128::from(asked) {
+                continue;
+            }
+            let Account { name, limit, meter } = &self.budget.limits[position];
+            let most = limit.units.saturating_add(meter.added());
+            // A limit of 0 units is a balance that `add` fills, so no amount is too large for it.
+            if asked > most && limit.units > 0 {
+                return Err(Invalid::NeverEnough { limit: name.clone(), asked, most });
+            }
+            let wait = self.fits_at(position, asked).map_or(u64::MAX, |time| time.saturating_sub(self.now));
+            if longest.is_none_or(|(_, other)| wait > other) {
+                longest = Some((position, wait));
+            }
+        }
+        Ok(longest.map(|(position, wait)| BudgetReply::Refused {
+            limit: self.budget.limits[position].name.clone(),
+            retry_after_ms: (wait < u64::MAX).then_some(wait),
+        }))
+    }
+
+    /// Returns the time at which a limit has `asked` units left if no other command comes; `None` if it never has.
+    /// Without commands, the units that are left only increase. So all limits of a request fit at the latest such time.
+    fn fits_at(&self, position: usize, asked: u64) -> Option<u64> {
+        let mut ends = BinaryHeap::new();
+        for record in self.budget.holds.iter() {
+            if let Stage::Open(at_end) = record.stage {
+                let shares = record.shares().filter(|(limit, _)| *limit == position);
+                ends.extend(shares.map(|(_, units)| Reverse((record.time, units, at_end == AtEnd::Charge))));
+            }
+        }
+        let Account { limit, mut meter, .. } = self.budget.limits[position];
+        let (rule, mut held, mut now) = (limit.rule(), self.held[position], self.now);
+        loop {
+            let fits_at = meter.available_at(rule, asked.saturating_add(held)).map(|time| time.max(now));
+            let next_end = ends.pop().filter(|Reverse((end, ..))| fits_at.is_none_or(|time| *end < time));
+            let Some(Reverse((end, units, is_charged))) = next_end else { return fits_at };
+            meter.advance(rule, end);
+            meter.charge(if is_charged { units } else { 0 });
+            (held, now) = (held.saturating_sub(units), end);
+        }
+    }
+
+    /// Stores a hold, and returns the units that its limits have left.
+    fn store(&mut self, hold: &StoredHold) -> Result<Left, Invalid> {
+        if hold.shares.len() > MAX_LIMITS_PER_HOLD {
+            return Err(Invalid::HoldTooWide { given: hold.shares.len() });
+        }
+        self.budget.holds.store(hold);
+        Ok(self.left_of(&hold.shares))
+    }
+
+    fn meter(&mut self, position: usize) -> &mut Meter {
+        self.budget.limits[position].at(self.now)
+    }
+
+    fn left(&mut self, position: usize) -> i64 {
+        let rule = self.budget.limits[position].limit.rule();
+        let left = self.meter(position).left(rule) - i128::from(self.held[position]);
+        left.clamp(i64::MIN.into(), i64::MAX.into()) as i64
+    }
+
+    fn left_of(&mut self, shares: &[Share]) -> Left {
+        shares.iter().map(|&(limit, _)| (self.budget.limits[limit].name.clone(), self.left(limit))).collect()
+    }
+
+    fn usage(&mut self) -> BTreeMap<String, Usage> {
+        let count = self.held.len();
+        let usage = |position| {
+            let (left, held) = (self.left(position), self.held[position]);
+            let Account { ref name, limit, meter } = self.budget.limits[position];
+            let (used, added, resets_at_ms) = (meter.used(), meter.added(), meter.resets_at(limit.rule()));
+            (name.clone(), Usage { limit, used, held, added, left, resets_at_ms })
+        };
+        (0..count).map(usage).collect()
+    }
+
+    fn open_holds(&self, after: Option<&str>) -> HoldPage {
+        let Budget { holds, limits } = &self.budget;
+        let open = holds.iter().filter(|record| after.is_none_or(|after| record.name > after.as_bytes()));
+        let open = open
+            .filter_map(|record| if let Stage::Open(at_end) = record.stage { Some((record, at_end)) } else { None });
+        let mut open: Vec<_> = open.collect();
+        open.sort_unstable_by_key(|(record, _)| record.name);
+        let page = open.iter().take(MAX_HOLDS_PER_PAGE).map(|&(record, at_end)| OpenHold {
+            hold: String::from_utf8_lossy(record.name).into_owned(),
+            units: record.shares().map(|(limit, units)| (limits[limit].name.clone(), units)).collect(),
+            ends_at_ms: record.time,
+            at_end,
+        });
+        let holds: Vec<OpenHold> = page.collect();
+        let next = holds.last().filter(|_| open.len() > holds.len()).map(|last| last.hold.clone());
+        HoldPage { holds, next }
+    }
+}

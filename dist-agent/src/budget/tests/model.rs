@@ -1,0 +1,289 @@
+//! Compares the module with a plain model, over random commands and times. The model shares no code with the module. It
+//! lives through each millisecond, and forgets nothing.
+
+use std::collections::BTreeMap;
+
+use rafted_value::LogTime;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt, SeedableRng};
+
+use super::super::*;
+use crate::agent::{Agent, Moment};
+use crate::id::AgentId;
+
+const HOUR: u64 = 3_600_000;
+
+/// The model counts in parts of a unit. Each `every_ms` in this test divides this number.
+const PARTS: i64 = 60;
+
+#[derive(Debug, Clone, Default)]
+struct Model {
+    now: u64,
+    limits: BTreeMap<String, ModelLimit>,
+    holds: BTreeMap<String, ModelHold>,
+}
+
+#[derive(Debug, Clone)]
+struct ModelLimit {
+    limit: Limit,
+    used_parts: i64,
+    added: i64,
+    /// The start of the window, or the time of the last reset.
+    began: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+struct ModelHold {
+    is_open: bool,
+    is_settled: bool,
+    at_end: AtEnd,
+    /// When the hold ends, or was first charged.
+    time: u64,
+    units: Units,
+    charged: Units,
+}
+
+impl ModelLimit {
+    fn used(&self) -> i64 {
+        (self.used_parts + PARTS - 1) / PARTS
+    }
+
+    fn is_rate(&self) -> bool {
+        self.limit.every_ms.is_some() && self.limit.window.is_none()
+    }
+
+    fn spend_added(&mut self) {
+        let spent = (self.used() - self.limit.units as i64).clamp(0, self.added);
+        (self.used_parts, self.added) = ((self.used_parts - spent * PARTS).max(0), self.added - spent);
+    }
+
+    /// Lives through the millisecond that ends at `now`.
+    fn step(&mut self, now: u64) {
+        let Limit { units, every_ms, resets, .. } = self.limit;
+        if self.is_rate() {
+            self.spend_added();
+            self.used_parts = (self.used_parts - units as i64 * PARTS / every_ms.unwrap() as i64).max(0);
+        } else if every_ms.is_some_and(|length| now >= self.began + length) || resets.is_some() && now % HOUR == 0 {
+            self.spend_added();
+            (self.used_parts, self.began) = (0, now);
+        }
+    }
+
+    fn charge(&mut self, units: u64, now: u64) {
+        if self.limit.window.is_some() && self.used_parts == 0 {
+            self.began = now;
+        }
+        self.used_parts += units as i64 * PARTS;
+    }
+}
+
+impl Model {
+    fn pass_until(&mut self, end: u64) {
+        while self.now < end {
+            let is_busy = |limit: &ModelLimit| limit.limit.every_ms.is_some() && limit.used_parts > 0;
+            let is_busy = self.limits.values().any(is_busy) || self.holds.values().any(|hold| hold.is_open);
+            self.now = if is_busy { self.now + 1 } else { end.min((self.now / HOUR + 1) * HOUR) };
+            self.limits.values_mut().for_each(|limit| limit.step(self.now));
+            for hold in self.holds.values_mut().filter(|hold| hold.is_open && hold.time == self.now) {
+                hold.is_open = false;
+                if hold.at_end == AtEnd::Charge {
+                    hold.charged = hold.units.clone();
+                    hold.units
+                        .iter()
+                        .for_each(|(name, units)| self.limits.get_mut(name).unwrap().charge(*units, self.now));
+                }
+            }
+        }
+    }
+
+    fn left(&self, name: &str) -> i64 {
+        let held: u64 = self.holds.values().filter(|hold| hold.is_open).filter_map(|hold| hold.units.get(name)).sum();
+        let limit = &self.limits[name];
+        limit.limit.units as i64 + limit.added - limit.used() - held as i64
+    }
+
+    fn fits(&self, units: &Units) -> bool {
+        units.iter().all(|(name, units)| self.left(name) >= *units as i64)
+    }
+
+    fn fits_after(&self, wait: u64, units: &Units) -> bool {
+        let mut later = self.clone();
+        later.pass_until(self.now + wait);
+        later.fits(units)
+    }
+
+    fn charge(&mut self, units: &Units) {
+        units.iter().for_each(|(name, units)| self.limits.get_mut(name).unwrap().charge(*units, self.now));
+    }
+
+    fn close(&mut self, name: &str, total: impl FnOnce(&Units) -> Units) {
+        let mut hold = self.holds.get(name).cloned().unwrap_or_default();
+        if !hold.is_settled && (hold.is_open || hold.at_end == AtEnd::Return) {
+            hold.time = self.now;
+        }
+        for (name, units) in total(&hold.units) {
+            let (limit, before) = (self.limits.get_mut(&name).unwrap(), hold.charged.get(&name).copied().unwrap_or(0));
+            let still_counts = match limit.limit {
+                Limit { window: Some(_), .. } => limit.began <= hold.time,
+                Limit { resets: Some(_), .. } => hold.time / HOUR == self.now / HOUR,
+                _ => !limit.is_rate(),
+            };
+            limit.charge(units.saturating_sub(before), self.now);
+            let refund = if still_counts { before.saturating_sub(units).min(limit.used() as u64) } else { 0 };
+            limit.used_parts -= refund as i64 * PARTS;
+            hold.charged.insert(name, units.max(before) - refund);
+        }
+        let units = hold.charged.clone();
+        self.holds.insert(name.to_owned(), ModelHold { is_open: false, is_settled: true, units, ..hold });
+    }
+
+    /// Checks the module's reply to a request for `units`, and returns whether the request is admitted.
+    fn admits(&self, units: &Units, reply: &BudgetReply) -> bool {
+        match reply {
+            BudgetReply::Refused { retry_after_ms: Some(wait), .. } => {
+                assert!(!self.fits_after(wait - 1, units), "the wait is too long");
+                assert!(self.fits_after(*wait, units), "the wait is too short");
+            }
+            BudgetReply::Refused { .. } | BudgetReply::Invalid(_) => {
+                assert!(!self.fits_after(2 * HOUR, units), "waiting would help");
+            }
+            _ => assert!(self.fits(units), "admitted above a limit"),
+        }
+        self.fits(units)
+    }
+
+    fn run(&mut self, command: BudgetCommand, reply: &BudgetReply) {
+        let is_known = |units: &Units| units.keys().all(|name| self.limits.contains_key(name));
+        match command {
+            BudgetCommand::Take(Take { units, .. })
+            | BudgetCommand::Reserve(Reserve { units, .. })
+            | BudgetCommand::Settle(Settle { units, .. })
+            | BudgetCommand::Add(units)
+                if !is_known(&units) =>
+            {
+                assert!(matches!(reply, BudgetReply::Invalid(_)));
+            }
+            BudgetCommand::Set(limits) => limits.into_iter().for_each(|(name, limit)| self.set(name, limit)),
+            BudgetCommand::Take(Take { units, .. }) => {
+                if self.admits(&units, reply) {
+                    self.charge(&units);
+                }
+            }
+            BudgetCommand::Reserve(Reserve { hold, units, for_ms, at_end, .. }) => {
+                let time = self.now + for_ms;
+                if let Some(open) = self.holds.get_mut(&hold).filter(|hold| hold.is_open) {
+                    assert_eq!(matches!(reply, BudgetReply::Reserved { .. }), open.units == units);
+                    if open.units == units {
+                        (open.time, open.at_end) = (open.time.max(time), at_end);
+                    }
+                } else if self.admits(&units, reply) {
+                    self.holds.insert(hold, ModelHold { is_open: true, at_end, time, units, ..ModelHold::default() });
+                }
+            }
+            BudgetCommand::Settle(Settle { hold: None, units }) => self.charge(&units),
+            BudgetCommand::Settle(Settle { hold: Some(hold), units }) => {
+                self.close(&hold, |reserved| reserved.clone().into_iter().chain(units).collect());
+            }
+            BudgetCommand::Release { hold } => {
+                if self.holds.get(&hold).is_some_and(|hold| !hold.is_settled) {
+                    self.close(&hold, |reserved| reserved.keys().map(|name| (name.clone(), 0)).collect());
+                }
+            }
+            BudgetCommand::Extend { hold, for_ms } => {
+                let open = self.holds.get_mut(&hold).filter(|hold| hold.is_open);
+                assert_eq!(matches!(reply, BudgetReply::Extended { .. }), open.is_some());
+                open.into_iter().for_each(|hold| hold.time = self.now + for_ms);
+            }
+            BudgetCommand::Add(units) => {
+                units.into_iter().for_each(|(name, units)| self.limits.get_mut(&name).unwrap().added += units as i64);
+            }
+            BudgetCommand::Drop(names) => {
+                self.limits.remove(&names[0]);
+                for hold in self.holds.values_mut() {
+                    hold.units.remove(&names[0]);
+                    hold.charged.remove(&names[0]);
+                }
+            }
+        }
+    }
+
+    fn set(&mut self, name: String, limit: Limit) {
+        let new = ModelLimit { limit, used_parts: 0, added: 0, began: self.now };
+        let known = self.limits.entry(name).or_insert(new);
+        if known.is_rate() {
+            known.spend_added();
+        }
+        known.limit = limit;
+    }
+}
+
+/// Returns a definition for a limit. Each name keeps its kind, and changes its number of units.
+fn random_limit(name: &str, random: &mut StdRng) -> Limit {
+    let total = Limit::total(random.random_range(1..12));
+    match name {
+        "total" => Limit::total(total.units * 20),
+        "rate" => Limit { every_ms: Some(60), ..total },
+        "fast" => Limit { every_ms: Some(5), ..total },
+        "window" => Limit { every_ms: Some(20), window: Some(Window::Fixed), ..total },
+        _ => Limit { resets: Some(Resets::Hourly), ..Limit::total(total.units * 5) },
+    }
+}
+
+const NAMES: [&str; 5] = ["total", "rate", "fast", "window", "hourly"];
+
+fn random_command(random: &mut StdRng) -> BudgetCommand {
+    let count = random.random_range(1..4);
+    let names: Vec<&str> = (0..count).map(|_| *NAMES.choose(random).unwrap()).collect();
+    let units: Units = names.iter().map(|name| ((*name).to_owned(), random.random_range(0..7))).collect();
+    let (hold, for_ms) = (format!("h{}", random.random_range(0..8)), random.random_range(1..80));
+    match random.random_range(0..100) {
+        0..8 => BudgetCommand::Set(names.iter().map(|name| ((*name).into(), random_limit(name, random))).collect()),
+        8..35 => BudgetCommand::Take(Take::new(units)),
+        35..65 => {
+            let at_end = if random.random() { AtEnd::Charge } else { AtEnd::Return };
+            BudgetCommand::Reserve(Reserve { hold, units, for_ms, at_end, limits: Limits::new() })
+        }
+        65..80 => BudgetCommand::Settle(Settle::new(random.random_bool(0.9).then_some(&hold), units)),
+        80..88 => BudgetCommand::Release { hold },
+        88..93 => BudgetCommand::Extend { hold, for_ms },
+        93..99 => BudgetCommand::Add(units),
+        // The limit `total` is never dropped, so that the budget does not end.
+        _ => BudgetCommand::Drop(vec![NAMES[random.random_range(1..NAMES.len())].to_owned()]),
+    }
+}
+
+#[test]
+fn the_module_behaves_like_a_plain_model() {
+    let id = AgentId::new("q", "budget", "b").unwrap();
+    let (mut admitted, mut waits) = (0, 0);
+    for seed in 0..30 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (mut model, mut state) = (Model { now: 5 * HOUR - 900, ..Model::default() }, None);
+        for step in 0..300 {
+            model.pass_until(model.now + [0, 0, 1, 3, 25][random.random_range(0..5)]);
+            let moment = Moment { log_time: LogTime::from_millis(model.now), ..Moment::ZERO };
+            let command = match step {
+                0 => BudgetCommand::Set(NAMES.map(|name| (name.to_owned(), random_limit(name, &mut random))).into()),
+                _ => random_command(&mut random),
+            };
+            let outcome = Budget::handle_command_at(moment, &id, state.as_ref(), command.clone());
+            let reply = outcome.reply().clone();
+            state = outcome.after(state);
+            // The test runner shows this line only if the test fails.
+            println!("seed {seed}, step {step}, time {}: {command:?} -> {reply:?}", model.now);
+            model.run(command, &reply);
+            let answer = state.as_ref().unwrap().handle_query_at(moment, &id, BudgetQuery::Usage);
+            let BudgetAnswer::Usage(usage) = answer else { panic!("no usage") };
+            let found: Left = usage.into_iter().map(|(name, usage)| (name, usage.left)).collect();
+            assert_eq!(found, model.limits.keys().map(|name| (name.clone(), model.left(name))).collect());
+            if let BudgetReply::Taken { left } | BudgetReply::Reserved { left } | BudgetReply::Settled { left } = &reply
+            {
+                assert!(left.iter().all(|(name, left)| found[name] == *left));
+            }
+            admitted += u32::from(matches!(reply, BudgetReply::Taken { .. } | BudgetReply::Reserved { .. }));
+            waits += u32::from(matches!(reply, BudgetReply::Refused { retry_after_ms: Some(_), .. }));
+        }
+    }
+    assert!(admitted > 1_000 && waits > 500, "{admitted} commands were admitted, and {waits} got a time to wait");
+}

@@ -1,0 +1,142 @@
+//! Tests budgets, refusals and idempotency keys on running nodes: over HTTP, and through the library.
+
+use std::time::{Duration, Instant};
+
+use dist_agent::AgentError;
+use dist_agent::budget::{AtEnd, Budget, BudgetError, Limit};
+use dist_agent::requests::IdempotencyKey;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use crate::decided::stop_all;
+use crate::in_process::{Site, cluster, eventually, registry};
+use crate::support::{Cluster, START, until};
+
+const BUDGET: &str = "default/budget/acme";
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[test]
+fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
+    let cluster = Cluster::start(3, true, &[]);
+    let send = |node: usize, headers: &[(&str, &str)], command: Value| {
+        let path = format!("/v1/agents/{BUDGET}/command");
+        cluster.client(node % 3).send("POST", &path, headers, Some(command.to_string().as_bytes()))
+    };
+    let reply =
+        |node, headers: &[(&str, &str)], command| send(node, headers, command).expect(200).json()["reply"].take();
+
+    let first_use = json!({"take": {"units": {"credits": 1}, "limits": {"credits": {"units": 5}}}});
+    let replies: Vec<Value> = std::thread::scope(|scope| {
+        let (reply, first_use) = (&reply, &first_use);
+        let callers: Vec<_> = (0..12).map(|node| scope.spawn(move || reply(node, &[], first_use.clone()))).collect();
+        callers.into_iter().map(|caller| caller.join().unwrap()).collect()
+    });
+    let refusal = json!({"refused": {"limit": "credits", "retry_after_ms": null}});
+    assert_eq!(replies.iter().filter(|reply| reply.get("taken").is_some()).count(), 5);
+    assert_eq!(replies.iter().filter(|reply| **reply == refusal).count(), 7);
+
+    // A refusal is remembered under an idempotency key only on request.
+    let take = || json!({"take": {"credits": 1}});
+    let (key, kept) =
+        ([("Idempotency-Key", "order-1")], [("Idempotency-Key", "c:1"), ("Idempotency-Refusals", "keep")]);
+    assert_eq!([reply(0, &key, take()), reply(0, &kept, take())], [refusal.clone(), refusal.clone()]);
+    assert_eq!(reply(1, &[], json!({"add": {"credits": 2}})), json!({"changed": {"left": {"credits": 2}}}));
+    assert_eq!(reply(2, &kept, take()), refusal);
+    for node in 0..3 {
+        assert_eq!(reply(node, &key, take()), json!({"taken": {"left": {"credits": 1}}}));
+    }
+
+    // A caller that waits as told is admitted.
+    reply(0, &[], json!({"set": {"requests": {"units": 1, "every_ms": 1_000, "window": "fixed"}}}));
+    let request = || json!({"take": {"requests": 1}});
+    let wait = until(START, "a refusal", || reply(1, &[], request())["refused"]["retry_after_ms"].as_u64());
+    std::thread::sleep(Duration::from_millis(wait));
+    assert_eq!(reply(2, &[], request()), json!({"taken": {"left": {"requests": 0}}}));
+
+    // A hold ends without a command, and a query sees that.
+    let (began, reserve) = (Instant::now(), json!({"reserve": {"hold": "h", "units": {"credits": 1}, "for_ms": 300}}));
+    assert_eq!(reply(0, &[], reserve), json!({"reserved": {"left": {"credits": 0}}}));
+    let usage = || cluster.client(1).query(BUDGET, "\"usage\"").expect(200).json()["answer"]["usage"]["credits"].take();
+    let free = json!({"limit": {"units": 5}, "used": 6, "held": 0, "added": 2, "left": 1, "resets_at_ms": null});
+    until(START, "the hold ends", || (usage() == free).then_some(()));
+    assert!(began.elapsed() >= Duration::from_millis(299));
+    assert_eq!(reply(0, &[], json!({"extend": {"hold": "h", "for_ms": 9}})), json!({"ended": {"hold": "h"}}));
+    let holds = cluster.client(2).query(BUDGET, "\"holds\"").expect(200).json();
+    assert_eq!(holds["answer"], json!({"holds": {"holds": [], "next": null}}));
+
+    for (command, expected) in [
+        (json!({"take": {"credit": 1}}), "there is no limit"),
+        (json!({"take": {"credits": 8}}), "never has more than 7"),
+        (json!({"take": {"credits": -1}}), "write {"),
+        (json!({"take": {"credits": 1, "limits": {}}}), "write {"),
+        (json!({"take": {"units": {"credits": 1}, "limit": {}}}), "unknown field `limit`"),
+        (json!({"set": {"a": {"units": 1, "resets": "often"}}}), "`monthly`"),
+    ] {
+        let message = send(0, &[], command).expect_error(400, "invalid_request").json()["message"].take();
+        assert!(message.as_str().unwrap().contains(expected), "{message}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_under_a_hold_is_charged_unless_it_fails() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let budget = nodes[0].agents.budget("default", "acme").unwrap();
+    let reserve = |hold| budget.reserve(hold, [("tokens", 100)], MINUTE).limits([("tokens", Limit::total(250))]);
+    let used = async || budget.usage().await.map(|usage| (usage["tokens"].used, usage["tokens"].held));
+
+    let failure = BudgetError::Agent(AgentError::NotHappened { reason: "the model is down".to_owned() });
+    let hold = reserve("fails").await.unwrap();
+    assert_eq!(hold.run(async { Err::<(), _>(failure.clone()) }).await, Err(failure));
+    assert_eq!(used().await, Ok((0, 0)));
+    let hold = reserve("settles").await.unwrap();
+    hold.run(async { hold.settle([("tokens", 30)]).await }).await.unwrap();
+    let hold = reserve("leaves").await.unwrap();
+    hold.run(async { hold.extend(MINUTE).await }).await.unwrap();
+    assert_eq!(used().await, Ok((130, 0)));
+    assert!(matches!(hold.extend(MINUTE).await, Err(BudgetError::HoldEnded { .. })));
+
+    reserve("dies").at_end(AtEnd::Charge).await.unwrap();
+    let refused = reserve("too much").await;
+    assert!(matches!(refused, Err(BudgetError::LimitReached { retry_after: None, .. })), "{refused:?}");
+    eventually("the hold is charged", Ok((230, 0)), used).await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn budgets_wait_until_the_upgrade_is_released() {
+    let site = Site::new(1, 1).upgraded();
+    let nodes = site.start_all(|_| registry::<Budget>()).await;
+    let agents = &nodes[0].agents;
+    agents.quotas().put("q", None, MINUTE).await.unwrap();
+    let set = || agents.budget("q", "b").unwrap().set([("a", Limit::total(1))]);
+    let refused = set().await.unwrap_err().to_string();
+    assert!(refused.contains("ctl upgrade release"), "{refused}");
+    agents.fleet().unwrap().release_upgrade(MINUTE).await.unwrap();
+    set().await.unwrap();
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn a_full_agent_names_the_true_wait_and_still_takes_keys_without_numbers() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let budget = nodes[0].agents.budget("default", "acme").unwrap();
+    budget.set([("orders", Limit::total(1 << 40))]).await.unwrap();
+    let take = |key: String| {
+        let key = key.parse::<IdempotencyKey>().unwrap().keep_for(5 * MINUTE).unwrap();
+        budget.take([("orders", 1)]).idempotency(key).into_future()
+    };
+    for batch in 0..20 {
+        let taken = join_all((0..500).map(|number| take(format!("c{batch}-{number}:1")))).await;
+        assert!(taken.iter().all(Result::is_ok));
+    }
+    let Err(BudgetError::Agent(AgentError::Overloaded { retry_after, .. })) = take("new:1".into()).await else {
+        panic!("one client too many was accepted");
+    };
+    assert!(retry_after > 4 * MINUTE && retry_after <= 5 * MINUTE + Duration::from_millis(1), "{retry_after:?}");
+    assert_eq!(take("order-1".into()).await.unwrap(), take("order-1".into()).await.unwrap());
+    tokio::time::sleep(retry_after).await;
+    take("new:1".into()).await.unwrap();
+    assert_eq!(budget.usage().await.unwrap()["orders"].used, 10_002);
+    stop_all(nodes).await;
+}
