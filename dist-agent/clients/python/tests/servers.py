@@ -19,6 +19,8 @@ class Asked:
     body: bytes
     connection: int
     """The client's TCP port, which identifies the connection."""
+    target: str
+    """The method and the path, such as `GET /v1/kv/orders`."""
 
 
 class Servers:
@@ -57,7 +59,8 @@ class Servers:
                 with servers._lock:
                     headers = {name.lower(): value for name, value in self.headers.items()}
                     port = self.client_address[1]
-                    servers.asked.append(Asked(number, time.monotonic(), headers, body, port))
+                    target = f"{self.command} {self.path}"
+                    servers.asked.append(Asked(number, time.monotonic(), headers, body, port, target))
                     count = len(servers.asked)
                 answer = servers._answers[count - 1] if count <= len(servers._answers) else [400, "one_too_many"]
                 if answer == "hang":

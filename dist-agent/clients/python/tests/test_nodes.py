@@ -211,6 +211,13 @@ def test_a_command_with_the_callers_key_runs_once_across_clients(nodes: Nodes) -
                 counter.command({"add": 2}, key="order-4711")
 
 
+def test_nodes_accept_the_shortest_and_the_longest_keep(nodes: Nodes) -> None:
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        counter = cluster.agent("acme", "counter", "keep")
+        replies = [counter.command({"add": 1}, key=f"for-{keep}", keep=keep) for keep in (60, 86_400) * 2]
+        assert replies == [1, 2, 1, 2]
+
+
 def test_tokens_and_certificates() -> None:
     nodes = Nodes("--secure")
     try:

@@ -5,17 +5,20 @@ import type { Answer as NodeAnswer, Lost, Problem, Send, Serial } from "./core.j
 import { errorOf, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
-import type { Conditions, Request, Seen, Value } from "./requests.js";
+import type { Conditions, OwnKey, Request, Seen, Value } from "./requests.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
  * agent remembers only a limited number of keys, and many short-lived processes could otherwise reach this limit. A key
- * that the caller supplies is remembered for `KEPT_OWN_KEY`.
+ * that the caller supplies is remembered for `keep`, which defaults to `KEPT_OWN_KEY`.
  */
 const KEPT_AFTER_CALL = 300_000;
 const KEPT_OWN_KEY = 24 * 3_600_000;
 
-/** The client stops retrying this long before the idempotency key expires, because the nodes' clocks may be ahead. */
+/**
+ * The client stops retrying this long before the idempotency key expires, because the nodes' clocks may be ahead. If
+ * the key is kept for less than twice this margin, the client stops after half of the key's time.
+ */
 const KEPT_MARGIN = 60_000;
 
 /** A watch reconnects to another node if it receives nothing for this long. Nodes send a keep-alive every 15 s. */
@@ -101,8 +104,9 @@ export class Client {
 
   /** @internal */
   async run<T>(request: Request<T>, options: CallOptions): Promise<T> {
-    const kept = request.key === undefined ? this.#timeoutOf(options) + KEPT_AFTER_CALL : KEPT_OWN_KEY;
-    const serial = request.changes && request.key === undefined ? this.#names.take() : undefined;
+    const { key, keep = KEPT_OWN_KEY } = request;
+    const kept = key === undefined ? this.#timeoutOf(options) + KEPT_AFTER_CALL : keep;
+    const serial = request.changes && key === undefined ? this.#names.take() : undefined;
     const times = { wallStart: Date.now(), monotonicStart: now(), kept };
     return await this.#runAgain({ request, serial, ...times, mayHaveHappened: false }, options);
   }
@@ -209,7 +213,7 @@ export class Client {
     options.signal?.throwIfAborted();
     const { changes } = request;
     const age = Math.max(Date.now() - wallStart, now() - monotonicStart);
-    const left = changes ? kept - KEPT_MARGIN - age : Infinity;
+    const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - age : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.#timeoutOf(options), left);
     return new Call({ nodes: this.#nodes.length, first: this.#preferredNode, deadline, changes, mayHaveHappened });
@@ -223,6 +227,7 @@ export class Client {
       // Browsers drop the `Connection` header.
       ...(send.isLastOfConnection ? { Connection: "close" } : {}),
       ...(request.key === undefined ? {} : { "Idempotency-Key": request.key }),
+      ...(request.keep === undefined ? {} : { "Idempotency-Keep-Ms": String(request.keep) }),
       ...(serial === undefined
         ? {}
         : { "Idempotency-Key": serial.key, "Idempotency-Keep-Ms": String(Math.ceil(kept)) }),
@@ -250,10 +255,10 @@ export class Agent<Command, Reply, Query, Answer> {
    *
    * If a node or a connection fails, the client retries, and the command still runs only once. To detect duplicates
    * across processes, too, pass your own idempotency key as `key`, such as `"order-4711"`. The command then runs only
-   * once even if another process sends it with the same key within a day.
+   * once even if another process sends it with the same key within `keep`, which defaults to a day.
    */
-  command(command: Command, options: CallOptions & { readonly key?: string | undefined } = {}): Promise<Reply> {
-    return this.#client.run(requests.command<Reply>(this.#path, command, options.key), options);
+  command(command: Command, options: CallOptions & OwnKey = {}): Promise<Reply> {
+    return this.#client.run(requests.command<Reply>(this.#path, command, options), options);
   }
 
   /** Returns the agent's current answer to a query. Rejects with `NotFound` if the agent does not exist. */

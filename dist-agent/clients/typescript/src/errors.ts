@@ -76,8 +76,9 @@ export class UnknownOutcome extends DistAgentError {
    * Sends the request again with the same idempotency key, so that it still runs only once. Resolves to the result that
    * the original call would have returned.
    *
-   * You can retry until 4 minutes after the original call's deadline, or for a day if you gave the command a `key`.
-   * After that, `retry` rejects with a `TypeError`, because the nodes may have forgotten the idempotency key.
+   * You can retry until 4 minutes after the original call's deadline. If you passed a `key`, you can retry until a
+   * minute before `keep` (by default a day) has passed, and at least for half of `keep`. After that, `retry` rejects
+   * with a `TypeError`, because the nodes may have forgotten the idempotency key.
    */
   readonly retry: (options?: CallOptions) => Promise<unknown>;
 

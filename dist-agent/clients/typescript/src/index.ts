@@ -12,4 +12,4 @@ export {
   UnknownOutcome,
 } from "./errors.js";
 export type { CallOptions } from "./errors.js";
-export type { Conditions, Seen, Value } from "./requests.js";
+export type { Conditions, OwnKey, Seen, Value } from "./requests.js";

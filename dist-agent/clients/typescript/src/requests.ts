@@ -15,6 +15,19 @@ export interface Request<T> {
   readonly changes: boolean;
   /** The idempotency key, if the caller supplied one. */
   readonly key?: string | undefined;
+  /** How long the nodes must remember the caller's idempotency key, if the caller supplied a time. */
+  readonly keep?: number | undefined;
+}
+
+/** The caller's own idempotency key for a write. Without a key, the client generates one. */
+export interface OwnKey {
+  /** A key such as `"order-4711"`. The write runs only once, even if another process sends it with the same key. */
+  readonly key?: string | undefined;
+  /**
+   * How long the nodes remember `key`, in milliseconds: 1 minute to 24 hours, which is the default. An agent remembers
+   * only a limited number of keys, so choose a short time for a busy agent.
+   */
+  readonly keep?: number | undefined;
 }
 
 /** The value of a key in a keyspace, with its ETag. */
@@ -42,6 +55,8 @@ export interface Conditions {
   /** With `"*"`, write only if the key does not exist. */
   readonly ifNoneMatch?: "*" | undefined;
 }
+
+export const DAY = 24 * 3_600_000;
 
 const JSON_TYPE = { "Content-Type": "application/json" };
 
@@ -71,10 +86,13 @@ export function keyspacePath(keyspace: string): string {
 }
 
 /** Builds the request that sends a command to an agent. */
-export function command<T>(path: string, body: unknown, key: string | undefined): Request<T> {
-  const own = key === undefined ? undefined : ownKey(key);
+export function command<T>(path: string, body: unknown, own: OwnKey = {}): Request<T> {
   const read = member("reply") as Request<T>["read"];
-  return { method: "POST", path: `${path}/command`, read, changes: true, key: own, ...json(body) };
+  const content = json(body);
+  // With a generated key, ask the agent to remember a refusal, too. Otherwise, a delayed attempt could run after the
+  // client has reported the refusal of a later attempt. The caller's own key must stay usable after a refusal.
+  const headers = { ...content.headers, ...(own.key === undefined ? { "Idempotency-Refusals": "keep" } : {}) };
+  return { method: "POST", path: `${path}/command`, read, changes: true, ...checkedKey(own), ...content, headers };
 }
 
 /** Builds the request that sends a query to an agent. */
@@ -192,6 +210,20 @@ function readEvent<Answer>(data: string): [Seen<Answer>, string] {
   } catch (error) {
     throw new InvalidEvent(String(error));
   }
+}
+
+/** Rounds the option `name` to whole milliseconds. `allowed` describes the range from `least` to `most`. */
+export function milliseconds(name: string, time: number, least: number, most: number, allowed: string): number {
+  if (time >= least && time <= most) return Math.round(time);
+  throw new TypeError(`\`${name}\` is ${time} milliseconds, but must be ${allowed}`);
+}
+
+function checkedKey({ key, keep }: OwnKey): OwnKey {
+  if (keep === undefined) return key === undefined ? {} : { key: ownKey(key) };
+  if (key === undefined) {
+    throw new TypeError(`\`keep\` is ${keep}, but applies only to your own idempotency key: pass \`key\`, too`);
+  }
+  return { key: ownKey(key), keep: milliseconds("keep", keep, 60_000, DAY, "1 minute to 24 hours") };
 }
 
 function ownKey(key: string): string {

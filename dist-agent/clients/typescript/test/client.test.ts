@@ -120,10 +120,10 @@ test("X-Exact-Integers is sent only if the body has a bigint beyond 64 bits", ()
   const json = { "Content-Type": "application/json" };
   // The first value is a double, although `JSON.stringify` writes it like an integer. The others fit into 64 bits.
   for (const value of [1.2345678901234568e20, 5n, 2n ** 64n - 1n, -(2n ** 63n)]) {
-    assert.deepEqual(command("/", value, undefined).headers, json);
+    assert.deepEqual(command("/", value, { key: "key" }).headers, json);
   }
   for (const value of [2n ** 64n, -(2n ** 63n) - 1n, { a: [123456789012345680000n] }]) {
-    assert.deepEqual(command("/", value, undefined).headers, { ...json, "X-Exact-Integers": "true" });
+    assert.deepEqual(command("/", value, { key: "key" }).headers, { ...json, "X-Exact-Integers": "true" });
   }
 });
 
@@ -148,9 +148,9 @@ test("names, keys and settings are encoded or refused", () => {
     assert.throws(() => page("/v1/kv/orders", wrong as string, undefined), /must be a string|whole characters/);
   }
   for (const wrong of ["", " a", "a\n", '"a"', "é", "x".repeat(256)]) {
-    assert.throws(() => command("/", null, wrong), /must be 1 to 255/);
+    assert.throws(() => command("/", null, { key: wrong }), /must be 1 to 255/);
   }
-  assert.throws(() => command("/", undefined, "key"), /JSON/);
+  assert.throws(() => command("/", undefined, { key: "key" }), /JSON/);
   for (const nodes of [[], "127.0.0.1:8101", ["ftp://n1"], ""]) {
     assert.throws(() => new Client(nodes), /such as http:\/\/127\.0\.0\.1:8101/);
   }

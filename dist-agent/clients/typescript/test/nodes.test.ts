@@ -153,6 +153,15 @@ void describe("on real nodes", { skip }, () => {
     await assert.rejects(orders.get("b"), NotFound);
   });
 
+  test("nodes accept the shortest and the longest keep", async () => {
+    const agent = counter(new Client(nodes.known.nodes, { timeout }), "keep");
+    const replies: number[] = [];
+    for (const keep of [60_000, 86_400_000, 60_000, 86_400_000]) {
+      replies.push(await agent.command({ add: 1 }, { key: `for-${keep}`, keep }));
+    }
+    assert.deepEqual(replies, [1, 2, 1, 2]);
+  });
+
   test("300 successive clients are never refused", { skip: !isFull }, async () => {
     for (let number = 1; number <= 300; number += 1) {
       const agent = counter(new Client(nodes.known.nodes, { timeout }), "clients-of-typescript");

@@ -2,7 +2,9 @@
 
 import { createServer, type IncomingHttpHeaders, type Server, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
+import type { TestContext } from "node:test";
 
+import { Client } from "../src/index.js";
 import { write } from "../src/json.js";
 
 export type Answer =
@@ -19,6 +21,8 @@ export interface Asked {
   readonly body: string;
   /** The client's TCP port, which identifies the connection. */
   readonly connection: number | undefined;
+  /** The method and the path, such as `GET /v1/kv/orders`. */
+  readonly target: string;
 }
 
 /** Three servers that share one list of responses. Each incoming request gets the next response in the list. */
@@ -34,8 +38,9 @@ export class Servers {
         let body = "";
         request.setEncoding("utf8").on("data", (part: string) => (body += part));
         request.on("end", () => {
-          const { headers, socket } = request;
-          servers.asked.push({ server: number, at: performance.now(), headers, body, connection: socket.remotePort });
+          const { headers, socket, method, url } = request;
+          const [connection, target] = [socket.remotePort, `${method} ${url}`];
+          servers.asked.push({ server: number, at: performance.now(), headers, body, connection, target });
           give(response, answers[servers.asked.length - 1] ?? [400, "one_too_many"]);
         });
       });
@@ -53,6 +58,26 @@ export class Servers {
       server.closeAllConnections();
     }
   }
+}
+
+/** The responses that make a write to a single node fail immediately with `UnknownOutcome`. */
+export const UNKNOWN: readonly Answer[] = ["break", [429, "overloaded", 60_000]];
+
+/** Starts servers for one test. Returns a client of the first server, and the list of the requests that arrive. */
+export async function connect(context: TestContext, answers: readonly Answer[]): Promise<[Client, Asked[]]> {
+  const servers = await Servers.start(answers, [1, 2]);
+  context.after(() => servers.stop());
+  return [new Client(servers.addresses.slice(0, 1)), servers.asked];
+}
+
+/** Returns the error of a call, which must fail with an error of this class. */
+export async function failure<E>(call: Promise<unknown>, kind: new (...given: never[]) => E): Promise<E> {
+  const error = await call.then(
+    () => new Error("the call succeeded"),
+    (thrown: unknown) => thrown,
+  );
+  if (error instanceof kind) return error;
+  throw error;
 }
 
 function give(response: ServerResponse, answer: Answer): void {

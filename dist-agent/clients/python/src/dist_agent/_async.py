@@ -164,14 +164,17 @@ class AsyncAgent:
     def __init__(self, client: AsyncClient, path: str) -> None:
         self._client, self._path = client, path
 
-    async def command(self, command: Any, *, key: str | None = None, timeout: float | None = None) -> Any:
+    async def command(
+        self, command: Any, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> Any:
         """Sends a command to the agent, and returns the agent's reply.
 
         If a node or a connection fails, the client retries, and the command still runs only once. To detect duplicates
         across processes, too, pass your own idempotency key as `key`, such as `"order-4711"`. The command then runs
-        only once even if another process sends it with the same key within a day.
+        only once even if another process sends it with the same key within `keep` seconds: 1 minute to 24 hours, which
+        is the default. An agent remembers only a limited number of keys, so choose a short time for a busy agent.
         """
-        return await self._client._run(requests.command(self._path, command, key), timeout)
+        return await self._client._run(requests.command(self._path, command, key, keep), timeout)
 
     async def query(self, query: Any = None, *, timeout: float | None = None) -> Any:
         """Returns the agent's current answer to a query. Raises `NotFound` if the agent does not exist."""

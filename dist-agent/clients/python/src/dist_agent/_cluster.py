@@ -26,13 +26,13 @@ H = TypeVar("H")
 KEPT_AFTER_CALL = 300.0
 """How long after a call's deadline the nodes must remember a generated idempotency key, in seconds. The time is short,
 because an agent remembers only a limited number of keys, and many short-lived processes could otherwise reach this
-limit. A key that the caller supplies is remembered for `KEPT_OWN_KEY`."""
+limit. A key that the caller supplies is remembered for `keep`, which defaults to `KEPT_OWN_KEY`."""
 
 KEPT_OWN_KEY = 24 * 3600.0
 
 KEPT_MARGIN = 60.0
 """The client stops retrying this many seconds before the idempotency key expires, because the nodes' clocks may be
-ahead."""
+ahead. If the key is kept for less than twice this margin, the client stops after half of the key's time."""
 
 # The errors that can occur only before the request is sent.
 _UNSENT = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout)
@@ -167,6 +167,8 @@ class Cluster(Generic[H]):
     def _prepare(self, request: Request[T], timeout: float | None) -> Sending[T]:
         """Records the start time of a request. Generates an idempotency key if the request is a write without one."""
         kept = KEPT_OWN_KEY if request.key is not None else self._seconds(timeout) + KEPT_AFTER_CALL
+        if request.keep_ms is not None:
+            kept = request.keep_ms / 1000
         serial, own = None, self._own
         if request.changes and request.key is None:
             with own.lock:
@@ -180,7 +182,7 @@ class Cluster(Generic[H]):
         seconds = self._seconds(timeout)
         if sending.request.changes:
             age = max(time.time() - sending.wall_start, time.monotonic() - sending.monotonic_start)
-            seconds = min(seconds, sending.kept - KEPT_MARGIN - age)
+            seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - age)
             if seconds <= 0:
                 raise ValueError("too late to retry: the request could run twice; check whether it took effect")
         return Call(
@@ -203,6 +205,8 @@ class Cluster(Generic[H]):
             headers["Idempotency-Keep-Ms"] = str(math.ceil(sending.kept * 1000))
         elif request.key is not None:
             headers["Idempotency-Key"] = request.key
+            if request.keep_ms is not None:
+                headers["Idempotency-Keep-Ms"] = str(request.keep_ms)
         url = self._nodes[send.node] + request.path
         extensions = {"timeout": timeouts}
         return http.build_request(request.method, url, content=request.body, headers=headers, extensions=extensions)

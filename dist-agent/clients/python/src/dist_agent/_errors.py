@@ -70,8 +70,9 @@ class UnknownOutcome(DistAgentError):
         Returns the result that the original call would have returned. With an `AsyncClient`, await the result.
         `timeout` is in seconds, and defaults to the client's timeout.
 
-        You can retry until 4 minutes after the original call's deadline, or for a day if you gave the command a `key`.
-        After that, this method raises `ValueError`, because the nodes may have forgotten the idempotency key.
+        You can retry until 4 minutes after the original call's deadline. If you passed a `key`, you can retry until a
+        minute before `keep` (by default a day) has passed, and at least for half of `keep`. After that, this method
+        raises `ValueError`, because the nodes may have forgotten the idempotency key.
         """
         return self._retry(timeout)
 

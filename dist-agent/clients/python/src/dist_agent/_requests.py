@@ -6,7 +6,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -21,6 +21,8 @@ _BYTES = {"Content-Type": "application/octet-stream"}
 
 MAX_KEY = 255
 """The maximum length of an idempotency key that the caller supplies, in characters."""
+
+DAY = 24 * 3600
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -39,6 +41,8 @@ class Request(Generic[T]):
     """Whether the request may change state. Such a request needs an idempotency key, so that retries are safe."""
     key: str | None = None
     """The idempotency key, if the caller supplied one."""
+    keep_ms: int | None = None
+    """How long the nodes must remember the caller's idempotency key, if the caller supplied a time."""
 
 
 class Value(NamedTuple):
@@ -72,10 +76,13 @@ def keyspace_path(keyspace: str) -> str:
     return f"/v1/kv/{_quoted(keyspace)}"
 
 
-def command(path: str, command: Any, key: str | None) -> Request[Any]:
+def command(path: str, command: Any, key: str | None, keep: float | None = None) -> Request[Any]:
     """Builds the request that sends a command to an agent."""
-    own = None if key is None else _own_key(key)
-    return Request("POST", f"{path}/command", _member("reply"), _json(command), _JSON, changes=True, key=own)
+    # With a generated key, ask the agent to remember a refusal, too. Otherwise, a delayed attempt could run after the
+    # client has reported the refusal of a later attempt. The caller's own key must stay usable after a refusal.
+    headers = _JSON | ({"Idempotency-Refusals": "keep"} if key is None else {})
+    request = Request("POST", f"{path}/command", _member("reply"), _json(command), headers, changes=True)
+    return _with_key(request, key, keep)
 
 
 def query(path: str, query: Any) -> Request[Any]:
@@ -174,6 +181,23 @@ def _seen(data: bytes) -> tuple[Seen, str]:
 
 def _no_stream(answer: Answer) -> None:
     raise ValueError(f"the status is {answer.status}, but the response is not an event stream")
+
+
+def milliseconds(name: str, seconds: float, least: float, most: float, allowed: str) -> int:
+    """Converts the argument `name` to whole milliseconds. `allowed` describes the range from `least` to `most`."""
+    if not least <= seconds <= most:
+        raise ValueError(f"`{name}` is {seconds!r} seconds, but must be {allowed}")
+    return round(seconds * 1000)
+
+
+def _with_key(request: Request[T], key: str | None, keep: float | None) -> Request[T]:
+    """Adds the caller's idempotency key to a write, if there is one."""
+    if key is None:
+        if keep is not None:
+            raise ValueError(f"`keep` is {keep!r}, but applies only to your own idempotency key: pass `key`, too")
+        return request
+    keep_ms = None if keep is None else milliseconds("keep", keep, 60, DAY, "1 minute to 24 hours")
+    return replace(request, key=_own_key(key), keep_ms=keep_ms)
 
 
 def _own_key(key: str) -> str:

@@ -1,0 +1,49 @@
+"""Tests the options and headers of writes on fake nodes, with both clients."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from both import BOTH, UNKNOWN, connected, done
+
+from dist_agent import UnknownOutcome
+
+pytestmark = BOTH
+
+
+async def test_only_commands_with_a_generated_key_ask_to_keep_refusals(kind: Any) -> None:
+    answers = ["break", {"reply": 1}, {"reply": 2}, {"answer": 2}, {"etag": '"8"'}]
+    async with connected(kind, answers) as (client, asked):
+        agent = client.agent("acme", "counter", "c1")
+        await done(agent.command({"add": 1}))
+        await done(agent.command({"add": 1}, key="order-4711"))
+        await done(agent.query("get"))
+        await done(client.keyspace("orders").put("o-17", "paid"))
+        assert [one.headers.get("idempotency-refusals") for one in asked] == ["keep", "keep", None, None, None]
+
+
+@pytest.mark.parametrize(("keep", "last_retry"), [(60, 30), (600, 540), (86_400, 86_340)])
+async def test_retry_ends_before_keep(kind: Any, keep: int, last_retry: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with connected(kind, [*UNKNOWN, {"reply": 1}]) as (client, asked):
+        began = time.time()
+        with pytest.raises(UnknownOutcome) as unknown:
+            await done(client.agent("acme", "counter", "c1").command({"add": 1}, key="order-4711", keep=keep))
+        monkeypatch.setattr(time, "time", lambda: began + last_retry + 5)
+        with pytest.raises(ValueError, match="twice"):
+            await done(unknown.value.retry())
+        monkeypatch.setattr(time, "time", lambda: began + last_retry - 5)
+        assert await done(unknown.value.retry()) == 1
+        assert [one.headers["idempotency-keep-ms"] for one in asked] == [f"{keep}000"] * 3
+
+
+async def test_an_invalid_keep_is_refused_before_it_is_sent(kind: Any) -> None:
+    async with connected(kind, []) as (client, asked):
+        agent = client.agent("acme", "counter", "c1")
+        with pytest.raises(ValueError, match="pass `key`, too"):
+            await done(agent.command(1, keep=600))
+        for keep in (0, 59.9, 86_401, float("nan")):
+            with pytest.raises(ValueError, match="1 minute to 24 hours"):
+                await done(agent.command(1, key="order-4711", keep=keep))
+        assert asked == []

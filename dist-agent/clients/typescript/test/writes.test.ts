@@ -1,0 +1,43 @@
+/** Tests the options and headers of writes on fake nodes. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { UnknownOutcome } from "../src/index.js";
+import { connect, failure, UNKNOWN } from "./servers.js";
+
+test("only commands with a generated key ask to keep refusals", async (context) => {
+  const answers = ["break", { reply: 1 }, { reply: 2 }, { bytes: '{"answer":2}' }, { etag: '"8"' }] as const;
+  const [client, asked] = await connect(context, answers);
+  const agent = client.agent("acme", "counter", "c1");
+  await agent.command({ add: 1 });
+  await agent.command({ add: 1 }, { key: "order-4711" });
+  await agent.query("get");
+  await client.keyspace("orders").put("o-17", "paid");
+  const sent = asked.map(({ headers }) => headers["idempotency-refusals"]);
+  assert.deepEqual(sent, ["keep", "keep", undefined, undefined, undefined]);
+});
+
+for (const [keep, lastRetry] of [[60_000, 30_000], [600_000, 540_000], [86_400_000, 86_340_000]] as const) {
+  test(`retry ends before a keep of ${keep} ms`, async (context) => {
+    const [client, asked] = await connect(context, [...UNKNOWN, { reply: 1 }]);
+    const began = Date.now();
+    const call = client.agent("acme", "counter", "c1").command({ add: 1 }, { key: "order-4711", keep });
+    const unknown = await failure(call, UnknownOutcome);
+    const clock = context.mock.method(Date, "now", () => began + lastRetry + 5_000);
+    await assert.rejects(unknown.retry(), /twice/);
+    clock.mock.mockImplementation(() => began + lastRetry - 5_000);
+    assert.equal(await unknown.retry(), 1);
+    assert.deepEqual(asked.map(({ headers }) => Number(headers["idempotency-keep-ms"])), [keep, keep, keep]);
+  });
+}
+
+test("an invalid keep is refused before it is sent", async (context) => {
+  const [client, asked] = await connect(context, []);
+  const agent = client.agent("acme", "counter", "c1");
+  assert.throws(() => agent.command(1, { keep: 600_000 }), /pass `key`, too/);
+  for (const keep of [0, 59_999, 86_400_001, Number.NaN]) {
+    assert.throws(() => agent.command(1, { key: "order-4711", keep }), /1 minute to 24 hours/);
+  }
+  assert.deepEqual(asked, []);
+});
