@@ -1,4 +1,5 @@
-"""Three fake nodes on loopback that send scripted responses, in the format of `answers` in `cases.json`."""
+"""Three fake nodes on loopback that send scripted responses, in the format of `answers` in `cases.json`. In addition,
+`{"no_content": HEADERS}` is a 204 with these headers."""
 
 from __future__ import annotations
 
@@ -73,6 +74,8 @@ class Servers:
                     self.send_events(answer["events"])
                 elif "drops" in answer:
                     self.drip(answer["drops"])
+                elif "no_content" in answer:
+                    self.send(204, b"", more=answer["no_content"])
                 elif answer.keys() == {"etag"}:
                     # A node confirms a write with 204 and the new ETag.
                     self.send(204, b"", answer["etag"])
@@ -103,13 +106,17 @@ class Servers:
                         self.wfile.write(b" ")
                         servers._ended.wait(0.1)
 
-            def send(self, status: int, body: bytes, etag: str | None = None) -> None:
+            def send(
+                self, status: int, body: bytes, etag: str | None = None, more: dict[str, str] | None = None
+            ) -> None:
                 self.send_response(status)
                 # Set a cookie, like a load balancer with sticky sessions.
                 self.send_header("Set-Cookie", f"node={number}")
                 self.send_header("Content-Length", str(len(body)))
                 if etag is not None:
                     self.send_header("ETag", etag)
+                for name, value in (more or {}).items():
+                    self.send_header(name, value)
                 self.end_headers()
                 self.wfile.write(body)
 

@@ -218,6 +218,14 @@ def test_nodes_accept_the_shortest_and_the_longest_keep(nodes: Nodes) -> None:
         assert replies == [1, 2, 1, 2]
 
 
+def test_an_ended_agent_loses_its_state(nodes: Nodes) -> None:
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        counter = cluster.agent("acme", "counter", "ended")
+        counter.command({"add": 5})
+        assert [counter.end(), counter.end()] == [True, False]
+        assert counter.command({"add": 1}) == 1
+
+
 def test_tokens_and_certificates() -> None:
     nodes = Nodes("--secure")
     try:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from both import BOTH, UNKNOWN, connected, done
 
-from dist_agent import UnknownOutcome
+from dist_agent import NotFound, UnknownOutcome
 
 pytestmark = BOTH
 
@@ -47,3 +47,20 @@ async def test_an_invalid_keep_is_refused_before_it_is_sent(kind: Any) -> None:
             with pytest.raises(ValueError, match="1 minute to 24 hours"):
                 await done(agent.command(1, key="order-4711", keep=keep))
         assert asked == []
+
+
+async def test_end_returns_whether_the_agent_existed(kind: Any) -> None:
+    missing = [404, "agent_not_found"]
+    answers = ["break", {"no_content": {}}, missing, "break", missing, [404, "quota_not_found"], {"bytes": "Log in"}]
+    async with connected(kind, answers) as (client, asked):
+        agent = client.agent("acme", "counter", "c1")
+        assert await done(agent.end()) is True
+        assert await done(agent.end(key="end-1", keep=60)) is False
+        assert await done(agent.end()) is False
+        with pytest.raises(NotFound, match="quota_not_found"):
+            await done(agent.end())
+        with pytest.raises(UnknownOutcome, match="a node would send 204"):
+            await done(agent.end())
+        assert {one.target for one in asked} == {"DELETE /v1/agents/acme/counter/c1"}
+        first, again, own = [one.headers["idempotency-key"] for one in asked[:3]]
+        assert (again, own) == (first, "end-1:0")

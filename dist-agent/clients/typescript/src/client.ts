@@ -211,12 +211,13 @@ export class Client {
 
   #call({ request, wallStart, monotonicStart, kept, mayHaveHappened }: Sending<unknown>, options: CallOptions): Call {
     options.signal?.throwIfAborted();
-    const { changes } = request;
+    const { changes, endsAgent } = request;
     const age = Math.max(Date.now() - wallStart, now() - monotonicStart);
     const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - age : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.#timeoutOf(options), left);
-    return new Call({ nodes: this.#nodes.length, first: this.#preferredNode, deadline, changes, mayHaveHappened });
+    const [nodes, first] = [this.#nodes.length, this.#preferredNode];
+    return new Call({ nodes, first, deadline, changes, mayHaveHappened, endsAgent });
   }
 
   #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
@@ -274,6 +275,11 @@ export class Agent<Command, Reply, Query, Answer> {
    */
   watch(query: Query, options: CallOptions = {}): AsyncGenerator<Seen<Answer>, void, undefined> {
     return this.#client.watch<Answer>(requests.watch(this.#path, query), options);
+  }
+
+  /** Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent. */
+  end(options: CallOptions & OwnKey = {}): Promise<boolean> {
+    return this.#client.run(requests.end(this.#path, options), options);
   }
 }
 

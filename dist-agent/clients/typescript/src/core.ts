@@ -16,7 +16,7 @@
  *
  * A *round* is one attempt on each node. Within a round, the client tries the next node immediately. After each round,
  * it backs off. At the deadline, a write fails with `UnknownOutcome` if the outcome of any attempt is unknown. Any
- * other call fails with `NotHappened`.
+ * other call fails with `NotHappened`. For a request that ends an agent, 404 `agent_not_found` counts as a success.
  *
  * A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
  * each write. A serial is *open* until the outcome of its write is known.
@@ -169,6 +169,7 @@ export class Call {
   node: number;
   readonly #nodes: number;
   readonly #changes: boolean;
+  readonly #endsAgent: boolean;
   #deadline: number;
   #mayHaveHappened: boolean;
   #closesConnection = false;
@@ -184,12 +185,14 @@ export class Call {
     deadline: number;
     changes: boolean;
     mayHaveHappened?: boolean;
+    endsAgent?: boolean | undefined;
   }) {
     this.node = options.first;
     this.#nodes = options.nodes;
     this.#deadline = options.deadline;
     this.#changes = options.changes;
     this.#mayHaveHappened = options.mayHaveHappened ?? false;
+    this.#endsAgent = options.endsAgent ?? false;
   }
 
   /** Returns the first attempt. */
@@ -201,6 +204,8 @@ export class Call {
   after(now: number, got: Answer | Lost): Step {
     if ("status" in got && got.status >= 200 && got.status < 300) return { answer: got };
     const [problem, next] = classify(got);
+    const isMissing = problem.status === 404 && problem.code === "agent_not_found";
+    if (this.#endsAgent && isMissing && "status" in got) return { answer: got };
     if (next === "settled") return this.#end(problem, false);
     if (next === "nowhere") return this.#end(problem, this.#mayHaveHappened);
     if (problem.kind === "unknown") {

@@ -17,6 +17,8 @@ export interface Request<T> {
   readonly key?: string | undefined;
   /** How long the nodes must remember the caller's idempotency key, if the caller supplied a time. */
   readonly keep?: number | undefined;
+  /** Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`. */
+  readonly endsAgent?: boolean;
 }
 
 /** The caller's own idempotency key for a write. Without a key, the client generates one. */
@@ -93,6 +95,17 @@ export function command<T>(path: string, body: unknown, own: OwnKey = {}): Reque
   // client has reported the refusal of a later attempt. The caller's own key must stay usable after a refusal.
   const headers = { ...content.headers, ...(own.key === undefined ? { "Idempotency-Refusals": "keep" } : {}) };
   return { method: "POST", path: `${path}/command`, read, changes: true, ...checkedKey(own), ...content, headers };
+}
+
+/** Builds the request that ends an agent. Its result is whether the agent existed. */
+export function end(path: string, own: OwnKey): Request<boolean> {
+  return { method: "DELETE", path, read: existed, changes: true, endsAgent: true, ...checkedKey(own) };
+}
+
+function existed(answer: NodeAnswer): boolean {
+  if (answer.status === 404) return false;
+  checkStatus(answer, 204);
+  return true;
 }
 
 /** Builds the request that sends a query to an agent. */

@@ -162,6 +162,13 @@ void describe("on real nodes", { skip }, () => {
     assert.deepEqual(replies, [1, 2, 1, 2]);
   });
 
+  test("an ended agent loses its state", async () => {
+    const agent = counter(new Client(nodes.known.nodes, { timeout }), "ended");
+    await agent.command({ add: 5 });
+    assert.deepEqual([await agent.end(), await agent.end()], [true, false]);
+    assert.equal(await agent.command({ add: 1 }), 1);
+  });
+
   test("300 successive clients are never refused", { skip: !isFull }, async () => {
     for (let number = 1; number <= 300; number += 1) {
       const agent = counter(new Client(nodes.known.nodes, { timeout }), "clients-of-typescript");

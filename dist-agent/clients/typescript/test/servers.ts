@@ -12,6 +12,8 @@ export type Answer =
   | "hang"
   | readonly [status: number, code: string | null, retryAfter?: number]
   | { readonly events: readonly unknown[] }
+  // A 204 with these headers.
+  | { readonly noContent: Readonly<Record<string, string>> }
   | { readonly bytes?: string; readonly etag?: string; readonly reply?: unknown };
 
 export interface Asked {
@@ -88,6 +90,8 @@ function give(response: ServerResponse, answer: Answer): void {
     const [status, code, retryAfter] = answer as readonly [number, string | null, number?];
     const error = { error: code, message: "as the case says", retry_after_ms: retryAfter };
     response.writeHead(status).end(code === null ? "<html>" : JSON.stringify(error));
+  } else if ("noContent" in answer) {
+    response.writeHead(204, answer.noContent).end();
   } else if ("events" in answer) {
     response.writeHead(200, { "Content-Type": "text/event-stream" });
     const events = answer.events.map((event) => `:\n\nevent: agent\nid: 1\ndata: ${write(event)}\n\n`);

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { UnknownOutcome } from "../src/index.js";
-import { connect, failure, UNKNOWN } from "./servers.js";
+import { connect, failure, UNKNOWN, type Answer } from "./servers.js";
 
 test("only commands with a generated key ask to keep refusals", async (context) => {
   const answers = ["break", { reply: 1 }, { reply: 2 }, { bytes: '{"answer":2}' }, { etag: '"8"' }] as const;
@@ -40,4 +40,19 @@ test("an invalid keep is refused before it is sent", async (context) => {
     assert.throws(() => agent.command(1, { key: "order-4711", keep }), /1 minute to 24 hours/);
   }
   assert.deepEqual(asked, []);
+});
+
+test("end returns whether the agent existed", async (context) => {
+  const missing = [404, "agent_not_found"] as const;
+  const answers: Answer[] = ["break", { noContent: {} }, missing, "break", missing];
+  const [client, asked] = await connect(context, [...answers, [404, "quota_not_found"], { bytes: "Log in" }]);
+  const agent = client.agent("acme", "counter", "c1");
+  assert.equal(await agent.end(), true);
+  assert.equal(await agent.end({ key: "end-1", keep: 60_000 }), false);
+  assert.equal(await agent.end(), false);
+  await assert.rejects(agent.end(), { name: "NotFound", code: "quota_not_found" });
+  await assert.rejects(agent.end(), { name: "UnknownOutcome", message: /a node would send 204/ });
+  for (const { target } of asked) assert.equal(target, "DELETE /v1/agents/acme/counter/c1");
+  const [first, again, own] = asked.map(({ headers }) => headers["idempotency-key"]);
+  assert.deepEqual([again, own], [first, "end-1:0"]);
 });

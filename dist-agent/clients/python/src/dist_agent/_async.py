@@ -189,6 +189,11 @@ class AsyncAgent:
         """
         return self._client._watch(requests.watch(self._path, query), timeout)
 
+    async def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+        """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
+        `key` and `keep` work as in `command`."""
+        return await self._client._run(requests.end(self._path, key, keep), timeout)
+
 
 class AsyncKeyspace:
     """A handle to a keyspace, which maps string keys to binary values."""

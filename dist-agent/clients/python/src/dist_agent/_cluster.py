@@ -191,6 +191,7 @@ class Cluster(Generic[H]):
             deadline=time.monotonic() + seconds,
             changes=sending.request.changes,
             may_have_happened=sending.may_have_happened,
+            ends_agent=sending.request.ends_agent,
         )
 
     def _build(

@@ -15,7 +15,7 @@ delete. All attempts of a write have the same idempotency key.
 
 A *round* is one attempt on each node. Within a round, the client tries the next node immediately. After each round, it
 backs off. At the deadline, a write fails with `UnknownOutcome` if the outcome of any attempt is unknown. Any other call
-fails with `NotHappened`.
+fails with `NotHappened`. For a request that ends an agent, 404 `agent_not_found` counts as a success.
 
 A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
 each write. A serial is *open* until the outcome of its write is known.
@@ -192,13 +192,21 @@ class Call:
     seconds, and must come from the same clock."""
 
     def __init__(
-        self, *, nodes: int, first: int, deadline: float, changes: bool, may_have_happened: bool = False
+        self,
+        *,
+        nodes: int,
+        first: int,
+        deadline: float,
+        changes: bool,
+        may_have_happened: bool = False,
+        ends_agent: bool = False,
     ) -> None:
         self.node = first
         self._nodes = nodes
         self._deadline = deadline
         self._changes = changes
         self._may_have_happened = may_have_happened
+        self._ends_agent = ends_agent
         self._closes_connection = False
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
         self._start_round()
@@ -212,6 +220,8 @@ class Call:
         if isinstance(got, Answer) and 200 <= got.status < 300:
             return got
         problem, then = classify(got)
+        if self._ends_agent and isinstance(got, Answer) and (got.status, problem.code) == (404, "agent_not_found"):
+            return got
         if then is Next.SETTLED:
             return self._end(problem)
         if then is Next.NOWHERE:

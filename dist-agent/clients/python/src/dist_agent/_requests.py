@@ -43,6 +43,8 @@ class Request(Generic[T]):
     """The idempotency key, if the caller supplied one."""
     keep_ms: int | None = None
     """How long the nodes must remember the caller's idempotency key, if the caller supplied a time."""
+    ends_agent: bool = False
+    """Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`."""
 
 
 class Value(NamedTuple):
@@ -83,6 +85,11 @@ def command(path: str, command: Any, key: str | None, keep: float | None = None)
     headers = _JSON | ({"Idempotency-Refusals": "keep"} if key is None else {})
     request = Request("POST", f"{path}/command", _member("reply"), _json(command), headers, changes=True)
     return _with_key(request, key, keep)
+
+
+def end(path: str, key: str | None, keep: float | None) -> Request[bool]:
+    """Builds the request that ends an agent. Its result is whether the agent existed."""
+    return _with_key(Request("DELETE", path, _existed, changes=True, ends_agent=True), key, keep)
 
 
 def query(path: str, query: Any) -> Request[Any]:
@@ -262,6 +269,13 @@ def _new_etag(answer: Answer) -> str:
     if not (etag := _etag(answer)).startswith('"'):
         raise ValueError(f"the ETag {etag!r} is not a strong ETag")
     return etag
+
+
+def _existed(answer: Answer) -> bool:
+    if answer.status == 404:
+        return False
+    _check_status(answer, 204)
+    return True
 
 
 def _no_content(answer: Answer) -> None:

@@ -141,6 +141,11 @@ class Agent:
         """
         return self._client._watch(requests.watch(self._path, query), timeout)
 
+    def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+        """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
+        `key` and `keep` work as in `command`."""
+        return self._client._run(requests.end(self._path, key, keep), timeout)
+
 
 class Keyspace:
     """A handle to a keyspace, which maps string keys to binary values."""
