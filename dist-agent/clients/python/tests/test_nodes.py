@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import threading
+import time
 import venv
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -224,6 +225,18 @@ def test_an_ended_agent_loses_its_state(nodes: Nodes) -> None:
         counter.command({"add": 5})
         assert [counter.end(), counter.end()] == [True, False]
         assert counter.command({"add": 1}) == 1
+
+
+def test_a_key_expires(nodes: Nodes) -> None:
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        orders = cluster.keyspace("orders")
+        orders.put("long", b"new", expires=3600)
+        orders.put("short", b"new", expires=1)
+        time.sleep(1.2)
+        with pytest.raises(NotFound, match="key_not_found"):
+            orders.get("short")
+        assert orders.get("long").value == b"new"
+        orders.delete("long")
 
 
 def test_tokens_and_certificates() -> None:

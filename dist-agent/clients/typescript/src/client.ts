@@ -2,10 +2,10 @@
 
 import { Call, MAX_TIMEOUT, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Serial } from "./core.js";
-import { errorOf, type CallOptions } from "./errors.js";
+import { DistAgentError, errorOf, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
-import type { Conditions, OwnKey, Request, Seen, Value } from "./requests.js";
+import type { Conditions, Expiry, OwnKey, Request, Seen, Value } from "./requests.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -181,6 +181,10 @@ export class Client {
           end = "close";
           return found;
         } catch (error) {
+          if (error instanceof DistAgentError) {
+            end = "close";
+            throw error;
+          }
           problem = this.#notFromNode(request, call, step.answer.status, String(error));
         }
       } else {
@@ -307,7 +311,7 @@ export class Keyspace {
   put(
     key: string,
     value: string | ArrayBuffer | ArrayBufferView,
-    options: CallOptions & Conditions = {},
+    options: CallOptions & Conditions & Expiry = {},
   ): Promise<string> {
     return this.#client.run(requests.put(this.#path, key, value, options), options);
   }
@@ -398,7 +402,8 @@ function onAbort(signal: AbortSignal | undefined, end: () => void): () => void {
 
 async function answerOf(response: Response): Promise<NodeAnswer> {
   const body = new Uint8Array(await response.arrayBuffer());
-  return { status: response.status, body, etag: response.headers.get("etag") };
+  const { status, headers } = response;
+  return { status, body, etag: headers.get("etag"), confirmsExpiry: headers.has("x-expires-in-ms") };
 }
 
 function now(): number {

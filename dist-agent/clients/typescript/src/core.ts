@@ -60,6 +60,8 @@ export interface Answer {
   readonly status: number;
   readonly body: Uint8Array;
   readonly etag?: string | null;
+  /** Whether the response has the header `X-Expires-In-Ms`. */
+  readonly confirmsExpiry?: boolean;
 }
 
 /** The result of an attempt that got no response. */

@@ -9,15 +9,15 @@ export class DistAgentError extends Error {
   override readonly name: string = "DistAgentError";
   /**
    * The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-   * client's own codes: `unreachable`, `connection_lost`, or `http_STATUS` (such as `http_502`) for a response that
-   * does not come from a node.
+   * client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, or
+   * `http_STATUS` (such as `http_502`) for a response that does not come from a node.
    */
   readonly code: string;
   /** The HTTP status of the last attempt, or `undefined` if that attempt got no response. */
   readonly status: number | undefined;
 
   /** @internal */
-  constructor(problem: Problem) {
+  constructor(problem: Pick<Problem, "code" | "message" | "status">) {
     super(`${problem.code}: ${problem.message}`);
     this.code = problem.code;
     this.status = problem.status;
@@ -86,6 +86,20 @@ export class UnknownOutcome extends DistAgentError {
   constructor(problem: Problem, retry: (options?: CallOptions) => Promise<unknown>) {
     super(problem);
     this.retry = retry;
+  }
+}
+
+/** The value was stored, but will never expire, because the node is too old to support `expires`. */
+export class ExpiryIgnored extends DistAgentError {
+  override readonly name = "ExpiryIgnored";
+  /** The ETag of the stored value. To remove the value, pass this ETag to `delete` as `ifMatch`. */
+  readonly etag: string;
+
+  /** @internal */
+  constructor(etag: string) {
+    const message = "the value was stored WITHOUT expiry, because the node is too old: delete it, or upgrade all nodes";
+    super({ code: "expiry_ignored", message: `${message} and put it again`, status: 204 });
+    this.etag = etag;
   }
 }
 

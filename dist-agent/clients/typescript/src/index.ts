@@ -4,6 +4,7 @@ export { Client } from "./client.js";
 export type { Agent, ClientOptions, Keyspace } from "./client.js";
 export {
   DistAgentError,
+  ExpiryIgnored,
   NotFound,
   NotHappened,
   PreconditionFailed,
@@ -12,4 +13,4 @@ export {
   UnknownOutcome,
 } from "./errors.js";
 export type { CallOptions } from "./errors.js";
-export type { Conditions, OwnKey, Seen, Value } from "./requests.js";
+export type { Conditions, Expiry, OwnKey, Seen, Value } from "./requests.js";

@@ -1,13 +1,17 @@
 /** Builds the requests of the HTTP interface, and parses their responses. Like `core.ts`, this module does no I/O. */
 
 import type { Answer as NodeAnswer } from "./core.js";
+import { ExpiryIgnored } from "./errors.js";
 import { parse, write, writeExact } from "./json.js";
 
 /** An HTTP request, with the function that parses its response. */
 export interface Request<T> {
   readonly method: "GET" | "POST" | "PUT" | "DELETE";
   readonly path: string;
-  /** Parses a 2xx response. Throws if a node would not send this response. */
+  /**
+   * Parses a 2xx response. Throws a `DistAgentError` if the response is valid, but means that the call has failed.
+   * Throws any other error if a node would not send this response.
+   */
   readonly read: (answer: NodeAnswer) => T;
   readonly body?: string | Uint8Array<ArrayBuffer>;
   readonly headers?: Readonly<Record<string, string>>;
@@ -56,6 +60,15 @@ export interface Conditions {
   readonly ifMatch?: string | undefined;
   /** With `"*"`, write only if the key does not exist. */
   readonly ifNoneMatch?: "*" | undefined;
+}
+
+/** The expiry of a key in a keyspace. */
+export interface Expiry {
+  /**
+   * Delete the key after this many milliseconds: 1 second to 10 years. If the node is too old for this, it stores the
+   * value without expiry, and the write fails with `ExpiryIgnored`.
+   */
+  readonly expires?: number | undefined;
 }
 
 export const DAY = 24 * 3_600_000;
@@ -144,10 +157,15 @@ export function put(
   path: string,
   key: string,
   value: string | ArrayBuffer | ArrayBufferView,
-  conditions: Conditions,
+  options: Conditions & Expiry,
 ): Request<string> {
-  const headers = { "Content-Type": "application/octet-stream", ...given(conditions) };
-  return { method: "PUT", path: `${path}/${quoted(key)}`, read: newEtag, body: bodyOf(value), headers, changes: true };
+  const { expires } = options;
+  const headers: Record<string, string> = { "Content-Type": "application/octet-stream", ...given(options) };
+  if (expires !== undefined) {
+    headers["X-Expires-In-Ms"] = String(milliseconds("expires", expires, 1_000, 3_653 * DAY, "1 second to 10 years"));
+  }
+  const read = expires === undefined ? newEtag : expiringEtag;
+  return { method: "PUT", path: `${path}/${quoted(key)}`, read, body: bodyOf(value), headers, changes: true };
 }
 
 /** Builds the request that deletes a key. */
@@ -288,6 +306,13 @@ function newEtag(answer: NodeAnswer): string {
   const found = etag(answer);
   // Reject a weak ETag. Nodes never send one, but web frameworks add weak ETags to pages such as a login form.
   if (!found.startsWith('"')) throw new TypeError(`the ETag ${JSON.stringify(found)} is not a strong ETag`);
+  return found;
+}
+
+function expiringEtag(answer: NodeAnswer): string {
+  const found = newEtag(answer);
+  // A node that supports expiry repeats the header. An older node ignores it, and stores the value permanently.
+  if (!answer.confirmsExpiry) throw new ExpiryIgnored(found);
   return found;
 }
 

@@ -11,6 +11,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface, type Interface } from "node:readline";
 import { after, before, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import * as undici from "undici";
 
@@ -167,6 +168,15 @@ void describe("on real nodes", { skip }, () => {
     await agent.command({ add: 5 });
     assert.deepEqual([await agent.end(), await agent.end()], [true, false]);
     assert.equal(await agent.command({ add: 1 }), 1);
+  });
+
+  test("a key expires", async () => {
+    const orders = new Client(nodes.known.nodes, { timeout }).keyspace("orders");
+    const etag = await orders.put("long", "new", { expires: 3_600_000 });
+    await orders.put("short", "new", { expires: 1_000 });
+    await sleep(1_200);
+    await assert.rejects(orders.get("short"), NotFound);
+    await orders.delete("long", { ifMatch: etag });
   });
 
   test("300 successive clients are never refused", { skip: !isFull }, async () => {

@@ -56,3 +56,16 @@ test("end returns whether the agent existed", async (context) => {
   const [first, again, own] = asked.map(({ headers }) => headers["idempotency-key"]);
   assert.deepEqual([again, own], [first, "end-1:0"]);
 });
+
+test("a node must confirm the expiry of a key", async (context) => {
+  const answers = [{ noContent: { ETag: '"8"', "X-Expires-In-Ms": "1500" } }, { etag: '"9"' }];
+  const [client, asked] = await connect(context, answers);
+  const orders = client.keyspace("orders");
+  assert.equal(await orders.put("o-17", "new", { expires: 1_500.2 }), '"8"');
+  const ignored = { name: "ExpiryIgnored", message: /WITHOUT expiry/, etag: '"9"' };
+  await assert.rejects(orders.put("o-17", "new", { expires: 30_000 }), ignored);
+  for (const expires of [0, 999, 11 * 365 * 86_400_000, Number.NaN]) {
+    assert.throws(() => orders.put("o-17", "new", { expires }), /1 second to 10 years/);
+  }
+  assert.deepEqual(asked.map(({ headers }) => headers["x-expires-in-ms"]), ["1500", "30000"]);
+});

@@ -5,7 +5,16 @@ connection fails, and a retried command still runs only once.
 """
 
 from ._async import AsyncAgent, AsyncClient, AsyncKeyspace
-from ._errors import DistAgentError, NotFound, NotHappened, PreconditionFailed, Refused, ReplyLost, UnknownOutcome
+from ._errors import (
+    DistAgentError,
+    ExpiryIgnored,
+    NotFound,
+    NotHappened,
+    PreconditionFailed,
+    Refused,
+    ReplyLost,
+    UnknownOutcome,
+)
 from ._requests import Seen, Value
 from ._sync import Agent, Client, Keyspace
 
@@ -16,6 +25,7 @@ __all__ = [
     "AsyncKeyspace",
     "Client",
     "DistAgentError",
+    "ExpiryIgnored",
     "Keyspace",
     "NotFound",
     "NotHappened",

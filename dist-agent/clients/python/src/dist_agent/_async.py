@@ -212,6 +212,7 @@ class AsyncKeyspace:
         *,
         if_match: str | None = None,
         if_none_match: Literal["*"] | None = None,
+        expires: float | None = None,
         timeout: float | None = None,
     ) -> str:
         """Stores a value under the key, and returns the new ETag. To store a file, pass `file.read()`.
@@ -221,9 +222,12 @@ class AsyncKeyspace:
         - `if_match=etag`: write only if the current value has this ETag.
         - `if_match="*"`: write only if the key exists.
         - `if_none_match="*"`: write only if the key does not exist.
+
+        With `expires`, the key is deleted after this many seconds: 1 second to 10 years. If the node is too old for
+        this, it stores the value without expiry, and the call raises `ExpiryIgnored`.
         """
         conditions = {"If-Match": if_match, "If-None-Match": if_none_match}
-        return await self._client._run(requests.put(self._path, key, value, conditions), timeout)
+        return await self._client._run(requests.put(self._path, key, value, conditions, expires), timeout)
 
     async def delete(self, key: str, *, if_match: str | None = None, timeout: float | None = None) -> None:
         """Deletes the key if it exists. With `if_match`, raises `PreconditionFailed` unless the current value has this

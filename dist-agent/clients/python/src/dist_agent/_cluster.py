@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 import httpx2
 
 from ._core import MAX_TIMEOUT, Answer, Call, Kind, Lost, Names, Problem, Send, Serial
-from ._errors import error_of
+from ._errors import DistAgentError, error_of
 from ._network import AttemptTimeouts
 from ._requests import Request
 
@@ -59,7 +59,8 @@ def is_stream(response: httpx2.Response) -> bool:
 
 def answer_of(response: httpx2.Response) -> Answer:
     """Converts a response to an `Answer`. The response's body must have been read."""
-    return Answer(response.status_code, response.content, response.headers.get("etag"))
+    headers = response.headers
+    return Answer(response.status_code, response.content, headers.get("etag"), "x-expires-in-ms" in headers)
 
 
 _forks = 0
@@ -110,6 +111,11 @@ class Sending(Generic[T]):
     may_have_happened: bool = False
     """Whether the caller has already got `UnknownOutcome` for this request. If so, the outcome stays unknown until a
     node returns the result for this idempotency key."""
+
+    def finish(self) -> None:
+        """Records that the outcome of the request is known."""
+        if self.serial is not None:
+            self.serial.close()
 
 
 class Cluster(Generic[H]):
@@ -226,18 +232,19 @@ class Cluster(Generic[H]):
             self._preferred_node = call.node
             try:
                 found = sending.request.read(end)
+            except DistAgentError:
+                sending.finish()
+                raise
             except Exception as error:
                 end = self._not_from_node(sending, call, end.status, repr(error))
             else:
-                if sending.serial is not None:
-                    sending.serial.close()
+                sending.finish()
                 return found
         sending.may_have_happened = end.kind is Kind.UNKNOWN
-        if sending.serial is not None:
-            if sending.may_have_happened:
-                sending.serial.abandon()
-            else:
-                sending.serial.close()
+        if not sending.may_have_happened:
+            sending.finish()
+        elif sending.serial is not None:
+            sending.serial.abandon()
         raise error_of(end, retry)
 
 

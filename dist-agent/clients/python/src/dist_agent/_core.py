@@ -65,6 +65,8 @@ class Answer:
     status: int
     body: bytes = b""
     etag: str | None = None
+    confirms_expiry: bool = False
+    """Whether the response has the header `X-Expires-In-Ms`."""
 
 
 @dataclass(frozen=True)

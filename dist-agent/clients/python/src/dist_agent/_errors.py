@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from ._core import Kind, Problem
+
+
+class _Report(NamedTuple):
+    """An error that the client finds in a node's 2xx response."""
+
+    code: str
+    message: str
+    status: int
 
 
 class DistAgentError(Exception):
@@ -14,14 +22,14 @@ class DistAgentError(Exception):
 
     code: str
     """The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-    client's own codes: `unreachable`, `connection_lost`, or `http_STATUS` (such as `http_502`) for a response that does
-    not come from a node."""
+    client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, or
+    `http_STATUS` (such as `http_502`) for a response that does not come from a node."""
     message: str
     """The human-readable description of the error."""
     status: int | None
     """The HTTP status of the last attempt, or `None` if that attempt got no response."""
 
-    def __init__(self, problem: Problem) -> None:
+    def __init__(self, problem: Problem | _Report) -> None:
         super().__init__(f"{problem.code}: {problem.message}")
         self.code, self.message, self.status = problem.code, problem.message, problem.status
 
@@ -75,6 +83,18 @@ class UnknownOutcome(DistAgentError):
         raises `ValueError`, because the nodes may have forgotten the idempotency key.
         """
         return self._retry(timeout)
+
+
+class ExpiryIgnored(DistAgentError):
+    """The value was stored, but will never expire, because the node is too old to support `expires`."""
+
+    etag: str
+    """The ETag of the stored value. To remove the value, pass this ETag to `delete` as `if_match`."""
+
+    def __init__(self, etag: str) -> None:
+        message = "the value was stored WITHOUT expiry, because the node is too old: delete it, or upgrade all nodes"
+        super().__init__(_Report("expiry_ignored", f"{message} and put it again", 204))
+        self.etag = etag
 
 
 def error_of(problem: Problem, retry: Callable[[float | None], Any]) -> DistAgentError:

@@ -11,6 +11,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from ._core import Answer
+from ._errors import ExpiryIgnored
 
 T = TypeVar("T")
 
@@ -34,7 +35,8 @@ class Request(Generic[T]):
     method: str
     path: str
     read: Callable[[Answer], T]
-    """Parses a 2xx response. Raises `ValueError`, `KeyError` or `TypeError` if a node would not send this response."""
+    """Parses a 2xx response. Raises `ValueError`, `KeyError` or `TypeError` if a node would not send this response.
+    Raises a `DistAgentError` if the response is valid, but means that the call has failed."""
     body: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
     changes: bool = False
@@ -112,11 +114,18 @@ def get(path: str, key: str) -> Request[Value]:
 
 
 def put(
-    path: str, key: str, value: bytes | bytearray | memoryview | str, conditions: Mapping[str, str | None]
+    path: str,
+    key: str,
+    value: bytes | bytearray | memoryview | str,
+    conditions: Mapping[str, str | None],
+    expires: float | None = None,
 ) -> Request[str]:
     """Builds the request that writes a key. Its result is the new ETag."""
     headers = _BYTES | _given(conditions)
-    return Request("PUT", f"{path}/{_quoted(key)}", _new_etag, _bytes(value), headers, changes=True)
+    if expires is not None:
+        headers["X-Expires-In-Ms"] = str(milliseconds("expires", expires, 1, 3653 * DAY, "1 second to 10 years"))
+    read = _new_etag if expires is None else _expiring_etag
+    return Request("PUT", f"{path}/{_quoted(key)}", read, _bytes(value), headers, changes=True)
 
 
 def delete(path: str, key: str, conditions: Mapping[str, str | None]) -> Request[None]:
@@ -268,6 +277,14 @@ def _new_etag(answer: Answer) -> str:
     # Reject a weak ETag. Nodes never send one, but web frameworks add weak ETags to pages such as a login form.
     if not (etag := _etag(answer)).startswith('"'):
         raise ValueError(f"the ETag {etag!r} is not a strong ETag")
+    return etag
+
+
+def _expiring_etag(answer: Answer) -> str:
+    etag = _new_etag(answer)
+    # A node that supports expiry repeats the header. An older node ignores it, and stores the value permanently.
+    if not answer.confirms_expiry:
+        raise ExpiryIgnored(etag)
     return etag
 
 
