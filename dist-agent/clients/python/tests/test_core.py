@@ -42,6 +42,19 @@ def test_a_node_that_hangs_does_not_use_up_the_deadline() -> None:
     assert step.kind is Kind.UNKNOWN
 
 
+def test_an_unreachable_node_does_not_hide_the_retry_delay_of_another_node() -> None:
+    full = Answer(429, b'{"error":"overloaded","message":"too many keys","retry_after_ms":7200000}')
+    call, now = Call(nodes=2, first=0, deadline=10.0, changes=True), 0.0
+    step: Step = call.begin(now)
+    while isinstance(step, Send):
+        now += step.pause
+        step = call.after(now, Lost("refused", was_sent=False) if step.node else full)
+    assert now <= 10.0
+    assert isinstance(step, Problem)
+    assert (step.kind, step.code) == (Kind.NOT_HAPPENED, "overloaded")
+    assert step.retry_after == pytest.approx(7200)
+
+
 def test_a_started_watch_reconnects_indefinitely() -> None:
     call, now = Call(nodes=2, first=0, deadline=10.0, changes=False), 0.0
     call.begin(now)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from both import BOTH, UNKNOWN, connected, done
 
-from dist_agent import ExpiryIgnored, NotFound, UnknownOutcome
+from dist_agent import ExpiryIgnored, NotFound, NotHappened, UnknownOutcome
 
 pytestmark = BOTH
 
@@ -78,3 +78,14 @@ async def test_a_node_must_confirm_the_expiry_of_a_key(kind: Any) -> None:
             with pytest.raises(ValueError, match="1 second to 10 years"):
                 await done(orders.put("o-17", "new", expires=expires))
         assert [one.headers["x-expires-in-ms"] for one in asked] == ["1500", "30000"]
+
+
+async def test_a_delay_of_hours_ends_the_call_immediately_and_is_reported(kind: Any) -> None:
+    full = [429, "overloaded", 7_200_000]
+    async with connected(kind, [full, "break", full]) as (client, _):
+        began = time.monotonic()
+        for expected in (NotHappened, UnknownOutcome):
+            with pytest.raises(expected) as raised:
+                await done(client.agent("acme", "counter", "c1").command({"add": 1}, timeout=60))
+            assert getattr(raised.value, "retry_after", None) == 7200
+        assert time.monotonic() - began < 30

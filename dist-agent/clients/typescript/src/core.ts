@@ -180,6 +180,8 @@ export class Call {
   #asked = 0;
   /** The pause after this round: the minimum of `retryAfter || #roundPause` over the round's failed attempts. */
   #shortestPause = Infinity;
+  /** The latest error in which a node specified a retry delay, and the time at which this delay ends. */
+  #delay: { readonly problem: Problem; readonly end: number } | undefined;
 
   constructor(options: {
     nodes: number;
@@ -219,8 +221,9 @@ export class Call {
     // a 503.
     this.#closesConnection = this.#nodes === 1 && problem.status === 503;
     const pause = this.#chooseNode(problem, next);
+    if (problem.status !== undefined && problem.retryAfter) this.#delay = { problem, end: now + problem.retryAfter };
     const isOver = now + pause + SHORTEST_TRY >= this.#deadline;
-    return isOver ? this.#end(problem, this.#mayHaveHappened) : this.#send(now, pause);
+    return isOver ? this.#end(this.#withDelay(now, problem), this.#mayHaveHappened) : this.#send(now, pause);
   }
 
   /**
@@ -251,6 +254,16 @@ export class Call {
     this.#roundPause = Math.min(this.#roundPause * 2, LONGEST_PAUSE);
     this.#startRound();
     return pause;
+  }
+
+  /**
+   * Returns the error to report at the deadline. If the last error has no retry delay, but an earlier delay has not
+   * ended yet, returns the earlier error. Otherwise, one unreachable node could hide a delay of hours.
+   */
+  #withDelay(now: number, last: Problem): Problem {
+    if (last.retryAfter || this.#delay === undefined) return last;
+    const { problem, end } = this.#delay;
+    return end > now ? { ...problem, retryAfter: Math.ceil(end - now) } : last;
   }
 
   #send(now: number, pause: number): Step {

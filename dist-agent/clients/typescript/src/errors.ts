@@ -81,11 +81,14 @@ export class UnknownOutcome extends DistAgentError {
    * with a `TypeError`, because the nodes may have forgotten the idempotency key.
    */
   readonly retry: (options?: CallOptions) => Promise<unknown>;
+  /** How long to wait before you call `retry`, in milliseconds, or `undefined` if the node specified no delay. */
+  readonly retryAfter: number | undefined;
 
   /** @internal */
   constructor(problem: Problem, retry: (options?: CallOptions) => Promise<unknown>) {
     super(problem);
     this.retry = retry;
+    this.retryAfter = problem.retryAfter;
   }
 }
 

@@ -45,6 +45,20 @@ test("a node that hangs does not use up the deadline", () => {
   assert.equal(end, "unknown");
 });
 
+test("an unreachable node does not hide the retry delay of another node", () => {
+  const body = new TextEncoder().encode('{"error":"overloaded","message":"too many keys","retry_after_ms":7200000}');
+  const call = new Call({ nodes: 2, first: 0, deadline: 10_000, changes: true });
+  let now = 0;
+  let step = call.begin(now);
+  while ("send" in step) {
+    now += step.send.pause;
+    step = call.after(now, step.send.node === 0 ? { status: 429, body } : { reason: "refused", wasSent: false });
+  }
+  assert.ok(now <= 10_000, `${now}`);
+  const problem = { kind: "not happened", code: "overloaded", message: "too many keys", status: 429 };
+  assert.deepEqual(step, { problem: { ...problem, retryAfter: 7_200_000 } });
+});
+
 test("every open serial stays within the window of its client name", () => {
   let seed = 1;
   const chance = (): number => (seed = (seed * 48_271) % 2_147_483_647) / 2_147_483_647;

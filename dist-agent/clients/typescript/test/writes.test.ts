@@ -69,3 +69,12 @@ test("a node must confirm the expiry of a key", async (context) => {
   }
   assert.deepEqual(asked.map(({ headers }) => headers["x-expires-in-ms"]), ["1500", "30000"]);
 });
+
+test("a delay of hours ends the call immediately and is reported", { timeout: 30_000 }, async (context) => {
+  const full = [429, "overloaded", 7_200_000] as const;
+  const [client] = await connect(context, [full, "break", full]);
+  for (const name of ["NotHappened", "UnknownOutcome"]) {
+    const call = client.agent("acme", "counter", "c1").command({ add: 1 }, { timeout: 60_000 });
+    await assert.rejects(call, { name, retryAfter: 7_200_000 });
+  }
+});

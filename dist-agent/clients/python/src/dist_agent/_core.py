@@ -26,7 +26,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 WINDOW = 64
@@ -210,6 +210,8 @@ class Call:
         self._may_have_happened = may_have_happened
         self._ends_agent = ends_agent
         self._closes_connection = False
+        self._delay: tuple[Problem, float] | None = None
+        """The latest error in which a node specified a retry delay, and the time at which this delay ends."""
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
         self._start_round()
 
@@ -236,8 +238,10 @@ class Call:
         # after a 503.
         self._closes_connection = self._nodes == 1 and problem.status == 503
         pause = self._choose_node(problem, then)
+        if problem.status is not None and problem.retry_after:
+            self._delay = problem, now + problem.retry_after
         if now + pause + SHORTEST_TRY >= self._deadline:
-            return self._end(problem, unknown=self._may_have_happened)
+            return self._end(self._with_delay(now, problem), unknown=self._may_have_happened)
         return self._send(now, pause)
 
     def stream_started(self) -> None:
@@ -264,6 +268,14 @@ class Call:
         self._round_pause = min(self._round_pause * 2, LONGEST_PAUSE)
         self._start_round()
         return pause
+
+    def _with_delay(self, now: float, last: Problem) -> Problem:
+        """Returns the error to report at the deadline. If the last error has no retry delay, but an earlier delay has
+        not ended yet, returns the earlier error. Otherwise, one unreachable node could hide a delay of hours."""
+        if last.retry_after or self._delay is None:
+            return last
+        earlier, end = self._delay
+        return replace(earlier, retry_after=end - now) if end > now else last
 
     def _send(self, now: float, pause: float) -> Send:
         left = self._deadline - now - pause

@@ -68,9 +68,12 @@ class UnknownOutcome(DistAgentError):
     """The request may or may not have taken effect. Call `retry` to get its result. If the request has not run yet,
     `retry` runs it."""
 
+    retry_after: float | None
+    """How long to wait before you call `retry`, in seconds, or `None` if the node specified no delay."""
+
     def __init__(self, problem: Problem, retry: Callable[[float | None], Any]) -> None:
         super().__init__(problem)
-        self._retry = retry
+        self.retry_after, self._retry = problem.retry_after, retry
 
     def retry(self, timeout: float | None = None) -> Any:
         """Sends the request again with the same idempotency key, so that it still runs only once.
