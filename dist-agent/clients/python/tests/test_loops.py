@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -207,3 +208,52 @@ def test_commands_may_end_and_start_while_the_same_thread_generates_a_key() -> N
     taking.start()
     taking.join(10)
     assert keys == ["inner:1", "outer:1"]
+
+
+RESERVED: dict[str, Any] = {"reply": {"reserved": {"left": {}}}}
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+@pytest.mark.parametrize(
+    ("when", "expected"),
+    [
+        ("working", {"release": {"hold": "h"}}),
+        ("settling", {"settle": {"hold": "h", "units": {"tokens": 7}}}),
+        ("leaving", {"settle": {"hold": "h"}}),
+    ],
+)
+def test_a_cancelled_block_still_closes_its_hold(backend: str, when: str, expected: Any) -> None:
+    async def main() -> None:
+        budget = AsyncClient(servers.addresses[0]).budget("default", "acme")
+        with anyio.CancelScope() as scope:
+            async with budget.reserve({"tokens": 9}, hold="h") as hold:
+                scope.cancel()
+                if when == "working":
+                    await anyio.sleep_forever()
+                if when == "settling":
+                    await hold.settle({"tokens": 7})
+        assert scope.cancelled_caught
+
+    with Servers([RESERVED], [1, 2]) as servers:
+        anyio.run(main, backend=backend)
+        assert [json.loads(one.body) for one in servers.asked[1:]] == [expected]
+
+
+def test_a_task_that_is_cancelled_during_settle_repeats_it_with_the_same_key() -> None:
+    async def main() -> None:
+        budget = AsyncClient(servers.addresses[0], timeout=60).budget("default", "acme")
+
+        async def use() -> None:
+            async with await asyncio.create_task(budget.reserve({"tokens": 9})) as hold:
+                await hold.settle({"tokens": 7})
+
+        task = asyncio.create_task(use())
+        await asyncio.to_thread(until, lambda: len(servers.asked) == 2)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    with Servers([RESERVED, "hang", {"reply": {"settled": {"left": {}}}}], [1, 2]) as servers:
+        asyncio.run(main())
+        _, first, again = [(one.body, one.headers["idempotency-key"]) for one in servers.asked]
+        assert first == again

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from dist_agent import AsyncClient, Client, NotFound, NotHappened, PreconditionFailed, Refused
+from dist_agent import AsyncClient, Client, HoldEnded, LimitReached, NotFound, NotHappened, PreconditionFailed, Refused
 
 PROGRAM = os.environ.get("DIST_AGENT_PROGRAM", "")
 IS_FULL = "DIST_AGENT_FULL" in os.environ
@@ -239,6 +239,53 @@ def test_a_key_expires(nodes: Nodes) -> None:
         orders.delete("long")
 
 
+def test_a_block_settles_releases_or_charges_its_hold(nodes: Nodes) -> None:
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        budget = cluster.budget("acme", "blocks")
+        budget.set({"tokens": {"units": 1000}, "calls": {"units": 10}})
+        with budget.reserve({"tokens": 900, "calls": 1}) as hold:
+            assert hold.left == {"tokens": 100, "calls": 9}
+            ends_at_ms = hold.extend(600)
+            assert [(one["hold"], one["ends_at_ms"]) for one in budget.holds()] == [(hold.name, ends_at_ms)]
+            assert hold.settle({"tokens": 50}) == {"tokens": 950, "calls": 9}
+        with pytest.raises(HoldEnded):
+            hold.extend(600)
+        with pytest.raises(ZeroDivisionError), budget.reserve({"tokens": 900}):
+            raise ZeroDivisionError
+        with budget.reserve({"tokens": 200}):
+            pass
+        tokens = budget.usage()["tokens"]
+        assert (tokens["used"], tokens["held"], tokens["left"]) == (250, 0, 750)
+        assert budget.charge({"tokens": 800})["tokens"] == -50
+        assert budget.add({"tokens": 60})["tokens"] == 10
+        budget.drop("calls")
+        with pytest.raises(Refused, match="invalid_request"):
+            budget.take({"calls": 1})
+        assert [budget.end(), budget.end()] == [True, False]
+
+
+def test_a_refused_caller_is_admitted_after_the_reported_delay(nodes: Nodes) -> None:
+    async def main() -> None:
+        async with AsyncClient(nodes.addresses, timeout=TIMEOUT) as cluster:
+            budget = cluster.budget("acme", "rate")
+            await budget.take({"requests": 1}, limits={"requests": {"units": 1, "every_ms": 500}})
+            # On a slow machine, the rate may admit several calls before it refuses one.
+            for number in range(100):
+                try:
+                    await budget.take({"requests": 1}, key=f"call-{number}")
+                except LimitReached as error:
+                    reached = error
+                    break
+            assert reached.limit == "requests"
+            assert reached.retry_after is not None
+            assert 0 < reached.retry_after <= 0.5
+            await asyncio.sleep(reached.retry_after)
+            # The agent has not remembered the refusal, so the same key is admitted now.
+            assert await budget.take({"requests": 1}, key=f"call-{number}") == {"requests": 0}
+
+    asyncio.run(main())
+
+
 def test_tokens_and_certificates() -> None:
     nodes = Nodes("--secure")
     try:
@@ -268,5 +315,5 @@ def test_the_readmes_example_runs_with_only_the_wheel_installed(nodes: Nodes, tm
     for number, address in enumerate(nodes.addresses, 1):
         example = example.replace(f"http://127.0.0.1:810{number}", address)
     run = subprocess.run([python, "-I", "-c", example], cwd=tmp_path, check=True, stdout=subprocess.PIPE, text=True)
-    first, seen, keys = run.stdout.splitlines()
-    assert (first, seen.split()[1], keys) == ("1", "1", "['o-17']")
+    first, seen, keys, left = run.stdout.splitlines()
+    assert (first, seen.split()[1], keys, left) == ("1", "1", "['o-17']", "{'tokens': 999150}")

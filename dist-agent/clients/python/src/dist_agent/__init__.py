@@ -5,9 +5,14 @@ connection fails, and a retried command still runs only once.
 """
 
 from ._async import AsyncAgent, AsyncClient, AsyncKeyspace
+from ._async_budget import AsyncBudget, AsyncHold
+from ._budget import Budget, Hold
+from ._budget_requests import Limit, OpenHold, Usage
 from ._errors import (
     DistAgentError,
     ExpiryIgnored,
+    HoldEnded,
+    LimitReached,
     NotFound,
     NotHappened,
     PreconditionFailed,
@@ -21,18 +26,27 @@ from ._sync import Agent, Client, Keyspace
 __all__ = [
     "Agent",
     "AsyncAgent",
+    "AsyncBudget",
     "AsyncClient",
+    "AsyncHold",
     "AsyncKeyspace",
+    "Budget",
     "Client",
     "DistAgentError",
     "ExpiryIgnored",
+    "Hold",
+    "HoldEnded",
     "Keyspace",
+    "Limit",
+    "LimitReached",
     "NotFound",
     "NotHappened",
+    "OpenHold",
     "PreconditionFailed",
     "Refused",
     "ReplyLost",
     "Seen",
     "UnknownOutcome",
+    "Usage",
     "Value",
 ]

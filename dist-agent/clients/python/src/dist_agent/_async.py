@@ -13,6 +13,7 @@ import httpx2
 from anyio.lowlevel import current_token
 
 from . import _requests as requests
+from ._async_budget import AsyncBudget
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._network import AsyncTransport, AttemptTimeouts, no_cookies
@@ -59,6 +60,11 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         the agent need not exist yet."""
         return AsyncAgent(self, requests.agent_path(quota, module, key))
 
+    def budget(self, quota: str, key: str) -> AsyncBudget:
+        """Returns a handle to the budget with this quota (tenant) and key. Sends no request, and the budget need not
+        exist yet."""
+        return AsyncBudget(self, requests.agent_path(quota, "budget", key))
+
     def keyspace(self, keyspace: str) -> AsyncKeyspace:
         """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
         return AsyncKeyspace(self, requests.keyspace_path(keyspace))
@@ -102,6 +108,8 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         return await self._run_again(self._prepare(request, timeout), timeout)
 
     async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
+        if sending.answer is not None:
+            return sending.request.read(sending.answer)
         http = await self._open()
         try:
             call = self._call(sending, timeout)

@@ -111,9 +111,15 @@ class Sending(Generic[T]):
     may_have_happened: bool = False
     """Whether the caller has already got `UnknownOutcome` for this request. If so, the outcome stays unknown until a
     node returns the result for this idempotency key."""
+    is_finished: bool = False
+    """Whether the outcome of the request is known."""
+    answer: Answer | None = None
+    """The successful response, if there was one. A later `retry` uses it, because the nodes may have forgotten a closed
+    serial. This matters when a hold has already repeated the request."""
 
     def finish(self) -> None:
         """Records that the outcome of the request is known."""
+        self.is_finished = True
         if self.serial is not None:
             self.serial.close()
 
@@ -238,6 +244,7 @@ class Cluster(Generic[H]):
             except Exception as error:
                 end = self._not_from_node(sending, call, end.status, repr(error))
             else:
+                sending.answer = end
                 sending.finish()
                 return found
         sending.may_have_happened = end.kind is Kind.UNKNOWN

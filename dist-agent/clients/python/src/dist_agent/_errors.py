@@ -22,7 +22,7 @@ class DistAgentError(Exception):
 
     code: str
     """The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-    client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, or
+    client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`, or
     `http_STATUS` (such as `http_502`) for a response that does not come from a node."""
     message: str
     """The human-readable description of the error."""
@@ -98,6 +98,32 @@ class ExpiryIgnored(DistAgentError):
         message = "the value was stored WITHOUT expiry, because the node is too old: delete it, or upgrade all nodes"
         super().__init__(_Report("expiry_ignored", f"{message} and put it again", 204))
         self.etag = etag
+
+
+class LimitReached(DistAgentError):
+    """A limit of the budget has too few units left. Nothing was taken or reserved."""
+
+    limit: str
+    """The name of the limit."""
+    retry_after: float | None
+    """How long to wait before you try again, in seconds, or `None` if waiting does not help."""
+
+    def __init__(self, limit: str, retry_after: float | None) -> None:
+        advice = "waiting does not help" if retry_after is None else f"try again in {retry_after} seconds"
+        super().__init__(_Report("limit_reached", f"the limit {limit!r} has too few units left: {advice}", 200))
+        self.limit, self.retry_after = limit, retry_after
+
+
+class HoldEnded(DistAgentError):
+    """The hold was not extended, because it is no longer open. You can still settle it."""
+
+    hold: str
+    """The name of the hold."""
+
+    def __init__(self, hold: str) -> None:
+        message = f"the hold {hold!r} is no longer open: reserve again if you still need its units"
+        super().__init__(_Report("hold_ended", message, 200))
+        self.hold = hold
 
 
 def error_of(problem: Problem, retry: Callable[[float | None], Any]) -> DistAgentError:

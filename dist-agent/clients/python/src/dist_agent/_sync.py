@@ -10,6 +10,7 @@ from typing import Any, Literal, Self, TypeVar
 import httpx2
 
 from . import _requests as requests
+from ._budget import Budget
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._network import AttemptTimeouts, Transport, no_cookies
@@ -26,6 +27,11 @@ class Client(Cluster[httpx2.Client]):
         """Returns a handle to the agent with this quota (tenant), module (agent type) and key. Sends no request, and
         the agent need not exist yet."""
         return Agent(self, requests.agent_path(quota, module, key))
+
+    def budget(self, quota: str, key: str) -> Budget:
+        """Returns a handle to the budget with this quota (tenant) and key. Sends no request, and the budget need not
+        exist yet."""
+        return Budget(self, requests.agent_path(quota, "budget", key))
 
     def keyspace(self, keyspace: str) -> Keyspace:
         """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
@@ -55,6 +61,8 @@ class Client(Cluster[httpx2.Client]):
         return self._run_again(self._prepare(request, timeout), timeout)
 
     def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
+        if sending.answer is not None:
+            return sending.request.read(sending.answer)
         http = self._own.connections
         try:
             call = self._call(sending, timeout)

@@ -1,0 +1,212 @@
+"""Budgets and holds for the async client. This module mirrors `_budget`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Coroutine, Generator, Mapping
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+import anyio
+
+from . import _budget_requests as requests
+from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage, then
+from ._hold import BaseHold
+from ._requests import end
+
+if TYPE_CHECKING:
+    from ._async import AsyncClient
+
+
+class AsyncBudget:
+    """A handle to one budget: a set of named limits, such as credits, rates and seats.
+
+    Each write accepts `key` and `keep`, like `AsyncAgent.command`. `set`, `add`, `drop`, `take` and `charge` return the
+    units that are left, by the name of the limit. An unknown limit raises `Refused`.
+    """
+
+    def __init__(self, client: AsyncClient, path: str) -> None:
+        self._client, self._path = client, path
+
+    async def set(
+        self,
+        limits: Mapping[str, Limit],
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> dict[str, int]:
+        """Creates or changes the named limits."""
+        return await self._client._run(requests.set_limits(self._path, limits, key, keep), timeout)
+
+    async def add(
+        self, units: Units, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Adds extra units to the named limits, such as credits that a customer has bought."""
+        return await self._client._run(requests.add(self._path, units, key, keep), timeout)
+
+    async def drop(
+        self, *names: str, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Removes the named limits."""
+        return await self._client._run(requests.drop(self._path, names, key, keep), timeout)
+
+    async def take(
+        self,
+        units: Units,
+        *,
+        limits: Mapping[str, Limit] | None = None,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> dict[str, int]:
+        """Takes units from all named limits, or raises `LimitReached` and takes nothing. First creates those of
+        `limits` that do not exist yet."""
+        return await self._client._run(requests.take(self._path, units, limits, key, keep), timeout)
+
+    async def charge(
+        self, units: Units, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Charges units that have already been used, even if this exceeds a limit."""
+        return await self._client._run(requests.settle(self._path, None, units, key, keep), timeout)
+
+    def reserve(
+        self,
+        units: Units,
+        *,
+        seconds: float = 120,
+        hold: str | None = None,
+        at_end: AtEnd = "return",
+        limits: Mapping[str, Limit] | None = None,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> Reserving:
+        """Reserves units from all named limits, or raises `LimitReached` and reserves nothing.
+
+        ```python
+        async with budget.reserve({"tokens": 900}) as hold:
+            await hold.settle({"tokens": await call_the_model()})
+        ```
+
+        To get the hold without a block, write `hold = await budget.reserve(...)`.
+
+        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days.
+        - `hold`: the name of the hold, 1 to 128 bytes. It defaults to `key`, or to a random name if there is no `key`.
+          If you reserve an open hold again with the same units, the hold is renewed.
+        - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
+        - `limits`: limits to create first, unless they exist.
+
+        After `UnknownOutcome`, the error's `retry` returns the hold.
+        """
+        handle = self.hold(requests.hold_name(hold, key))
+        request = requests.reserve(self._path, handle.name, units, seconds, at_end, limits, key, keep)
+        return Reserving(self._client._run(then(request, handle._reserved), timeout))
+
+    def hold(self, name: str) -> AsyncHold:
+        """Returns a handle to a hold, such as one that another process has reserved. Sends no request."""
+        return AsyncHold(self._client, self._path, name)
+
+    async def usage(self, *, timeout: float | None = None) -> dict[str, Usage]:
+        """Returns the state of each limit. Raises `NotFound` if the budget does not exist."""
+        return await self._client._run(requests.usage(self._path), timeout)
+
+    async def holds(self, *, timeout: float | None = None) -> AsyncIterator[OpenHold]:
+        """Yields all open holds, sorted by name. The holds are fetched in pages of up to 1,000, and `timeout` applies
+        to each page."""
+        after = None
+        while True:
+            page, after = await self._client._run(requests.holds(self._path, after), timeout)
+            for hold in page:
+                yield hold
+            if after is None:
+                return
+
+    async def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+        """Deletes the budget with its limits and holds, and returns whether the budget existed."""
+        return await self._client._run(end(self._path, key, keep), timeout)
+
+
+class AsyncHold(BaseHold["AsyncClient"]):
+    """A handle to reserved units. When you leave an `async with` block on the hold, the first matching rule applies:
+
+    - If you have called `settle` or `release`, your call stands, even if it failed. If it was cancelled or its
+      outcome is unknown, it is sent once more with the same idempotency key, so that it still takes effect only once.
+    - If the block raised an exception or was cancelled, the hold is released.
+    - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
+
+    The first two rules take at most 5 seconds, and raise no error of their own. If their request fails, the hold stays
+    open until its time ends.
+    """
+
+    async def settle(
+        self,
+        units: Units | None = None,
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> dict[str, int]:
+        """Closes the hold, charges the units that you have really used, and returns the units that are left.
+
+        Limits that `units` does not name are charged as reserved. The units are charged even if they exceed a limit, or
+        if the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another `settle` could charge twice.
+        After `NotHappened`, call `settle` again.
+        """
+        return await self._client._run_again(self._prepare_settle(units, key, keep, timeout), timeout)
+
+    async def release(
+        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Closes the hold without a charge, and returns the units that are left. The hold may have ended."""
+        return await self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
+
+    async def extend(
+        self, seconds: float, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> int:
+        """Makes the hold last for `seconds` from now, and returns its new end in milliseconds since 1970. Raises
+        `HoldEnded` if the hold is no longer open."""
+        return await self._client._run(requests.extend(self._path, self.name, seconds, key, keep), timeout)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            if error is None and not self._is_closed:
+                await self.settle()
+        finally:
+            # A failed cleanup must not replace the caller's exception. The shield lets a cancelled task clean up.
+            with anyio.CancelScope(shield=True), contextlib.suppress(Exception):
+                if cleanup := self._cleanup():
+                    await self._client._run_again(*cleanup)
+
+
+class Reserving(Coroutine[Any, Any, AsyncHold]):
+    """The result of `AsyncBudget.reserve`: a coroutine that returns the hold, and that also supports `async with`."""
+
+    def __init__(self, call: Coroutine[Any, Any, AsyncHold]) -> None:
+        self._call = call
+
+    def __await__(self) -> Generator[Any, None, AsyncHold]:
+        return self._call.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._call.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._call.throw(*error)
+
+    def close(self) -> None:
+        self._call.close()
+
+    async def __aenter__(self) -> AsyncHold:
+        self._hold = await self._call
+        return self._hold
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._hold.__aexit__(kind, error, trace)

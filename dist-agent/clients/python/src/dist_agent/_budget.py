@@ -1,0 +1,179 @@
+"""Budgets and holds for the blocking client."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
+
+from . import _budget_requests as requests
+from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage, then
+from ._hold import BaseHold
+from ._requests import end
+
+if TYPE_CHECKING:
+    from ._sync import Client
+
+
+class Budget:
+    """A handle to one budget: a set of named limits, such as credits, rates and seats.
+
+    Each write accepts `key` and `keep`, like `Agent.command`. `set`, `add`, `drop`, `take` and `charge` return the
+    units that are left, by the name of the limit. An unknown limit raises `Refused`.
+    """
+
+    def __init__(self, client: Client, path: str) -> None:
+        self._client, self._path = client, path
+
+    def set(
+        self,
+        limits: Mapping[str, Limit],
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> dict[str, int]:
+        """Creates or changes the named limits."""
+        return self._client._run(requests.set_limits(self._path, limits, key, keep), timeout)
+
+    def add(
+        self, units: Units, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Adds extra units to the named limits, such as credits that a customer has bought."""
+        return self._client._run(requests.add(self._path, units, key, keep), timeout)
+
+    def drop(
+        self, *names: str, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Removes the named limits."""
+        return self._client._run(requests.drop(self._path, names, key, keep), timeout)
+
+    def take(
+        self,
+        units: Units,
+        *,
+        limits: Mapping[str, Limit] | None = None,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> dict[str, int]:
+        """Takes units from all named limits, or raises `LimitReached` and takes nothing. First creates those of
+        `limits` that do not exist yet."""
+        return self._client._run(requests.take(self._path, units, limits, key, keep), timeout)
+
+    def charge(
+        self, units: Units, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Charges units that have already been used, even if this exceeds a limit."""
+        return self._client._run(requests.settle(self._path, None, units, key, keep), timeout)
+
+    def reserve(
+        self,
+        units: Units,
+        *,
+        seconds: float = 120,
+        hold: str | None = None,
+        at_end: AtEnd = "return",
+        limits: Mapping[str, Limit] | None = None,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> Hold:
+        """Reserves units from all named limits, or raises `LimitReached` and reserves nothing.
+
+        ```python
+        with budget.reserve({"tokens": 900}) as hold:
+            hold.settle({"tokens": call_the_model()})
+        ```
+
+        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days.
+        - `hold`: the name of the hold, 1 to 128 bytes. It defaults to `key`, or to a random name if there is no `key`.
+          If you reserve an open hold again with the same units, the hold is renewed.
+        - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
+        - `limits`: limits to create first, unless they exist.
+
+        After `UnknownOutcome`, the error's `retry` returns the hold.
+        """
+        handle = self.hold(requests.hold_name(hold, key))
+        request = requests.reserve(self._path, handle.name, units, seconds, at_end, limits, key, keep)
+        return self._client._run(then(request, handle._reserved), timeout)
+
+    def hold(self, name: str) -> Hold:
+        """Returns a handle to a hold, such as one that another process has reserved. Sends no request."""
+        return Hold(self._client, self._path, name)
+
+    def usage(self, *, timeout: float | None = None) -> dict[str, Usage]:
+        """Returns the state of each limit. Raises `NotFound` if the budget does not exist."""
+        return self._client._run(requests.usage(self._path), timeout)
+
+    def holds(self, *, timeout: float | None = None) -> Iterator[OpenHold]:
+        """Yields all open holds, sorted by name. The holds are fetched in pages of up to 1,000, and `timeout` applies
+        to each page."""
+        after = None
+        while True:
+            page, after = self._client._run(requests.holds(self._path, after), timeout)
+            yield from page
+            if after is None:
+                return
+
+    def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+        """Deletes the budget with its limits and holds, and returns whether the budget existed."""
+        return self._client._run(end(self._path, key, keep), timeout)
+
+
+class Hold(BaseHold["Client"]):
+    """A handle to reserved units. When you leave a `with` block on the hold, the first matching rule applies:
+
+    - If you have called `settle` or `release`, your call stands, even if it failed. If it was interrupted or its
+      outcome is unknown, it is sent once more with the same idempotency key, so that it still takes effect only once.
+    - If the block raised an exception, the hold is released.
+    - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
+
+    The first two rules take at most 5 seconds, and raise no error of their own. If their request fails, the hold stays
+    open until its time ends.
+    """
+
+    def settle(
+        self,
+        units: Units | None = None,
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        timeout: float | None = None,
+    ) -> dict[str, int]:
+        """Closes the hold, charges the units that you have really used, and returns the units that are left.
+
+        Limits that `units` does not name are charged as reserved. The units are charged even if they exceed a limit, or
+        if the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another `settle` could charge twice.
+        After `NotHappened`, call `settle` again.
+        """
+        return self._client._run_again(self._prepare_settle(units, key, keep, timeout), timeout)
+
+    def release(
+        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Closes the hold without a charge, and returns the units that are left. The hold may have ended."""
+        return self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
+
+    def extend(
+        self, seconds: float, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> int:
+        """Makes the hold last for `seconds` from now, and returns its new end in milliseconds since 1970. Raises
+        `HoldEnded` if the hold is no longer open."""
+        return self._client._run(requests.extend(self._path, self.name, seconds, key, keep), timeout)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            if error is None and not self._is_closed:
+                self.settle()
+        finally:
+            # A failed cleanup must not replace the caller's exception.
+            with contextlib.suppress(Exception):
+                if cleanup := self._cleanup():
+                    self._client._run_again(*cleanup)

@@ -1,0 +1,69 @@
+"""The code that `Hold` and `AsyncHold` share: everything except the I/O."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, Self, TypeVar
+
+from . import _budget_requests as requests
+from ._budget_requests import Units, then
+from ._cluster import Cluster, Sending
+from ._requests import Request
+
+C = TypeVar("C", bound=Cluster[Any])
+
+CLEANUP_TIMEOUT = 5.0
+"""The maximum timeout of the request that cleans up after a block, in seconds. The time is short, because this request
+delays the caller's exception or cancellation. It is long enough to move on from one node that hangs."""
+
+
+class BaseHold(Generic[C]):
+    """The base class of both holds. It records how the hold was *closed*, that is, settled or released."""
+
+    name: str
+    """The name of the hold. Another process can pass it to `Budget.hold`."""
+    left: dict[str, int]
+    """The units left in the limits, from the latest reply to `reserve`, `settle` or `release`. The handle from
+    `Budget.hold` starts with an empty `dict`."""
+
+    def __init__(self, client: C, path: str, name: str) -> None:
+        self._client, self._path = client, path
+        self.name, self.left = name, {}
+        self._is_closed = False
+        """Whether `settle` or `release` has been called, even if the call failed."""
+        self._closing: Sending[dict[str, int]] | None = None
+        """The latest request to settle or release the hold."""
+
+    def _reserved(self, left: dict[str, int]) -> Self:
+        self.left = left
+        return self
+
+    def _prepare_settle(
+        self, units: Units | None, key: str | None, keep: float | None, timeout: float | None
+    ) -> Sending[dict[str, int]]:
+        self._is_closed = True
+        return self._prepare(requests.settle(self._path, self.name, units, key, keep), timeout)
+
+    def _prepare_release(self, key: str | None, keep: float | None, timeout: float | None) -> Sending[dict[str, int]]:
+        self._is_closed = True
+        return self._prepare(requests.release(self._path, self.name, key, keep), timeout)
+
+    def _prepare(self, request: Request[dict[str, int]], timeout: float | None) -> Sending[dict[str, int]]:
+        self._closing = self._client._prepare(then(request, lambda left: self._reserved(left).left), timeout)
+        return self._closing
+
+    def _cleanup(self) -> tuple[Sending[dict[str, int]], float] | None:
+        """Returns the request to send when the caller leaves the block, if any, and its timeout.
+
+        A hold that is not closed is released. If the request that closed the hold has no known outcome, it is sent
+        again with the same idempotency key, so that it takes effect once. A release would lose real use in this case,
+        and a new `settle` could charge twice.
+
+        If that request has certainly failed, nothing is sent. The caller has got an error that reports that nothing was
+        charged, and may act on it.
+        """
+        timeout = min(self._client._timeout, CLEANUP_TIMEOUT)
+        if not self._is_closed:
+            return self._prepare_release(None, None, timeout), timeout
+        if self._closing is not None and not self._closing.is_finished:
+            return self._closing, timeout
+        return None
