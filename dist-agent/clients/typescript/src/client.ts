@@ -1,5 +1,6 @@
 /** The client, and its handles for agents and keyspaces. All requests are sent with `fetch`. */
 
+import { Budget } from "./budget.js";
 import { Call, MAX_TIMEOUT, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Serial } from "./core.js";
 import { DistAgentError, errorOf, type CallOptions } from "./errors.js";
@@ -37,8 +38,10 @@ export interface ClientOptions {
 /**
  * A request with its idempotency key. If the outcome is unknown, this object outlives the call, so that
  * `UnknownOutcome.retry` can send the request again.
+ *
+ * @internal
  */
-interface Sending<T> {
+export interface Sending<T> {
   readonly request: Request<T>;
   readonly serial: Serial | undefined;
   /** When the first call started, by the wall clock. This clock keeps running while the machine is suspended. */
@@ -51,7 +54,14 @@ interface Sending<T> {
    * Whether the caller has already got `UnknownOutcome` for this request. If so, the outcome stays unknown until a node
    * returns the result for this idempotency key.
    */
-  readonly mayHaveHappened: boolean;
+  mayHaveHappened: boolean;
+  /** Whether the outcome of the request is known. */
+  isFinished: boolean;
+  /**
+   * The successful response, if there was one. A later `retry` uses it, because the nodes may have forgotten a closed
+   * serial. This matters when a hold has already repeated the request.
+   */
+  answer?: NodeAnswer;
 }
 
 /**
@@ -63,7 +73,7 @@ export class Client {
   readonly #headers: Readonly<Record<string, string>>;
   readonly #dispatcher: object | undefined;
   readonly #timeout: number;
-  readonly #names = new Names(newName);
+  readonly #names = new Names(() => requests.randomName(8));
   #preferredNode = 0;
 
   /**
@@ -97,6 +107,14 @@ export class Client {
     return new Agent(this, requests.agentPath(quota, module, key));
   }
 
+  /**
+   * Returns a handle to the budget with this quota (tenant) and key. Sends no request, and the budget need not exist
+   * yet.
+   */
+  budget(quota: string, key: string): Budget {
+    return new Budget(this, requests.agentPath(quota, "budget", key));
+  }
+
   /** Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle. */
   keyspace(keyspace: string): Keyspace {
     return new Keyspace(this, requests.keyspacePath(keyspace));
@@ -104,17 +122,22 @@ export class Client {
 
   /** @internal */
   async run<T>(request: Request<T>, options: CallOptions): Promise<T> {
+    return await this.runAgain(this.prepare(request, options), options);
+  }
+
+  /** @internal */
+  prepare<T>(request: Request<T>, options: CallOptions): Sending<T> {
     const { key, keep = KEPT_OWN_KEY } = request;
-    const kept = key === undefined ? this.#timeoutOf(options) + KEPT_AFTER_CALL : keep;
+    const kept = key === undefined ? this.timeoutOf(options) + KEPT_AFTER_CALL : keep;
     const serial = request.changes && key === undefined ? this.#names.take() : undefined;
     const times = { wallStart: Date.now(), monotonicStart: now(), kept };
-    return await this.#runAgain({ request, serial, ...times, mayHaveHappened: false }, options);
+    return { request, serial, ...times, mayHaveHappened: false, isFinished: false };
   }
 
   /** @internal */
   async *watch<Answer>(request: Request<void>, options: CallOptions): AsyncGenerator<Seen<Answer>, void, undefined> {
     const { signal } = options;
-    const sending = { request, serial: undefined, wallStart: 0, monotonicStart: 0, kept: 0, mayHaveHappened: false };
+    const sending = this.prepare(request, options);
     const changes = new requests.Changes<Answer>();
     const call = this.#call(sending, options);
     let step = call.begin(now());
@@ -162,8 +185,10 @@ export class Client {
     return { kind: changes ? "unknown" : "not happened", code: `http_${status}`, message, status };
   }
 
-  async #runAgain<T>(sending: Sending<T>, options: CallOptions): Promise<T> {
+  /** @internal */
+  async runAgain<T>(sending: Sending<T>, options: CallOptions): Promise<T> {
     const { request, serial } = sending;
+    if (sending.answer !== undefined) return request.read(sending.answer);
     let end: "close" | "abandon" | "interrupt" = "interrupt";
     try {
       const call = this.#call(sending, options);
@@ -178,6 +203,7 @@ export class Client {
         this.#preferredNode = call.node;
         try {
           const found = request.read(step.answer);
+          sending.answer = step.answer;
           end = "close";
           return found;
         } catch (error) {
@@ -191,8 +217,10 @@ export class Client {
         problem = step.problem;
       }
       end = problem.kind === "unknown" ? "abandon" : "close";
-      throw errorOf(problem, (again = {}) => this.#runAgain({ ...sending, mayHaveHappened: true }, again));
+      sending.mayHaveHappened ||= problem.kind === "unknown";
+      throw errorOf(problem, (again = {}) => this.runAgain(sending, again));
     } finally {
+      sending.isFinished ||= end === "close";
       serial?.[end]();
     }
   }
@@ -209,7 +237,8 @@ export class Client {
     }
   }
 
-  #timeoutOf({ timeout }: CallOptions): number {
+  /** @internal */
+  timeoutOf({ timeout }: CallOptions): number {
     return timeout === undefined ? this.#timeout : checkedTimeout(timeout);
   }
 
@@ -219,7 +248,7 @@ export class Client {
     const age = Math.max(Date.now() - wallStart, now() - monotonicStart);
     const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - age : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
-    const deadline = now() + Math.min(this.#timeoutOf(options), left);
+    const deadline = now() + Math.min(this.timeoutOf(options), left);
     const [nodes, first] = [this.#nodes.length, this.#preferredNode];
     return new Call({ nodes, first, deadline, changes, mayHaveHappened, endsAgent });
   }
@@ -423,11 +452,6 @@ async function sleep(pause: number, signal: AbortSignal | undefined): Promise<vo
     });
   }
   signal?.throwIfAborted();
-}
-
-function newName(): string {
-  const bytes = crypto.getRandomValues(new Uint8Array(8));
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
 function shuffled<T>(given: readonly T[]): T[] {

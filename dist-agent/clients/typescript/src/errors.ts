@@ -9,7 +9,7 @@ export class DistAgentError extends Error {
   override readonly name: string = "DistAgentError";
   /**
    * The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-   * client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, or
+   * client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`, or
    * `http_STATUS` (such as `http_502`) for a response that does not come from a node.
    */
   readonly code: string;
@@ -103,6 +103,37 @@ export class ExpiryIgnored extends DistAgentError {
     const message = "the value was stored WITHOUT expiry, because the node is too old: delete it, or upgrade all nodes";
     super({ code: "expiry_ignored", message: `${message} and put it again`, status: 204 });
     this.etag = etag;
+  }
+}
+
+/** A limit of the budget has too few units left. Nothing was taken or reserved. */
+export class LimitReached extends DistAgentError {
+  override readonly name = "LimitReached";
+  /** The name of the limit. */
+  readonly limit: string;
+  /** How long to wait before you try again, in milliseconds, or `undefined` if waiting does not help. */
+  readonly retryAfter: number | undefined;
+
+  /** @internal */
+  constructor(limit: string, retryAfter: number | undefined) {
+    const advice = retryAfter === undefined ? "waiting does not help" : `try again in ${retryAfter} milliseconds`;
+    const message = `the limit ${JSON.stringify(limit)} has too few units left: ${advice}`;
+    super({ code: "limit_reached", message, status: 200 });
+    [this.limit, this.retryAfter] = [limit, retryAfter];
+  }
+}
+
+/** The hold was not extended, because it is no longer open. You can still settle it. */
+export class HoldEnded extends DistAgentError {
+  override readonly name = "HoldEnded";
+  /** The name of the hold. */
+  readonly hold: string;
+
+  /** @internal */
+  constructor(hold: string) {
+    const message = `the hold ${JSON.stringify(hold)} is no longer open: reserve again if you still need its units`;
+    super({ code: "hold_ended", message, status: 200 });
+    this.hold = hold;
   }
 }
 

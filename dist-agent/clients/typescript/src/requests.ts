@@ -243,6 +243,12 @@ function readEvent<Answer>(data: string): [Seen<Answer>, string] {
   }
 }
 
+/** Returns this many random bytes in hexadecimal. */
+export function randomName(length: number): string {
+  const bytes = crypto.getRandomValues(new Uint8Array(length));
+  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
 /** Rounds the option `name` to whole milliseconds. `allowed` describes the range from `least` to `most`. */
 export function milliseconds(name: string, time: number, least: number, most: number, allowed: string): number {
   if (time >= least && time <= most) return Math.round(time);
@@ -361,6 +367,6 @@ function textOfName(name: unknown): string {
 }
 
 /** Returns the name of a value's type, such as `Null`, `Blob` or `Uint8Array`. */
-function typeOf(value: unknown): string {
+export function typeOf(value: unknown): string {
   return Object.prototype.toString.call(value).slice("[object ".length, -1);
 }

@@ -15,7 +15,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import * as undici from "undici";
 
-import { Client, NotFound, PreconditionFailed, type Agent } from "../src/index.js";
+import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, type Agent } from "../src/index.js";
 
 const program = process.env["DIST_AGENT_PROGRAM"] ?? "";
 const isFull = process.env["DIST_AGENT_FULL"] !== undefined;
@@ -179,6 +179,40 @@ void describe("on real nodes", { skip }, () => {
     await orders.delete("long", { ifMatch: etag });
   });
 
+  test("a callback settles, releases or charges its hold", async () => {
+    const budget = new Client(nodes.known.nodes, { timeout }).budget("acme", "callbacks");
+    await budget.set({ tokens: { units: 1_000 }, calls: { units: 10 } });
+    const name = await budget.withHold({ tokens: 900, calls: 1 }, {}, async (hold) => {
+      assert.deepEqual(hold.left, { tokens: 100, calls: 9 });
+      const endsAt = await hold.extend(600_000);
+      assert.deepEqual((await collect(budget.holds())).map((one) => [one.hold, one.ends_at_ms]), [[hold.name, endsAt]]);
+      assert.deepEqual(await hold.settle({ tokens: 50 }), { tokens: 950, calls: 9 });
+      return hold.name;
+    });
+    await assert.rejects(budget.hold(name).extend(600_000), HoldEnded);
+    await assert.rejects(budget.withHold({ tokens: 900 }, {}, () => Promise.reject(new RangeError())), RangeError);
+    await budget.withHold({ tokens: 200 }, {}, () => {});
+    const { tokens } = await budget.usage();
+    assert.deepEqual([tokens?.used, tokens?.held, tokens?.left], [250, 0, 750]);
+    assert.deepEqual([await budget.end(), await budget.end()], [true, false]);
+  });
+
+  test("a refused caller is admitted after the reported delay", async () => {
+    const budget = new Client(nodes.known.nodes, { timeout }).budget("acme", "rate");
+    const limits = { requests: { units: 1, every_ms: 500 } };
+    let reached: unknown;
+    // On a slow machine, the rate may admit several calls before it refuses one.
+    for (let call = 0; call < 100 && !(reached instanceof Error); call += 1) {
+      reached = await budget.take({ requests: 1 }, { limits }).catch((error: unknown) => error);
+    }
+    assert.ok(reached instanceof LimitReached, String(reached));
+    const { limit, retryAfter = 0 } = reached;
+    assert.ok(limit === "requests" && retryAfter > 0 && retryAfter <= 500, reached.message);
+    // A timer may fire a millisecond early.
+    await sleep(retryAfter + 1);
+    assert.deepEqual(await budget.take({ requests: 1 }), { requests: 0 });
+  });
+
   test("300 successive clients are never refused", { skip: !isFull }, async () => {
     for (let number = 1; number <= 300; number += 1) {
       const agent = counter(new Client(nodes.known.nodes, { timeout }), "clients-of-typescript");
@@ -204,7 +238,7 @@ void describe("on real nodes", { skip }, () => {
       const types = ["--types", "node", "--typeRoots", join(folder, "node_modules/@types")];
       const settings = ["--strict", "--module", "nodenext", "--target", "es2023", "--lib", "es2023,dom", ...types];
       run(process.execPath, join(folder, "node_modules/typescript/bin/tsc"), ...settings, "src/example.ts");
-      assert.equal(run(process.execPath, "src/example.js"), "1\n1\no-17 3\n");
+      assert.equal(run(process.execPath, "src/example.js"), "1\n1\no-17 3\n{ tokens: 999150 }\n");
     } finally {
       rmSync(empty, { recursive: true });
     }

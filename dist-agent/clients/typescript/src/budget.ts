@@ -1,0 +1,212 @@
+/** The handles for budgets and their holds. */
+
+import * as requests from "./budget-requests.js";
+import type { Limits, OpenHold, ReserveOptions, TakeOptions, Units, Usage } from "./budget-requests.js";
+import type { Client, Sending } from "./client.js";
+import type { CallOptions } from "./errors.js";
+import { end, type OwnKey, type Request } from "./requests.js";
+
+/**
+ * The maximum timeout of the request that cleans up after a callback. The time is short, because this request delays
+ * the callback's error. It is long enough to move on from one node that hangs.
+ */
+const CLEANUP_TIMEOUT = 5_000;
+
+/**
+ * A handle to one budget: a set of named limits, such as credits, rates and seats.
+ *
+ * `set`, `add`, `drop`, `take` and `charge` return the units that are left, by the name of the limit. With an unknown
+ * limit, a call rejects with `Refused`.
+ */
+export class Budget {
+  readonly #client: Client;
+  readonly #path: string;
+
+  /** @internal */
+  constructor(client: Client, path: string) {
+    [this.#client, this.#path] = [client, path];
+  }
+
+  /** Creates or changes the named limits. */
+  set(limits: Limits, options: CallOptions & OwnKey = {}): Promise<Units> {
+    return this.#client.run(requests.set(this.#path, limits, options), options);
+  }
+
+  /** Adds extra units to the named limits, such as credits that a customer has bought. */
+  add(units: Units, options: CallOptions & OwnKey = {}): Promise<Units> {
+    return this.#client.run(requests.add(this.#path, units, options), options);
+  }
+
+  /** Removes the named limits. */
+  drop(names: string | readonly string[], options: CallOptions & OwnKey = {}): Promise<Units> {
+    return this.#client.run(requests.drop(this.#path, names, options), options);
+  }
+
+  /** Takes units from all named limits, or rejects with `LimitReached` and takes nothing. */
+  take(units: Units, options: CallOptions & TakeOptions = {}): Promise<Units> {
+    return this.#client.run(requests.take(this.#path, units, options), options);
+  }
+
+  /** Charges units that have already been used, even if this exceeds a limit. */
+  charge(units: Units, options: CallOptions & OwnKey = {}): Promise<Units> {
+    return this.#client.run(requests.charge(this.#path, units, options), options);
+  }
+
+  /**
+   * Reserves units from all named limits, or rejects with `LimitReached` and reserves nothing. After `UnknownOutcome`,
+   * the error's `retry` returns the hold.
+   */
+  reserve(units: Units, options: CallOptions & ReserveOptions = {}): Promise<Hold> {
+    const hold = this.hold(requests.holdName(options));
+    const request = requests.reserve(this.#path, hold.name, units, options);
+    return this.#client.run(requests.converted(request, (left) => hold.withLeft(left)), options);
+  }
+
+  /**
+   * Calls `reserve`, and then `Hold.use` with the callback. Returns the callback's result.
+   *
+   * ```typescript
+   * await budget.withHold({ tokens: 900 }, {}, async (hold) => hold.settle({ tokens: await callTheModel() }));
+   * ```
+   *
+   * `options` apply only to `reserve`. If `reserve` fails, the callback does not run. After its `UnknownOutcome`, the
+   * error's `retry` returns the hold, and you can call `use` on it.
+   */
+  async withHold<T>(
+    units: Units,
+    options: CallOptions & ReserveOptions,
+    callback: (hold: Hold) => T | Promise<T>,
+  ): Promise<T> {
+    const hold = await this.reserve(units, options);
+    return await hold.use(callback);
+  }
+
+  /** Returns a handle to a hold, such as one that another process has reserved. Sends no request. */
+  hold(name: string): Hold {
+    // Without a name, `settle` would charge the units unconditionally, and the hold would stay open.
+    if (typeof name !== "string") throw new TypeError(`the name of the hold is ${String(name)}, but must be a string`);
+    return new Hold(this.#client, this.#path, name);
+  }
+
+  /** Returns the state of each limit. Rejects with `NotFound` if the budget does not exist. */
+  usage(options: CallOptions = {}): Promise<Record<string, Usage>> {
+    return this.#client.run(requests.usage(this.#path), options);
+  }
+
+  /**
+   * Yields all open holds, sorted by name. The holds are fetched in pages of up to 1,000, and `timeout` applies to each
+   * page.
+   */
+  async *holds(options: CallOptions = {}): AsyncGenerator<OpenHold, void, undefined> {
+    let after: string | undefined;
+    do {
+      const [page, next] = await this.#client.run(requests.holds(this.#path, after), options);
+      yield* page;
+      after = next;
+    } while (after !== undefined);
+  }
+
+  /** Deletes the budget with its limits and holds, and returns whether the budget existed. */
+  end(options: CallOptions & OwnKey = {}): Promise<boolean> {
+    return this.#client.run(end(this.#path, options), options);
+  }
+}
+
+/** A handle to reserved units. */
+export class Hold {
+  /** The name of the hold. Another process can pass it to `Budget.hold`. */
+  readonly name: string;
+  readonly #client: Client;
+  readonly #path: string;
+  #left: Units = {};
+  /** Whether `settle` or `release` has been called, even if the call failed. */
+  #isClosed = false;
+  /** The latest request to settle or release the hold. */
+  #closing: Sending<Units> | undefined;
+
+  /** @internal */
+  constructor(client: Client, path: string, name: string) {
+    [this.#client, this.#path, this.name] = [client, path, name];
+  }
+
+  /**
+   * The units left in the limits, from the latest reply to `reserve`, `settle` or `release`. The handle from
+   * `Budget.hold` starts with an empty object.
+   */
+  get left(): Units {
+    return this.#left;
+  }
+
+  /**
+   * Closes the hold, charges the units that you have really used, and returns the units that are left.
+   *
+   * Limits that `units` does not name are charged as reserved. The units are charged even if they exceed a limit, or if
+   * the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another `settle` could charge twice. After
+   * `NotHappened`, call `settle` again.
+   */
+  settle(units?: Units, options: CallOptions & OwnKey = {}): Promise<Units> {
+    this.#isClosed = true;
+    return this.#close(requests.settle(this.#path, this.name, units, options), options);
+  }
+
+  /** Closes the hold without a charge, and returns the units that are left. The hold may have ended. */
+  release(options: CallOptions & OwnKey = {}): Promise<Units> {
+    this.#isClosed = true;
+    return this.#close(requests.release(this.#path, this.name, options), options);
+  }
+
+  /**
+   * Makes the hold last for `duration` milliseconds from now, and returns its new end in milliseconds since 1970.
+   * Rejects with `HoldEnded` if the hold is no longer open.
+   */
+  extend(duration: number, options: CallOptions & OwnKey = {}): Promise<number> {
+    return this.#client.run(requests.extend(this.#path, this.name, duration, options), options);
+  }
+
+  /**
+   * Runs the callback, closes the hold, and returns the callback's result. When the callback ends, the first matching
+   * rule applies:
+   *
+   * - If you have called `settle` or `release`, your call stands, even if it failed. If it was aborted or its outcome
+   *   is unknown, it is sent once more with the same idempotency key, so that it still takes effect only once.
+   * - If the callback threw an error, the hold is released.
+   * - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
+   *
+   * The first two rules take at most 5 seconds, and throw no error of their own. If their request fails, the hold stays
+   * open until its time ends.
+   */
+  async use<T>(callback: (hold: Hold) => T | Promise<T>): Promise<T> {
+    try {
+      const result = await callback(this);
+      if (!this.#isClosed) await this.settle();
+      return result;
+    } finally {
+      // A failed cleanup must not replace the callback's error.
+      await this.#cleanUp().catch(() => {});
+    }
+  }
+
+  /** @internal */
+  withLeft(left: Units): this {
+    this.#left = left;
+    return this;
+  }
+
+  async #close(request: Request<Units>, options: CallOptions): Promise<Units> {
+    this.#closing = this.#client.prepare(requests.converted(request, (left) => this.withLeft(left).left), options);
+    return await this.#client.runAgain(this.#closing, options);
+  }
+
+  /**
+   * Releases a hold that is not closed. If the request that closed the hold has no known outcome, sends it again with
+   * the same idempotency key. A release would lose real use in this case, and a new `settle` could charge twice.
+   *
+   * If that request has certainly failed, nothing is sent. The caller has got an error that reports that nothing was
+   * charged, and may act on it.
+   */
+  async #cleanUp(): Promise<void> {
+    const options = { timeout: Math.min(this.#client.timeoutOf({}), CLEANUP_TIMEOUT) };
+    if (!this.#isClosed) await this.release(options);
+    else if (this.#closing?.isFinished === false) await this.#client.runAgain(this.#closing, options);
+  }
+}
