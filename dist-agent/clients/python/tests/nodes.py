@@ -5,6 +5,7 @@ addresses as JSON. It then reads commands from stdin, and prints `done` after ea
 
 - `kill 1` kills the first node.
 - `start 1` restarts the first node, and waits until the node is ready.
+- `pause 1` stops the first node with SIGSTOP, and `resume 1` continues it.
 
 When stdin is closed, the script kills the nodes and deletes their data.
 
@@ -151,6 +152,9 @@ def run_commands(nodes: list[Node]) -> None:
         node = nodes[int(number) - 1]
         if verb == "kill":
             node.kill()
+        elif verb in ("pause", "resume"):
+            assert node.process is not None
+            node.process.send_signal(signal.SIGSTOP if verb == "pause" else signal.SIGCONT)
         else:
             node.start()
             node.ask_until({200}, "GET", "/readyz")
