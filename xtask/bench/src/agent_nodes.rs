@@ -71,18 +71,23 @@ impl AgentNodes {
         self.answers()
     }
 
+    /// Sends the same command to all nodes, and returns their answers.
+    pub fn command_all(&mut self, command: &str) -> Result<Vec<Value>> {
+        for node in &mut self.nodes {
+            node.send_command(command)?;
+        }
+        self.answers()
+    }
+
     fn answers(&mut self) -> Result<Vec<Value>> {
         self.nodes.iter_mut().map(Peer::json).collect()
     }
 
     /// Returns the work that each node has done so far.
     pub fn done(&mut self) -> Result<Vec<Done>> {
-        for node in &mut self.nodes {
-            node.send_command("count")?;
-        }
         let done =
             |answer: &Value| Ok(Done { entries: number(answer, "entries")?, cpu_ms: number(answer, "cpu_us")? / 1e3 });
-        self.answers()?.iter().map(done).collect()
+        self.command_all("count")?.iter().map(done).collect()
     }
 
     /// Returns, for each node, the number of entries that it has written to all its logs.
@@ -119,11 +124,16 @@ impl AgentNodes {
 
     /// Runs one round, which is one timed run of the workload. The reported latencies are those of the slowest node.
     pub fn round(&mut self, which: TargetAgents, work: Work) -> Result<Round> {
-        let before = self.entries()?;
         let prefix = match which {
             TargetAgents::Existing => "existing ",
             TargetAgents::New => "new ",
         };
+        self.round_with(prefix, work)
+    }
+
+    /// Like `round`, but `prefix` selects the workload. The nodes get this text before their `work` command.
+    pub fn round_with(&mut self, prefix: &str, work: Work) -> Result<Round> {
+        let before = self.entries()?;
         let tasks = shares(0..work.tasks as u64, self.nodes.len()).map(|share| (share.end - share.start) as usize);
         for (node, tasks) in self.nodes.iter_mut().zip(tasks) {
             node.send_work(prefix, Work { tasks, ..work })?;

@@ -1,5 +1,5 @@
 //! Runs a cluster of three node processes and a client process for a benchmark. The nodes run either our code or an
-//! unmodified etcd.
+//! unmodified etcd. For PostgreSQL and Redis, the cluster has a single node.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, ErrorKind};
@@ -12,8 +12,9 @@ use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
 use super::child::{Peer, Round, foreign_share, free_address, number};
+use super::databases;
 use super::load::{Kind, Work};
-use super::machine::{busy_time, cpu_time_of};
+use super::machine::{busy_time, children_of, cpu_time_of, cpu_time_with_children};
 use super::profile::{self, Sampling};
 use super::protocols::{Protocol, Role};
 
@@ -44,8 +45,14 @@ pub enum Side {
     HttpDurable,
     /// The `dist-agent` program, with its log on disk: puts and gets of keys over HTTP.
     HttpKeys,
+    /// The `dist-agent` program, with its log on disk: budgets over HTTP.
+    HttpBudgets,
     /// etcd.
     Etcd,
+    /// Budgets in PostgreSQL, whose client has this number of connections.
+    Postgres { connections: usize },
+    /// Budgets in Redis, whose client has this number of connections.
+    Redis { connections: usize },
 }
 
 /// The numbers of entries and batches written to the log, summed over all nodes.
@@ -104,7 +111,17 @@ impl Cluster {
             Side::Http => http(Protocol::Http, tls, None)?,
             Side::HttpDurable => http(Protocol::Http, tls, Some(data.path()))?,
             Side::HttpKeys => http(Protocol::HttpKeys, tls, Some(data.path()))?,
+            Side::HttpBudgets => http(Protocol::HttpBudgets, tls, Some(data.path()))?,
             Side::Etcd => etcd(data.path())?,
+            Side::Postgres { connections } => {
+                let address = free_tcp_address()?;
+                let server = databases::postgres(data.path(), address, connections)?;
+                database(Protocol::Postgres, &server, address, connections)?
+            }
+            Side::Redis { connections } => {
+                let address = free_tcp_address()?;
+                database(Protocol::Redis, &databases::redis(data.path(), address), address, connections)?
+            }
         };
         Ok(Cluster { side, client, nodes, _data: data })
     }
@@ -117,24 +134,31 @@ impl Cluster {
         nodes.chain([self.client.id()]).collect()
     }
 
-    /// Returns two CPU times in seconds: the sum over all nodes, and the client's time.
+    /// Returns two CPU times in seconds: the sum over all nodes, and the client's time. A node's time includes its
+    /// children, because PostgreSQL forks a process per connection, and Redis forks one to rewrite its log.
     fn cpu(&self) -> (f64, f64) {
-        let times: Vec<_> = self.process_ids().into_iter().map(|id| cpu_time_of(id).as_secs_f64()).collect();
-        let (client, nodes) = times.split_last().map_or((0.0, 0.0), |(client, nodes)| (*client, nodes.iter().sum()));
-        (nodes, client)
+        let nodes = self.node_ids().into_iter().map(|id| cpu_time_with_children(id).as_secs_f64()).sum();
+        (nodes, cpu_time_of(self.client.id()).as_secs_f64())
     }
 
     /// Starts to sample all processes with `perf`, if `--profile` is set.
     pub fn sample(&self) -> Result<Sampling> {
-        let roles = vec![("nodes", self.node_ids()), ("client", vec![self.client.id()])];
+        let mut nodes = self.node_ids();
+        nodes.extend(self.node_ids().into_iter().flat_map(children_of));
+        let roles = vec![("nodes", nodes), ("client", vec![self.client.id()])];
         profile::start(&format!("{:?}", self.side), roles)
     }
 
     /// Runs one round, which is one timed run of the workload. Returns its results, and the CPU time that the client
     /// alone used per operation, in microseconds.
     pub fn round(&mut self, work: Work) -> Result<(Round, f64)> {
+        self.round_with("", work)
+    }
+
+    /// Like `round`, but the client gets `prefix` before its `work` command.
+    pub fn round_with(&mut self, prefix: &str, work: Work) -> Result<(Round, f64)> {
         let applied = self.applied()?;
-        self.client.begin("", work)?;
+        self.client.begin(prefix, work)?;
         let (busy, start, cpu) = (busy_time(), Instant::now(), self.cpu());
         let sampling = self.sample()?;
         std::thread::sleep(work.measure.saturating_sub(start.elapsed()));
@@ -267,12 +291,13 @@ pub fn start_nodes(protocol: Protocol, groups: usize, tls: &Path, data: &Path) -
 }
 
 /// A shell script that runs a program, and kills it when the script's standard input is closed. So the program never
-/// outlives the benchmark process, even if the benchmark process is killed.
-const WATCHER: &str = r#""$@" </dev/null >/dev/null 2>&1 & echo $!; cat >/dev/null; kill -9 $!; wait"#;
+/// outlives the benchmark process, even if the benchmark process is killed. The first argument is the signal's name.
+const WATCHER: &str =
+    r#"signal=$1; shift; "$@" </dev/null >/dev/null 2>&1 & echo $!; cat >/dev/null; kill -s "$signal" $!; wait"#;
 
-fn watch(program: &OsStr, arguments: &[OsString], client: SocketAddr) -> Result<Node> {
+fn watch(program: &OsStr, arguments: &[OsString], client: SocketAddr, signal: &str) -> Result<Node> {
     let mut command = Command::new("sh");
-    command.args(["-c", WATCHER, "watcher"]).arg(program).args(arguments);
+    command.args(["-c", WATCHER, "watcher", signal]).arg(program).args(arguments);
     let mut watcher = Watcher(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
     let mut line = String::new();
     BufReader::new(watcher.0.stdout.take().context("no output")?).read_line(&mut line)?;
@@ -302,10 +327,24 @@ fn http(protocol: Protocol, tls: &Path, data: Option<&Path>) -> Result<(Peer, Ve
         for (_, seed, _) in &members {
             arguments.extend(["--seed".into(), seed.to_string().into()]);
         }
-        nodes.push(watch(std::env::current_exe()?.as_os_str(), &arguments, *http)?);
+        nodes.push(watch(std::env::current_exe()?.as_os_str(), &arguments, *http, "KILL")?);
         client.extend(["--member".into(), format!("{name}={http}").into()]);
     }
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, nodes))
+}
+
+/// Starts a database with the command line `server`, and its client.
+fn database(
+    protocol: Protocol,
+    server: &[OsString],
+    address: SocketAddr,
+    connections: usize,
+) -> Result<(Peer, Vec<Node>)> {
+    let (program, arguments) = server.split_first().context("the command line is empty")?;
+    // Let the database shut down. After SIGKILL, its children and its shared memory would remain.
+    let node = watch(program, arguments, address, "TERM")?;
+    let client = [format!("--address={address}"), format!("--connections={connections}")].map(OsString::from);
+    Ok((Peer::spawn(protocol, Role::Client, &client)?.0, vec![node]))
 }
 
 /// Starts etcd with its default settings and without TLS. Each etcd member is a separate process.
@@ -336,5 +375,5 @@ fn etcd_node(data: &Path, name: &str, peer: SocketAddr, client: SocketAddr, all:
     arguments.extend(addresses.as_flattened().iter().map(Into::into));
     let cluster = ["--initial-cluster", all, "--initial-cluster-state", "new", "--logger", "zap"];
     arguments.extend(cluster.map(Into::into));
-    watch("etcd".as_ref(), &arguments, client)
+    watch("etcd".as_ref(), &arguments, client, "KILL")
 }

@@ -2,7 +2,10 @@
 //! compared with calls through the library and with etcd. Further rows of the result table measure activations (the
 //! creation of agents), the memory of an idle agent, and the cost of running many timeouts at once. Agents can set
 //! timeouts, and the nodes run the due timeouts at a fixed interval. Each such run is a *tick*. A *round* is one timed
-//! run of a workload.
+//! run of a workload. The submodules measure budgets and idempotency keys.
+
+mod budgets;
+mod orders;
 
 use std::ops::Range;
 use std::path::Path;
@@ -68,7 +71,7 @@ type Group = fn(&Options, &Path) -> Result<Vec<Row>>;
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     let tls = tempfile::tempdir().context("cannot create a folder for certificates")?;
     protocols::make_certificates(tls.path(), &NODES)?;
-    let groups: [(&[&str], Group); 10] = [
+    let groups: [(&[&str], Group); 14] = [
         (&COMMAND, command),
         (&ACTIVATE, activate),
         (&AGENT, agent),
@@ -77,6 +80,10 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
         (&HTTP_DURABLE, http_durable),
         (&HTTP_PUT, http_put),
         (&[&HTTP_GET[..], &[HTTP_ALONE]].concat(), http_get),
+        (budgets::HOT.as_flattened(), budgets::hot),
+        (budgets::MANY.as_flattened(), budgets::many),
+        (budgets::LARGE.as_flattened(), budgets::large),
+        (&orders::NAMES, orders::measure),
         (&MEMORY, memory),
         (&TICKS, ticks),
     ];

@@ -18,7 +18,26 @@ pub fn own_cpu_time() -> Duration {
 /// Returns the CPU time of a process, in steps of a hundredth of a second; zero if `/proc` does not show it.
 pub fn cpu_time_of(process: u32) -> Duration {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    parse_process(&text).unwrap_or_default()
+    parse_times(&text, 2).unwrap_or_default()
+}
+
+/// Returns the CPU time of a process and its children, including those that have exited. Each running child must have a
+/// single thread.
+pub fn cpu_time_with_children(process: u32) -> Duration {
+    let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    // Read the children's times in nanoseconds. Each of hundreds of children may use less than a hundredth of a second
+    // in a round.
+    let running = children_of(process).into_iter().filter_map(|child| {
+        let text = std::fs::read_to_string(format!("/proc/{child}/schedstat")).ok()?;
+        text.split_whitespace().next()?.parse::<u64>().ok()
+    });
+    parse_times(&text, 4).unwrap_or_default() + Duration::from_nanos(running.sum())
+}
+
+/// Returns the running processes that the main thread of a process has started; none if `/proc` does not show them.
+pub fn children_of(process: u32) -> Vec<u32> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/task/{process}/children")).unwrap_or_default();
+    text.split_whitespace().filter_map(|child| child.parse().ok()).collect()
 }
 
 /// Resets the peak memory of a process, so that [`peak_memory_of`] counts from now on.
@@ -47,11 +66,12 @@ fn parse_memory(text: &str, field: &str) -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Parses the CPU time from `/proc/PID/stat`, which has the form `id (name) state ...`. The name may contain any
-/// character. User and system time are the 12th and 13th fields after the name.
-fn parse_process(text: &str) -> Option<Duration> {
+/// Sums the first `count` CPU times in `/proc/PID/stat`, which has the form `id (name) state ...`. The name may contain
+/// any character. User and system time are the 12th and 13th fields after the name. The next two fields are the user
+/// and system time of the children that have exited.
+fn parse_times(text: &str, count: usize) -> Option<Duration> {
     let (_, fields) = text.rsplit_once(')')?;
-    let times = fields.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().ok());
+    let times = fields.split_whitespace().skip(11).take(count).map(|field| field.parse::<u64>().ok());
     let hundredths: u64 = times.sum::<Option<u64>>()?;
     Some(Duration::from_millis(hundredths * 10))
 }
@@ -79,8 +99,9 @@ mod tests {
     #[test]
     fn a_process_s_name_may_hold_anything() {
         let text = "7 (a) b (c) S 1 7 7 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 1 0 100";
-        assert_eq!(parse_process(text), Some(Duration::from_secs(2)));
-        assert_eq!(parse_process(""), None);
+        assert_eq!(parse_times(text, 2), Some(Duration::from_secs(2)));
+        assert_eq!(parse_times(text, 4), Some(Duration::from_millis(2_150)));
+        assert_eq!(parse_times("", 2), None);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //!   main --> batched_comm (rows) --> pair, one per side --> child: this program, as `peer PROTOCOL server|client`
 //!      |                                                       '--> protocols/{ours, streams, grpc, tcp}
 //!      '---> rafted_value (rows) --> cluster, one per side --> child, as `peer PROTOCOL ...`, or etcd
-//!      |---> dist_agent (rows) --> agent_nodes, as `peer agents ...`; cluster, as `node ...`, a group or etcd
+//!      |---> dist_agent (rows) --> agent_nodes, as `peer agents ...`; cluster, as `node ...`, a group or a database
 //!      |---> quota (rows), in this process
 //!      |---> raft_fleet (rows) --> nodes of fleets, as `peer fleet server`
 //!      |---> workers (rows) --> nodes with live workers, as `peer workers server`
@@ -31,6 +31,7 @@ mod snapshots;
 mod side;
 mod agent_nodes;
 mod cluster;
+mod databases;
 mod child;
 mod protocols;
 mod load;

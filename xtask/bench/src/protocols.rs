@@ -13,6 +13,10 @@
 
 mod http;
 mod agents;
+mod postgres;
+mod redis;
+mod pool;
+mod budget_load;
 mod fleet;
 mod workers;
 mod in_process;
@@ -30,6 +34,7 @@ mod tls;
 pub use agents::{AGENTS, TICK};
 pub use shard::{KEYS as SHARD_KEYS, VALUE_BYTES as SHARD_VALUE_BYTES};
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -75,6 +80,9 @@ pub struct PeerOptions {
     /// Keeps idle Raft groups from hibernating (stopping their heartbeats)
     #[arg(long)]
     awake: bool,
+    /// The number of connections to a database
+    #[arg(long, default_value = "1")]
+    connections: NonZeroUsize,
 }
 
 /// A node of the cluster: `NAME=ADDRESS`.
@@ -133,6 +141,12 @@ pub enum Protocol {
     Http,
     /// An HTTP client that puts and gets keys on regular dist-agent nodes
     HttpKeys,
+    /// An HTTP client that uses budgets on regular dist-agent nodes
+    HttpBudgets,
+    /// A client that keeps budgets in PostgreSQL
+    Postgres,
+    /// A client that keeps budgets in Redis
+    Redis,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -188,7 +202,10 @@ pub fn run(options: PeerOptions) -> Result<()> {
                 | Protocol::OpenraftAlone
                 | Protocol::Etcd
                 | Protocol::Http
-                | Protocol::HttpKeys,
+                | Protocol::HttpKeys
+                | Protocol::HttpBudgets
+                | Protocol::Postgres
+                | Protocol::Redis,
             ) => bail!("this protocol has no server of its own"),
             (Role::Client, Protocol::Ours | Protocol::OursAsTask) => ours::connect(&options).await,
             (Role::Client, Protocol::Streams) => work(streams::connect(&options).await?).await,
@@ -203,18 +220,22 @@ pub fn run(options: PeerOptions) -> Result<()> {
             (Role::Client, Protocol::Etcd) => work(etcd::connect(&options).await?).await,
             (Role::Client, Protocol::Http) => work(http::connect_to_agents(&options).await?).await,
             (Role::Client, Protocol::HttpKeys) => work(http::connect_to_keys(&options).await?).await,
+            (Role::Client, Protocol::HttpBudgets) => budget_load::run(http::connect_to_budgets(&options).await?).await,
+            (Role::Client, Protocol::Postgres) => budget_load::run(postgres::connect(&options).await?).await,
+            (Role::Client, Protocol::Redis) => budget_load::run(redis::connect(&options).await?).await,
         }
     })
 }
 
 /// Creates the tokio runtime. A Raft benchmark runs four processes (three nodes and a client) on two cores. The
 /// processes use the least CPU time if each one runs its network I/O and its tasks on a single thread. For the same
-/// reason, the etcd and HTTP clients also use a single thread. In the nodes, separate threads still write the Raft logs
-/// and apply the commands.
+/// reason, the database and HTTP clients also use a single thread. In the nodes, separate threads still write the Raft
+/// logs and apply the commands.
 fn runtime(options: &PeerOptions) -> io::Result<Runtime> {
     let has_one_thread = match options.protocol {
         Protocol::Raft | Protocol::Shard | Protocol::RaftInMemory => options.groups == 1,
         Protocol::Etcd | Protocol::Http | Protocol::HttpKeys => true,
+        Protocol::HttpBudgets | Protocol::Postgres | Protocol::Redis => true,
         Protocol::Agents | Protocol::AgentsInMemory if agents::has_one_thread() => {
             // Use the same runtime settings as a node of the `dist-agent` program.
             return Builder::new_multi_thread().worker_threads(1).enable_all().build();

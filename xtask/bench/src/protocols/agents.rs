@@ -8,7 +8,11 @@
 //!   "fired FROM TO"             --> {"fired"}: how many timeouts have run on the timer agents in the range
 //!   "existing work KIND ..."    --> "begin", {"operations", ...}: commands to random existing agents
 //!   "new work KIND ..."         --> "begin", {"operations", ...}: each command activates a new agent
+//!   "budgets ...", "orders ..." --> see the modules with these names
 //! ```
+
+mod budgets;
+mod orders;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use dist_agent::budget::Budget;
 use dist_agent::modules::{After, Counter, CounterCommand, Timer, TimerCommand, TimerQuery};
 use dist_agent::{Agents, AgentsConfig, Registry};
 use futures_util::{StreamExt, TryStreamExt};
@@ -24,6 +29,7 @@ use raft_fleet::batched_comm::Identity;
 use raft_kv::{KeyedTypes, Kv};
 use serde_json::{Value as Json, json};
 
+use super::budget_load::Tally;
 use super::shard::scattered;
 use super::{Client, PeerOptions, Protocol, do_work, input, now_us, parse};
 use crate::machine::own_cpu_time;
@@ -60,6 +66,7 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     let mut registry = Registry::new();
     registry.register::<Counter>()?;
     registry.register::<Timer>()?;
+    registry.register::<Budget>()?;
     let registry = Arc::new(registry);
     let members = &options.members;
     let builder = Fleet::builder(&options.name).listen(options.address);
@@ -81,7 +88,8 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     let kv = Kv::start(fleet.clone(), types);
     kv.ready().await;
     let agents = Agents::start(kv, registry, config).await;
-    let node = Node { name: options.name.as_str().into(), fleet, agents, next: Arc::default() };
+    let node =
+        Node { name: options.name.as_str().into(), fleet, agents, next: Arc::default(), tally: Tally::default() };
     let mut input = input();
     while let Some(line) = input.recv().await {
         node.handle_command(&line).await.with_context(|| format!("command {line:?} failed"))?;
@@ -95,6 +103,7 @@ struct Node {
     fleet: Fleet,
     agents: Agents,
     next: Arc<AtomicU64>,
+    tally: Tally,
 }
 
 impl Node {
@@ -126,6 +135,8 @@ impl Node {
                 let add = |sum, fired| async move { anyhow::Ok(sum + fired) };
                 json!({ "fired": fired.buffer_unordered(CONCURRENCY).try_fold(0, add).await? })
             }
+            ["budgets", ref command @ ..] => budgets::answer(&self.agents, &self.tally, command).await?,
+            ["orders", ref command @ ..] => orders::answer(&self.agents, command).await?,
             _ => bail!("unknown command for a node with agents"),
         };
         println!("{answer}");

@@ -1,5 +1,6 @@
-//! Clients of dist-agent's HTTP interface, with persistent connections. One sends commands to agents, the other puts
-//! and gets keys. They implement a minimal subset of HTTP, so that the benchmark measures the nodes and not the client.
+//! Clients of dist-agent's HTTP interface, with persistent connections. They send commands to counters, use budgets, or
+//! put and get keys. They implement a minimal subset of HTTP, so that the benchmark measures the nodes and not the
+//! client.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -13,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::agents::{AGENTS, QUOTA, key};
+use super::budget_load::{Budgets, UNITS};
 use super::shard::scattered;
 use super::{Client, PeerOptions};
 
@@ -86,6 +88,11 @@ impl Nodes {
         self.free().push(connection);
     }
 
+    /// Creates the quota of the benchmark's agents, without a limit.
+    async fn create_quota(&self) -> Result<()> {
+        self.put(&request("PUT", &format!("/v1/quotas/{QUOTA}"), JSON, br#"{"limit":null}"#), 204).await
+    }
+
     /// Sends a `PUT`, and expects an answer with this status.
     async fn put(&self, request: &[u8], expected: u16) -> Result<()> {
         let mut connection = self.take().await?;
@@ -113,7 +120,7 @@ pub struct Commands {
 /// Waits until all nodes serve requests, and creates the agents by sending a first command to each.
 pub async fn connect_to_agents(options: &PeerOptions) -> Result<Commands> {
     let nodes = Nodes::ready(options).await?;
-    nodes.put(&request("PUT", &format!("/v1/quotas/{QUOTA}"), JSON, br#"{"limit":null}"#), 204).await?;
+    nodes.create_quota().await?;
     let command = |agent| {
         let path = format!("/v1/agents/{QUOTA}/counter/{}/command", key(agent));
         request("POST", &path, JSON, br#"{"add":1}"#)
@@ -139,6 +146,50 @@ impl Client for Commands {
     async fn write(&self, _task: u64, _body: &[u8]) -> Result<()> {
         let agent = scattered(self.next.fetch_add(1, Ordering::Relaxed)) % AGENTS;
         self.send(&self.requests[agent as usize]).await
+    }
+}
+
+/// Sends requests to budgets.
+#[derive(Clone)]
+pub struct HttpBudgets {
+    nodes: Nodes,
+}
+
+/// Waits until all nodes are ready for requests, and creates the quota of the budgets.
+pub async fn connect_to_budgets(options: &PeerOptions) -> Result<HttpBudgets> {
+    let nodes = Nodes::ready(options).await?;
+    nodes.create_quota().await?;
+    Ok(HttpBudgets { nodes })
+}
+
+impl HttpBudgets {
+    /// Posts `body` to a budget's route `command` or `query`. Returns the answer, which must begin with `expected`.
+    async fn post(&self, budget: u64, route: &str, body: &str, expected: &str) -> Result<String> {
+        let path = format!("/v1/agents/{QUOTA}/budget/{}/{route}", key(budget));
+        let post = request("POST", &path, JSON, body.as_bytes());
+        let mut connection = self.nodes.take().await?;
+        let (status, answer) = connection.exchange(&post).await?;
+        let answer = String::from_utf8_lossy(answer).into_owned();
+        ensure!(status == 200 && answer.starts_with(expected), "{body} was answered with {status}: {answer}");
+        self.nodes.give_back(connection);
+        Ok(answer)
+    }
+}
+
+impl Budgets for HttpBudgets {
+    async fn create(&self, budget: u64) -> Result<()> {
+        let set = serde_json::json!({ "set": { "credits": { "units": UNITS } } }).to_string();
+        self.post(budget, "command", &set, r#"{"reply":"#).await.map(drop)
+    }
+
+    async fn take_one(&self, _caller: u64, budget: u64) -> Result<()> {
+        self.post(budget, "command", r#"{"take":{"credits":1}}"#, r#"{"reply":{"taken":"#).await.map(drop)
+    }
+
+    async fn used(&self, budget: u64) -> Result<u64> {
+        let text = self.post(budget, "query", r#""usage""#, r#"{"answer":"#).await?;
+        let answer: serde_json::Value = serde_json::from_str(&text)?;
+        answer["answer"]["usage"]["credits"]["used"].as_u64().with_context(|| format!("no used units in {text}"))
     }
 }
 

@@ -1,0 +1,112 @@
+//! Finds PostgreSQL and Redis, and builds the command lines that start them. Each listens only on the given address,
+//! and syncs a write to its disk before it answers.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+/// A program, followed by its arguments.
+pub type CommandLine = Vec<OsString>;
+
+/// The folder in which Debian installs PostgreSQL, with a subfolder for each major version.
+const DEBIAN_POSTGRES: &str = "/usr/lib/postgresql";
+/// A prefix for a command line that runs it as the user `nobody`. Unlike `su`, `setpriv` keeps the process id.
+const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+const NOBODY: &str = "65534:65534";
+/// The number of connections that PostgreSQL allows in addition to those of the client, as for health checks.
+const SPARE_CONNECTIONS: usize = 16;
+const REDIS: &str = "redis-server";
+
+/// Whether PostgreSQL can be started with its data in a folder like `data`. Prints its version, or a hint.
+pub fn has_postgres(data: &Path) -> Result<bool> {
+    let Some(programs) = postgres_folder() else {
+        println!("PostgreSQL is not installed (Debian: postgresql), so the rows have no comparison with it");
+        return Ok(false);
+    };
+    if is_root() && run(&unprivileged(vec!["test".into(), "-e".into(), data.into()])).is_err() {
+        println!(
+            "PostgreSQL refuses to run as root, and `setpriv` cannot reach {} as the user nobody. For a comparison \
+             with PostgreSQL, use another user, or another CARGO_TARGET_DIR",
+            data.display()
+        );
+        return Ok(false);
+    }
+    println!("  {}", run(&[programs.join("postgres").into(), "--version".into()])?);
+    Ok(true)
+}
+
+/// Whether Redis can be started. Prints its version, or a hint.
+pub fn has_redis() -> Result<bool> {
+    if !path_folders().iter().any(|folder| folder.join(REDIS).is_file()) {
+        println!("{REDIS} is not on the PATH (Debian: redis-server), so the rows have no comparison with Redis");
+        return Ok(false);
+    }
+    println!("  {}", run(&[REDIS.into(), "--version".into()])?);
+    Ok(true)
+}
+
+/// Creates a database in the empty folder `data`, and returns the command line of its server. The server keeps the
+/// default settings for durability: `fsync` and `synchronous_commit` are on.
+pub fn postgres(data: &Path, address: SocketAddr, connections: usize) -> Result<CommandLine> {
+    let programs = postgres_folder().context("PostgreSQL is not installed")?;
+    if is_root() {
+        run(&["chown".into(), NOBODY.into(), data.into()])?;
+    }
+    let mut initdb: CommandLine = vec![programs.join("initdb").into(), "-D".into(), data.into()];
+    initdb.extend(["--auth=trust", "--username=postgres", "--no-locale"].map(OsString::from));
+    run(&unprivileged(initdb))?;
+    let mut server: CommandLine = vec![programs.join("postgres").into(), "-D".into(), data.into()];
+    let settings = [
+        format!("--listen_addresses={}", address.ip()),
+        format!("--port={}", address.port()),
+        format!("--max_connections={}", connections + SPARE_CONNECTIONS),
+        "--unix_socket_directories=".to_owned(),
+    ];
+    server.extend(settings.map(OsString::from));
+    Ok(unprivileged(server))
+}
+
+/// Returns the command line of a Redis server that keeps its data in the folder `data`.
+pub fn redis(data: &Path, address: SocketAddr) -> CommandLine {
+    let (ip, port) = (address.ip().to_string(), address.port().to_string());
+    let mut server: CommandLine = vec![REDIS.into(), "--dir".into(), data.into()];
+    server.extend(["--bind", ip.as_str(), "--port", port.as_str()].map(OsString::from));
+    server.extend(["--appendonly", "yes", "--appendfsync", "always", "--save", ""].map(OsString::from));
+    server
+}
+
+/// Returns the folder with PostgreSQL's programs. Debian's newest version is preferred to the folders on the `PATH`.
+fn postgres_folder() -> Option<PathBuf> {
+    let entries = std::fs::read_dir(DEBIAN_POSTGRES).into_iter().flatten().flatten();
+    let mut versions: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    versions.sort_unstable();
+    let debian = versions.into_iter().rev().map(|version| PathBuf::from(format!("{DEBIAN_POSTGRES}/{version}/bin")));
+    debian.chain(path_folders()).find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file())
+}
+
+fn path_folders() -> Vec<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).collect()
+}
+
+fn is_root() -> bool {
+    run(&["id".into(), "-u".into()]).is_ok_and(|id| id == "0")
+}
+
+/// If this process runs as root, changes the command line so that it runs as `nobody`. PostgreSQL refuses to run as
+/// root.
+fn unprivileged(command: CommandLine) -> CommandLine {
+    if is_root() { AS_NOBODY.into_iter().map(OsString::from).chain(command).collect() } else { command }
+}
+
+/// Runs a program until it exits, and returns its output.
+fn run(command: &[OsString]) -> Result<String> {
+    let (program, arguments) = command.split_first().context("the command line is empty")?;
+    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("{program:?} cannot be started"))?;
+    ensure!(output.status.success(), "{command:?} has failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
