@@ -232,7 +232,9 @@ def test_a_key_expires(nodes: Nodes) -> None:
         orders = cluster.keyspace("orders")
         orders.put("long", b"new", expires=3600)
         orders.put("short", b"new", expires=1)
-        time.sleep(1.2)
+        deadline = time.monotonic() + TIMEOUT
+        while list(orders.keys("short")) and time.monotonic() < deadline:
+            time.sleep(0.05)
         with pytest.raises(NotFound, match="key_not_found"):
             orders.get("short")
         assert orders.get("long").value == b"new"
@@ -262,6 +264,33 @@ def test_a_block_settles_releases_or_charges_its_hold(nodes: Nodes) -> None:
         with pytest.raises(Refused, match="invalid_request"):
             budget.take({"calls": 1})
         assert [budget.end(), budget.end()] == [True, False]
+
+
+def test_the_manuals_recipes_for_budgets_work(nodes: Nodes) -> None:
+    page = (FOLDER.parents[2] / "docs/budgets.md").read_text()
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        recipes: dict[str, Any] = {"cluster": cluster, "call_the_model": lambda prompt: (prompt.upper(), 999_000)}
+        exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), recipes)
+
+        assert recipes["complete"]("gateway", "red", "ann", "hi") == (200, "HI")
+        status, text = recipes["complete"]("gateway", "red", "bob", "hi")
+        # A midnight in UTC between the two calls resets the team's limit.
+        assert (status, text.split()[0]) == (429, "team/red/tokens") or time.time() % 86_400 < TIMEOUT
+        assert recipes["complete"]("gateway", "blue", "bob", "hi") == (200, "HI")
+
+        recipes["sign_up"]("shop")
+        with pytest.raises(LimitReached):
+            recipes["export_report"]("shop", 1)
+        for _ in range(2):
+            recipes["paid"]("shop", "p1", 12)
+            assert recipes["export_report"]("shop", 1) == 7
+
+        for user in "abcdea":
+            recipes["log_in_or_heartbeat"]("office", user)
+        with pytest.raises(LimitReached):
+            recipes["log_in_or_heartbeat"]("office", "f")
+        recipes["log_out"]("office", "a")
+        recipes["log_in_or_heartbeat"]("office", "f")
 
 
 def test_a_refused_caller_is_admitted_after_the_reported_delay(nodes: Nodes) -> None:

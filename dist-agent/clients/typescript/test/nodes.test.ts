@@ -174,7 +174,9 @@ void describe("on real nodes", { skip }, () => {
     const orders = new Client(nodes.known.nodes, { timeout }).keyspace("orders");
     const etag = await orders.put("long", "new", { expires: 3_600_000 });
     await orders.put("short", "new", { expires: 1_000 });
-    await sleep(1_200);
+    const deadline = Date.now() + timeout;
+    const exists = () => orders.get("short").then(Boolean, () => false);
+    while (Date.now() < deadline && (await exists())) await sleep(50);
     await assert.rejects(orders.get("short"), NotFound);
     await orders.delete("long", { ifMatch: etag });
   });
