@@ -11,6 +11,7 @@ pub(crate) mod builder;
 pub(crate) mod client;
 pub(crate) mod group;
 pub(crate) mod lifecycle;
+pub(crate) mod local_replica;
 
 use std::any::TypeId;
 use std::collections::{BTreeMap, HashMap};

@@ -82,5 +82,6 @@ pub use crate::{disaster_recovery::*, discovery::*, former_names::*, info::*, li
 #[doc(hidden)]
 pub use crate::{
     fleet::group::LedReplica,
-    upgrade::{held_note, released_forms},
+    fleet::local_replica::LocalReplica,
+    upgrade::{awaits_first_release, held_note, released_forms},
 };

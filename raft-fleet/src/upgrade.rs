@@ -255,6 +255,17 @@ pub fn released_forms(nodes: &[NodeInfo]) -> u32 {
     states.map(|text| UpgradeState::read(text).agreed.released).max().unwrap_or(Forms::FIRST)
 }
 
+/// Whether `nodes` form a new cluster that has yet to release its data formats. Such a cluster releases them without a
+/// countdown, as soon as all its initial nodes have joined.
+#[doc(hidden)]
+pub fn awaits_first_release(nodes: &[NodeInfo]) -> bool {
+    let state =
+        |node: &NodeInfo| node.attributes.get(ATTRIBUTE).map(|text| UpgradeState::read(text)).unwrap_or_default();
+    let agreed = nodes.iter().map(|node| state(node).agreed).fold(Agreed::default(), Agreed::with);
+    let is_due = agreed.released < Forms::NEWEST && agreed.complete_since() == Some(0) && !agreed.hold.is_held;
+    is_due && nodes.iter().all(|node| state(node).reads >= Forms::NEWEST)
+}
+
 /// Returns the other nodes that may be about to release data formats. Dead nodes count, too, because they may return.
 pub(crate) fn releasing(cluster: &Cluster, except: &str) -> Vec<String> {
     let releasing =

@@ -3,6 +3,7 @@
 //! stores the list of keyspaces and the *table of shards*. Each node keeps a copy of this table, its *routing table*.
 
 pub(crate) mod client;
+pub(crate) mod data_meter;
 pub(crate) mod keyspace;
 
 use std::sync::Arc;

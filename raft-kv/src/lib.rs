@@ -62,6 +62,7 @@ pub use crate::{
     error::is_request_name,
     hash::HashRange,
     kv::KnownShards,
+    kv::data_meter::DataMeter,
     shard::{
         Accounts, CellStats, MAX_PROGRAMS_PER_KEY, PROGRAM, Phase, ShardActivity, TEXT, Tenure, Ticked,
         time_of_version, written_version,

@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_fleet::{Fleet, FleetBuilder, FleetError};
+use raft_fleet::{Fleet, FleetBuilder, FleetError, LocalReplica};
 use rafted_value::{BoxFuture, Context, Forms};
 
 use crate::error::check_name;
@@ -53,6 +53,9 @@ pub(crate) trait KeyedType: Send + Sync {
     /// Returns a future that runs the due timeouts of a shard; `None` if no timeout is due, or if this node does not
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
     fn timeouts(&self, fleet: &Fleet, group: &str) -> Option<BoxFuture<()>>;
+    /// Returns [`Shard::memory_bytes`] of a replica, which need not be the leader. This method blocks while a command
+    /// runs, so call it only where blocking is allowed.
+    fn memory_bytes(&self, replica: &LocalReplica) -> Option<u64>;
     /// Returns a handle for sending requests to the shards of this type.
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups>;
 }
@@ -197,18 +200,21 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         let is_due = shard.read(|shard, context| {
             shard.next_deadline().is_some_and(|deadline| deadline <= now) || shard.needs_cleaning(context, now)
         })?;
-        // With `K::DECIDES`, the leader computes the results of commands before it logs them. After an upgrade, it
-        // starts to do so only when the shard has applied a command in the newest format. Clients with older programs
-        // never send such a command, but a `Tick` command from this node has that format. So once the upgrade is
-        // *released* (can no longer be rolled back), propose a `Tick` even if no timeout is due. The exception is a
-        // *hold*, a setting that keeps the upgrade reversible: the shard then stays on its current format, so a `Tick`
-        // would not help.
+        // After an upgrade, a shard switches to the newest format when it applies a command in that format. Until then,
+        // its leader does not compute results in advance (`K::DECIDES`), and the shard refuses new kinds of commands
+        // whenever a member is down. Clients with older programs never send the newest format, but a `Tick` command
+        // from this node has it. So once the upgrade is *released* (can no longer be rolled back), propose a `Tick`
+        // even if no timeout is due. The exception is a *hold*, a setting that keeps the upgrade reversible: the shard
+        // then stays on its current format, so a `Tick` would not help.
         let released = K::version_in(fleet.written_forms());
-        let is_behind = K::DECIDES
-            && released > K::version_in(Forms::FIRST)
+        let is_behind = released > K::version_in(Forms::FIRST)
             && shard.read(|_, context| written_version(context) < released)?
             && !fleet.upgrade().is_held;
         (is_due || is_behind).then(|| Box::pin(async move { shard.run_timeouts().await }) as BoxFuture<()>)
+    }
+
+    fn memory_bytes(&self, replica: &LocalReplica) -> Option<u64> {
+        replica.read(Shard::<K>::memory_bytes)
     }
 
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups> {
