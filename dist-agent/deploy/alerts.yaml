@@ -63,6 +63,16 @@ groups:
             Free some space, or give the node a larger disk. A Raft group refuses commands if the disks of a majority
             of its nodes are full.
 
+      - alert: DistAgentMemoryLow
+        expr: process_resident_memory_bytes / dist_agent_memory_limit_bytes > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the memory that it may use"
+          description: >-
+            The system kills a node that runs out of memory. Give the node more memory, add nodes, or delete data. To
+            refuse writes in time, set `--max-data`.
+
       - alert: DistAgentCertificateEnds
         expr: dist_agent_certificate_end_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

@@ -35,6 +35,10 @@ tests:
         values: 200x30
       - series: 'dist_agent_disk_size_bytes{job="dist-agent", instance="n1:8101"}'
         values: 1000x30
+      - series: 'process_resident_memory_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 790x9 850x2 790x20
+      - series: 'dist_agent_memory_limit_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 1000x30
       # The certificate expires in 23 days.
       - series: 'dist_agent_certificate_end_timestamp_seconds{job="dist-agent", instance="n1:8101", file="n1.pem"}'
         values: 2000000x30
@@ -90,6 +94,10 @@ tests:
         values: 140x30
       - series: 'dist_agent_disk_size_bytes{job="dist-agent", instance="n1:8101"}'
         values: 1000x30
+      - series: 'process_resident_memory_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 810x30
+      - series: 'dist_agent_memory_limit_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 1000x30
       # The certificate expires in 11 days.
       - series: 'dist_agent_certificate_end_timestamp_seconds{job="dist-agent", instance="n1:8101", file="n1.pem"}'
         values: 1000000x30
@@ -116,6 +124,7 @@ tests:
           - { value: 1, labels: '{alertname="DistAgentGroupsLeaderless", severity="critical"}' }
           - { value: 1, labels: '{alertname="DistAgentNodeUnreachable", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentDiskLow", instance="n1:8101", severity="warning"}' }
+          - { value: 1, labels: '{alertname="DistAgentMemoryLow", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentCertificateEnds", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentEffectsStuck", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentDiskFailed", instance="n2:8101", severity="critical"}' }

@@ -29,8 +29,10 @@ mod retry_schedule;
 mod requests;
 #[cfg(feature = "node")]
 mod backup;
+mod ending;
 mod command_execution;
 pub(crate) mod node_versions;
+pub(crate) mod data_limit;
 mod watch;
 pub(crate) mod replies;
 #[cfg(feature = "node")]
@@ -80,7 +82,7 @@ use crate::quotas::state::{self, QuotaGroup};
 
 #[cfg(feature = "node")]
 pub(crate) use self::backup::{CELL_VERSION, MAX_RESTORED_BYTES, too_large};
-pub use self::requests::{AgentCommandRequest, AgentHandle, AgentQueryRequest};
+pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentHandle, AgentQueryRequest};
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
 
 /// A new cluster needs the quota group, and a keyspace (a sharded key-value map) for the agents. This is the pause
@@ -216,6 +218,7 @@ impl Agents {
         let node = kv.fleet().name().as_str();
         let mut tasks = manage_slots(node, &quotas);
         kv.follow_ticks(config.tick_interval());
+        data_limit::enforce(&mut tasks, &kv, &config);
         let reporting = (kv.clone(), keyspace.clone(), quotas.clone());
         supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas)| {
             QuotaReporter::new(kv, keyspace, quotas).run()

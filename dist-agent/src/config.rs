@@ -10,6 +10,9 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default time limit of a handler.
 pub(crate) const DEFAULT_HANDLER_LIMIT: Duration = Duration::from_secs(60);
 
+/// The smallest limit for the data of a node.
+const MIN_DATA_LIMIT_BYTES: u64 = 1 << 20;
+
 /// Settings of the agents on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentsConfig {
@@ -18,6 +21,7 @@ pub struct AgentsConfig {
     shards: Option<u32>,
     replicas: u32,
     handler_limit: Duration,
+    max_data_bytes: Option<u64>,
 }
 
 /// A setting outside its range.
@@ -43,6 +47,8 @@ impl Default for AgentsConfig {
             // With three replicas, no data is lost if one of their nodes fails.
             replicas: 3,
             handler_limit: DEFAULT_HANDLER_LIMIT,
+            // A good limit depends on what else the process and the machine keep in memory.
+            max_data_bytes: None,
         }
     }
 }
@@ -93,6 +99,27 @@ impl AgentsConfig {
         Ok(self)
     }
 
+    /// Limits the data in this node's replicas, at least 1 MiB. By default, there is no limit. A third of the memory
+    /// that the node may use is a good value.
+    ///
+    /// A node that reaches its limit is *full* until its data is below 90 % of the limit. While any reachable node is
+    /// full, commands to agents fail with [`AgentError::Overloaded`](crate::AgentError::Overloaded) in the whole
+    /// cluster. Queries, timeouts and [ending agents](crate::AgentHandle::end) still work. The data in your own
+    /// [keyspaces](crate::Agents::kv) counts towards the limit, but commands to them are not refused.
+    pub fn with_max_data_bytes(mut self, bytes: u64) -> Result<Self, ConfigError> {
+        if bytes < MIN_DATA_LIMIT_BYTES {
+            let allowed = "at least 1 MiB; if you want no limit, omit the setting";
+            return Err(ConfigError { setting: "max_data_bytes", given: bytes.to_string(), allowed });
+        }
+        self.max_data_bytes = Some(bytes);
+        Ok(self)
+    }
+
+    /// The limit for the data in this node's replicas, if there is one.
+    pub fn max_data_bytes(&self) -> Option<u64> {
+        self.max_data_bytes
+    }
+
     /// The time limit of a handler.
     pub fn handler_limit(&self) -> Duration {
         self.handler_limit
@@ -141,6 +168,7 @@ mod tests {
         assert!(new().with_shards(0).is_err());
         assert!(new().with_shards(4_097).is_err());
         assert!(new().with_replicas(0).is_err());
+        assert!(new().with_max_data_bytes(MIN_DATA_LIMIT_BYTES - 1).is_err());
         assert!(new().with_handler_limit(Duration::from_millis(99)).is_err());
         assert!(new().with_handler_limit(Duration::from_secs(3_601)).is_err());
         let config = new().with_shards(3).and_then(|config| config.with_replicas(5)).unwrap();

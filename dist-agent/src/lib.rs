@@ -59,7 +59,8 @@ pub use {raft_fleet, raft_kv};
 /// Types for requests to agents: the requests themselves, their settings and their results.
 pub mod requests {
     pub use crate::agents::{
-        AgentCommandRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, Cost, DeadEffect, TypedWatch,
+        AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, Cost, DeadEffect,
+        TypedWatch,
     };
     pub use crate::config::DEFAULT_TIMEOUT;
     pub use crate::error::IdempotencyKey;

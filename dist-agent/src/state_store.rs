@@ -20,6 +20,7 @@ use tokio::sync::Mutex;
 
 use crate::agent::module_registry::{RegisterError, Registry};
 use crate::agent::{Agent, Outcome};
+use crate::agents::data_limit::WORKER_STATE_MODULE;
 use crate::agents::{AgentHandle, Agents};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
@@ -217,7 +218,7 @@ rafted_value::messages! {
 }
 
 impl Agent for WorkerState {
-    const MODULE: &'static str = "worker-state";
+    const MODULE: &'static str = WORKER_STATE_MODULE;
     type Command = StateCommand;
     type Reply = StateReply;
     type Query = ();

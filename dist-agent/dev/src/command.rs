@@ -25,10 +25,11 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 17] = [
+pub const CTL_NAMES: [&str; 18] = [
     "command",
     "query",
     "watch",
+    "end",
     "get",
     "delete",
     "keyspace",
@@ -78,7 +79,7 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, delete, events, get, groups, keyspace, quota, recover, restore, top, upgrade,
+  agents, backup, delete, end, events, get, groups, keyspace, quota, recover, restore, top, upgrade,
   wait-safe, watch, workers
 
 Console:

@@ -189,12 +189,13 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    /// Converts the command to a version that every node can read.
+    /// Converts the command to a version that every node can read. Refuses the command while a node is full.
     fn convert_for_all_nodes(&mut self) -> Result<(), AgentError> {
         let (module, version) = (self.id.module(), self.version);
         let published = self.agents.nodes.published();
         // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
         let known = published.known(module).ok_or_else(|| self.agents.unknown_module(self.id))?;
+        published.check_room_for(module)?;
         let tick_interval = published.tick_interval.ok_or_else(|| AgentError::NotHappened {
             reason: "no node of the cluster has published its tick interval yet".to_owned(),
         })?;
@@ -293,7 +294,7 @@ impl<'a> CommandExecution<'a> {
                 if !error.is_unknown() {
                     slot.into_iter().for_each(Slot::put_back);
                 }
-                return Err(self.refused(error));
+                return Err(refused(error, self.key.as_ref()));
             }
         };
         let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
@@ -324,17 +325,6 @@ impl<'a> CommandExecution<'a> {
                 }
                 replied(self.id, self.module, reply).map(Attempt::Replied)
             }
-        }
-    }
-
-    fn refused(&self, error: KvError) -> AgentError {
-        match (error, &self.key) {
-            (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
-            (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
-                AgentError::AlreadyDone { key: key.clone() }
-            }
-            (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() },
-            (error, _) => error.into(),
         }
     }
 
@@ -383,5 +373,17 @@ impl<'a> CommandExecution<'a> {
 
     fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
+    }
+}
+
+/// Converts the error of a command that was sent with the idempotency key `key`.
+pub(super) fn refused(error: KvError, key: Option<&IdempotencyKey>) -> AgentError {
+    match (error, key) {
+        (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
+        (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
+            AgentError::AlreadyDone { key: key.clone() }
+        }
+        (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() },
+        (error, _) => error.into(),
     }
 }

@@ -6,17 +6,24 @@
 //! cannot skip the command, because other replicas may run it, and their states would diverge. Senders use the
 //! attributes to avoid such commands. So a replica stops for this reason only if its node is started with a program
 //! that is too old.
+//!
+//! The attributes also show which data formats the cluster writes, and whether a node is full (`data_limit.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, FleetBuilder, NodeInfo, NodeState, UpgradeRefused, held_note};
+use raft_fleet::{
+    Fleet, FleetBuilder, NodeInfo, NodeState, UpgradeRefused, awaits_first_release, held_note, released_forms,
+};
 use tokio::time::Instant;
 
+use super::Agents;
+use super::data_limit::{FullNode, WORKER_STATE_MODULE, full_nodes};
 use crate::agent::module_registry::{InUse, Registry};
 use crate::config::AgentsConfig;
+use crate::error::{AgentError, UPGRADE_FIRST};
 
 /// The attribute in which a node publishes its modules and their versions.
 const MODULES_ATTRIBUTE: &str = "agents.modules";
@@ -39,6 +46,16 @@ pub(crate) const UPGRADE_HOLD: &str = "(the held upgrade)";
 /// How long attributes are cached. If a node with an older program joins the cluster, senders may not notice it for
 /// this long. Meanwhile, that node may receive a command that it does not know, and its replica then stops.
 const CACHE_LIFETIME: Duration = Duration::from_millis(250);
+
+/// How long a node waits for the cluster's latest state, before it uses the state that it has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A process that is not a node cannot ask for the cluster's latest state. It waits this long instead, which is enough
+/// for a change to reach it.
+const CLIENT_LAG: Duration = Duration::from_millis(100);
+
+/// The pause between two checks whether a new cluster has released its data formats.
+const FIRST_RELEASE_POLL: Duration = Duration::from_millis(25);
 
 /// A short-lived cache of the modules that all nodes publish.
 #[derive(Debug)]
@@ -68,6 +85,12 @@ pub(crate) struct ClusterModules {
     pub(crate) tick_interval: Option<Duration>,
     /// Whether upgrades are on hold.
     is_held: bool,
+    /// The number of the data formats that the cluster writes.
+    forms: u32,
+    /// Whether the cluster is new, and is about to switch to the newest data formats.
+    awaits_first_release: bool,
+    /// A node that has reached its limit for data, if there is one.
+    full: Option<FullNode>,
 }
 
 /// The range of command versions that all nodes can run, for one module. Each field contains a version and the name of
@@ -118,6 +141,48 @@ pub(crate) fn type_conflict(nodes: &[NodeInfo], own: &str, registry: &Registry) 
     })
 }
 
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only the node uses it"))]
+impl Agents {
+    /// The attributes that the cluster's nodes publish.
+    pub(crate) fn nodes(&self) -> &Nodes {
+        &self.inner.nodes
+    }
+}
+
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only the node uses it"))]
+impl Nodes {
+    /// Refuses a request that needs the data formats `forms`, unless the cluster writes them. `feature` names what
+    /// needs them, such as "a key that expires". Unlike [`ClusterModules::check_forms`], this method does not refuse
+    /// because of a stale cache. In a new cluster, it waits up to `timeout` until the formats are released.
+    pub(crate) async fn require_forms(&self, forms: u32, feature: &str, timeout: Duration) -> Result<(), AgentError> {
+        if self.published().writes_forms(forms) {
+            return Ok(());
+        }
+        let deadline = rafted_value::deadline_in(timeout);
+        let mut published = self.latest(timeout).await;
+        while published.awaits_first_release && !published.writes_forms(forms) && Instant::now() < deadline {
+            tokio::time::sleep_until(deadline.min(Instant::now() + FIRST_RELEASE_POLL)).await;
+            published = self.refresh();
+        }
+        published.check_forms(forms, feature)
+    }
+
+    /// Like [`Nodes::published`], but first waits for changes that have not reached this process yet. If the cluster
+    /// does not answer in time, returns what this process knows.
+    pub(crate) async fn latest(&self, timeout: Duration) -> Arc<ClusterModules> {
+        match &self.source {
+            Source::Node { fleet, .. } => drop(fleet.catch_up(timeout.min(CATCH_UP_TIMEOUT)).await),
+            Source::Client(_) => tokio::time::sleep(timeout.min(CLIENT_LAG)).await,
+        }
+        self.refresh()
+    }
+
+    fn refresh(&self) -> Arc<ClusterModules> {
+        *self.cache.lock() = None;
+        self.published()
+    }
+}
+
 impl Nodes {
     pub(crate) fn new(source: Source) -> Self {
         Self { source, cache: Mutex::default() }
@@ -159,6 +224,8 @@ impl ClusterModules {
     /// If this process is a node, `own` contains the node's name, and the values of its `MODULES_ATTRIBUTE` and
     /// `STATES_ATTRIBUTE`. These values are passed separately because `nodes` may not contain them yet.
     fn new(nodes: Vec<NodeInfo>, own: Option<(&str, &str, &str)>) -> Self {
+        // Dead nodes count for the data formats, because a release is final.
+        let (forms, awaits_first_release) = (released_forms(&nodes), awaits_first_release(&nodes));
         let nodes: Vec<NodeInfo> = nodes.into_iter().filter(|node| node.state != NodeState::Dead).collect();
         let tick = nodes.iter().find_map(|node| node.attributes.get(TICK_ATTRIBUTE)?.parse().ok());
         let attribute = |node: &'_ NodeInfo, name| node.attributes.get(name).cloned().unwrap_or_default();
@@ -173,7 +240,39 @@ impl ClusterModules {
             note.as_deref().and_then(|note| note.strip_prefix(HOLD_NOTE_PREFIX)).map(|held| (UPGRADE_HOLD, held));
         let modules = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())).chain(held));
         let oldest_states = oldest_states(&published, &modules);
-        Self { modules, oldest_states, tick_interval: tick.map(Duration::from_millis), is_held: note.is_some() }
+        let (tick_interval, full) = (tick.map(Duration::from_millis), full_nodes(&nodes).next());
+        Self { modules, oldest_states, tick_interval, is_held: note.is_some(), forms, awaits_first_release, full }
+    }
+
+    /// Whether the cluster writes the data formats `forms`, or newer ones.
+    pub(crate) fn writes_forms(&self, forms: u32) -> bool {
+        self.forms >= forms
+    }
+
+    /// Returns an error unless the cluster writes the data formats `forms`. `feature` names what needs them. The
+    /// attributes may be stale, so call [`Nodes::require_forms`] to refuse a request.
+    pub(crate) fn check_forms(&self, forms: u32, feature: &str) -> Result<(), AgentError> {
+        if self.writes_forms(forms) {
+            return Ok(());
+        }
+        let state = format!("{feature} needs the data formats {forms}, and the cluster still writes {}", self.forms);
+        let reason = if self.awaits_first_release {
+            format!("{state}, because it is new: make sure that all its nodes are up, and retry")
+        } else {
+            let hold = if self.is_held { "end the hold with `ctl upgrade hold --end`, " } else { "" };
+            format!("{state}: upgrade all nodes, {hold}and run `ctl upgrade release`; {UPGRADE_FIRST}")
+        };
+        Err(AgentError::NotHappened { reason })
+    }
+
+    /// Refuses a request that may add data, if a node is full.
+    pub(crate) fn check_room(&self) -> Result<(), AgentError> {
+        self.full.as_ref().map_or(Ok(()), |full| Err(full.refusal()))
+    }
+
+    /// Like [`ClusterModules::check_room`], for a command to an agent of this module.
+    pub(crate) fn check_room_for(&self, module: &str) -> Result<(), AgentError> {
+        if self.full.is_some() && module != WORKER_STATE_MODULE { self.check_room() } else { Ok(()) }
     }
 
     /// Returns the oldest version of the module's states that all nodes can read, and a node that cannot read older
@@ -283,6 +382,47 @@ mod tests {
         {
             let now = published("a:1-2,b:1-1", &other);
             assert_eq!((newest(&now, "a"), newest(&now, "b")), (Some(2), Some(1)), "{other}");
+        }
+    }
+
+    #[test]
+    fn only_a_cluster_that_was_upgraded_or_is_on_hold_asks_for_a_release() {
+        let check = |upgrades: &[&str]| {
+            let node = |upgrade: &&str| {
+                let attributes = [("upgrade".to_owned(), (*upgrade).to_owned())].into();
+                let (name, zone, address) = Default::default();
+                let (state, since) = (NodeState::Active, Default::default());
+                NodeInfo { name, node_id: 1, zone, address, attributes, state, since, boot: 1, drain: None }
+            };
+            let checked = ClusterModules::new(upgrades.iter().map(node).collect(), None).check_forms(3, "this");
+            checked.map_err(|error| error.to_string().ends_with(UPGRADE_FIRST))
+        };
+        let new = format!("reads={} released=1 complete=1 since=0", rafted_value::Forms::NEWEST);
+        assert_eq!(check(&[&new, "reads=3 released=3"]), Ok(()));
+        assert_eq!(check(&[&new, &new]), Err(false));
+        assert_eq!(check(&[&new, "reads=2"]), Err(true), "a node runs an older program");
+        assert_eq!(check(&[&format!("{new} hold=1 held=1")]), Err(true), "the upgrade is on hold");
+        assert_eq!(check(&["reads=3 released=2 complete=3 since=17"]), Err(true), "the cluster was upgraded");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_until_a_new_cluster_has_released_its_formats() {
+        use raft_fleet::batched_comm::{Identity, test_net::TestNet};
+        let (net, authority) = (TestNet::new(1), Identity::in_memory_ca().unwrap());
+        let addresses = [7_001, 7_002].map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
+        let start = async |at: usize| {
+            let name = format!("n{at}");
+            let builder = Fleet::builder(&name).listen(addresses[at]).identity(authority.issue(&name).unwrap());
+            builder.seeds(addresses.to_vec()).bootstrap_expect(2).in_test_net(&net).in_memory().start().await.unwrap()
+        };
+        let fleets = [start(0).await, start(1).await];
+        let (fleet, forms) = (fleets[0].clone(), rafted_value::Forms::NEWEST);
+        fleet.watch_nodes().wait_for(|list| !list.nodes.is_empty()).await.unwrap();
+        let nodes = Nodes::new(Source::Node { fleet, registry: Arc::default(), config: AgentsConfig::default() });
+        assert!(!nodes.published().writes_forms(forms), "the request must come before the release");
+        assert_eq!(nodes.require_forms(forms, "this", Duration::from_secs(30)).await, Ok(()));
+        for fleet in fleets {
+            fleet.shutdown().await;
         }
     }
 

@@ -52,6 +52,15 @@ impl<A: Agent> AgentHandle<A> {
         AgentQueryRequest { handle: self.clone(), query, rate: None, timeout: DEFAULT_TIMEOUT }
     }
 
+    /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects and its dead
+    /// letters. An effect that is being delivered at that moment may still arrive. A later command creates the agent
+    /// again. Await the returned request to send it. You can set a [`timeout`](AgentEndRequest::timeout) on it first.
+    ///
+    /// Returns [`AgentError::AgentNotFound`] if the agent has neither a state nor waiting effects.
+    pub fn end(&self) -> AgentEndRequest<A> {
+        AgentEndRequest { handle: self.clone(), key: None, timeout: DEFAULT_TIMEOUT }
+    }
+
     /// Encodes a request and applies the rate limit. Returns the encoded request, and the time that is left to run it.
     async fn admit<T: Wire>(
         &self,
@@ -151,3 +160,32 @@ impl<A: Agent> AgentQueryRequest<A> {
 }
 
 awaited!(AgentQueryRequest<A: Agent> => Result<A::Answer, AgentError>);
+
+/// A request to end an agent, which is sent when it is awaited. Rate limits do not apply to it.
+#[must_use = "the agent is ended when the request is awaited"]
+pub struct AgentEndRequest<A: Agent> {
+    handle: AgentHandle<A>,
+    key: Option<IdempotencyKey>,
+    timeout: Duration,
+}
+
+impl<A: Agent> AgentEndRequest<A> {
+    /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets an idempotency key. If the request is sent again, it returns its first result. It does not end an agent
+    /// that was created in the meantime.
+    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
+        self.key = Some(key);
+        self
+    }
+
+    async fn run(self) -> Result<(), AgentError> {
+        self.handle.agents.end(&self.handle.id, self.key, self.timeout).await
+    }
+}
+
+awaited!(AgentEndRequest<A: Agent> => Result<(), AgentError>);

@@ -40,12 +40,21 @@ pub(crate) enum Block {
     },
     /// Keys of a keyspace, with their values.
     Keys { keyspace: String, keys: Vec<(String, Vec<u8>)> },
+    /// Like `Keys`, for keys of which at least one expires. Older programs cannot read this kind of block, so a backup
+    /// without keys that expire never has it.
+    ExpiringKeys { keyspace: String, keys: Vec<SavedKey> },
     /// Pairs of an agent's stored key and its encoded `AgentCell` (everything that is stored for the agent). `version`
     /// is the version of that encoding, which is independent of the backup format's version.
     Agents { version: u64, agents: Vec<(String, Vec<u8>)> },
     /// The end of the backup. Without it, the file is not complete.
     End,
 }
+
+/// A key, its value, and the time at which it expires, in ms since 1970. A key that does not expire has no time.
+pub(crate) type SavedKey = (String, Vec<u8>, Option<u64>);
+
+/// The number that a file has in place of the time, if a key does not expire.
+const NO_EXPIRY: u64 = u64::MAX;
 
 /// The error for bytes that are not a valid backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,6 +98,14 @@ pub(crate) fn block_bytes(head: [u8; BLOCK_HEAD_BYTES]) -> Result<usize, FormatE
 }
 
 impl Block {
+    /// Returns the block for these keys. It has the older kind `Keys` unless a key expires.
+    pub(crate) fn of_keys(keyspace: String, keys: Vec<SavedKey>) -> Self {
+        if keys.iter().any(|(_, _, expires_at)| expires_at.is_some()) {
+            return Self::ExpiringKeys { keyspace, keys };
+        }
+        Self::Keys { keyspace, keys: keys.into_iter().map(|(key, value, _)| (key, value)).collect() }
+    }
+
     /// Encodes the block, including its header.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut body = Vec::new();
@@ -107,6 +124,15 @@ impl Block {
                 body.push(3);
                 put(&mut body, keyspace.as_bytes());
                 put_pairs(&mut body, keys);
+            }
+            Self::ExpiringKeys { keyspace, keys } => {
+                body.push(6);
+                put(&mut body, keyspace.as_bytes());
+                for (key, value, expires_at) in keys {
+                    put(&mut body, key.as_bytes());
+                    put(&mut body, value);
+                    body.extend(expires_at.unwrap_or(NO_EXPIRY).to_le_bytes());
+                }
             }
             Self::Agents { version, agents } => {
                 body.push(4);
@@ -161,6 +187,7 @@ impl Fields<'_> {
             3 => Block::Keys { keyspace: self.text()?, keys: self.pairs()? },
             4 => Block::Agents { version: self.number()?, agents: self.pairs()? },
             5 => Block::Quotas(self.pairs()?),
+            6 => Block::ExpiringKeys { keyspace: self.text()?, keys: self.saved_keys()? },
             _ => return None,
         };
         self.0.is_empty().then_some(block)
@@ -173,6 +200,15 @@ impl Fields<'_> {
             pairs.push((self.text()?, self.bytes()?.to_vec()));
         }
         Some(pairs)
+    }
+
+    /// Reads keys with their values and times, to the end of the block.
+    fn saved_keys(&mut self) -> Option<Vec<SavedKey>> {
+        let mut keys = Vec::new();
+        while !self.0.is_empty() {
+            keys.push((self.text()?, self.bytes()?.to_vec(), Some(self.number()?).filter(|time| *time != NO_EXPIRY)));
+        }
+        Some(keys)
     }
 
     /// Reads quotas in the old format, which has only a name and a numeric limit for each quota. `u64::MAX` means no
@@ -217,6 +253,7 @@ mod tests {
             Block::Keys {
                 keyspace: "demo".into(), keys: vec![("k/é".into(), vec![0, 255]), ("l".into(), Vec::new())]
             },
+            Block::of_keys("demo".into(), vec![("k".into(), vec![1], Some(7)), ("l".into(), vec![2], None)]),
             Block::Agents { version: 2, agents: vec![("q/m/a".into(), vec![1])] },
             Block::End,
         ]
@@ -240,6 +277,10 @@ mod tests {
         let body = b"\x03\x01\0\0\0d\x01\0\0\0k\x01\0\0\0v";
         assert_eq!(block.to_bytes()[..4], [16, 0, 0, 0]);
         assert_eq!(block.to_bytes()[BLOCK_HEAD_BYTES..], *body);
+        let of_key = |expires_at| Block::of_keys("d".into(), vec![("k".into(), b"v".to_vec(), expires_at)]);
+        assert_eq!(of_key(None), block, "older programs must be able to read keys that do not expire");
+        let body = b"\x06\x01\0\0\0d\x01\0\0\0k\x01\0\0\0v\x07\0\0\0\0\0\0\0";
+        assert_eq!(of_key(Some(7)).to_bytes()[BLOCK_HEAD_BYTES..], *body);
         let limits = b"\x01\x01\0\0\0a\x07\0\0\0\0\0\0\0\x01\0\0\0b\xff\xff\xff\xff\xff\xff\xff\xff";
         let quotas = vec![("a".into(), br#"{"limit":7}"#.to_vec()), ("b".into(), br#"{"limit":null}"#.to_vec())];
         assert_eq!(Fields(limits).block(), Some(Block::Quotas(quotas)));

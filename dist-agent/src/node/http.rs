@@ -11,6 +11,7 @@ mod events;
 mod health;
 mod keyspaces;
 mod kv;
+mod expiry;
 mod numbers;
 pub(crate) mod peers;
 mod problems;
@@ -167,7 +168,7 @@ impl SharedState {
 pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
     Router::new()
         .route("/v1/agents/{quota}", get(agents::list).delete(agents::delete))
-        .route("/v1/agents/{quota}/{module}/{key}", get(agents::inspect))
+        .route("/v1/agents/{quota}/{module}/{key}", get(agents::inspect).delete(agents::end))
         .route("/v1/agents/{quota}/{module}/{key}/command", post(agents::command))
         .route("/v1/agents/{quota}/{module}/{key}/query", post(agents::query))
         .route("/v1/agents/{quota}/{module}/{key}/watch", get(agents::watch))

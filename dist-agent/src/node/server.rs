@@ -24,11 +24,13 @@ use super::http::state::{HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATT
 use super::http::{Admission, Shared, SharedState, router};
 use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
+use super::measuring::memory_limit::memory_limit;
 use super::settings::toml_file::FileError;
 use super::settings::{HttpArgs, NodeArgs};
 use super::threads;
 use crate::agent::module_registry::Registry;
 use crate::agents::NodeOwner;
+use crate::agents::data_limit::Size;
 use crate::config::ConfigError;
 use crate::local_node::LocalNode;
 
@@ -95,6 +97,7 @@ impl Server {
     /// Starts a node. It joins its cluster in the background, and then serves requests.
     pub(crate) async fn start(args: &NodeArgs, parts: ServerParts) -> Result<Self, ServerError> {
         let config = args.agents()?;
+        warn_of_useless_limit(args.max_data);
         let identity = certificates::identity(args)?;
         let (tls, admission) = (certificates::https(args)?, admission(&args.http)?);
         // Bind the port first. If the port is in use, the node then fails before it has stored any data.
@@ -203,6 +206,19 @@ impl Server {
 /// How long a stopping node waits for requests in flight. This is enough for most requests. It is shorter than the
 /// timeout for the whole shutdown, so the node still has time to hand over its leaderships.
 const OPEN_REQUESTS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Logs a warning if the node would run out of memory before it reaches `--max-data`. The node starts anyway, because
+/// its cluster may need it, and its data may be far below the limit.
+fn warn_of_useless_limit(max_data: Option<u64>) {
+    if let Some((max_data, memory)) = max_data.zip(memory_limit()).filter(|(max_data, memory)| max_data >= memory) {
+        tracing::warn!(
+            "--max-data is {}, but this node may use only {} of memory, so the limit does not protect it: set \
+             --max-data to about a third of the memory",
+            Size(max_data),
+            Size(memory)
+        );
+    }
+}
 
 /// Adds the attributes that the node publishes about itself.
 fn with_attributes(builder: FleetBuilder, args: &NodeArgs, http: SocketAddr) -> FleetBuilder {

@@ -30,9 +30,9 @@ pub(crate) use self::http::{CredentialArgs, HttpArgs};
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::requests::{AgentArgs, JsonArgs, KeyspaceCommand, MAX_BODY_BYTES, OnceArgs, ValueArgs};
 pub(crate) use self::seeds::SeedArgs;
-use self::sizes::size;
+use self::sizes::{max_data, size};
 pub(crate) use self::times::SleepAfter;
-use self::times::{duration, sleep_after, stop_delay, tick_interval};
+use self::times::{duration, lifetime, sleep_after, stop_delay, tick_interval};
 
 /// The whole command line.
 #[derive(Debug, Parser)]
@@ -124,6 +124,10 @@ pub(crate) struct NodeArgs {
     /// as 512MiB or 10GiB. The log takes about twice this size on disk
     #[arg(long, env = "DIST_AGENT_MAX_KEPT_LOG", value_name = "SIZE", default_value = "10GiB", value_parser = size)]
     pub(crate) max_kept_log: u64,
+    /// The maximum size of the data in this node's replicas, such as 512MiB or 10GiB. While a node is at its limit, the
+    /// cluster refuses writes. A third of the node's memory is a good value. By default, there is no limit
+    #[arg(long, env = "DIST_AGENT_MAX_DATA", value_name = "SIZE", value_parser = max_data)]
+    pub(crate) max_data: Option<u64>,
     /// How long the node keeps serving after it gets the signal to stop. Give a time such as 5s, at most 1h. Meanwhile,
     /// /readyz answers 503
     #[arg(long, env = "DIST_AGENT_STOP_DELAY", value_name = "TIME", default_value = "0s", value_parser = stop_delay)]
@@ -236,6 +240,17 @@ pub(crate) enum CtlCommand {
     Query(AgentArgs),
     /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it
     Watch(AgentArgs),
+    /// Ends an agent: deletes its state, its timeout and its pending effects
+    End {
+        /// The quota (tenant) that the agent belongs to
+        quota: String,
+        /// The agent's module (its type)
+        module: String,
+        /// The agent's key
+        key: String,
+        #[command(flatten)]
+        once: OnceArgs,
+    },
     /// Prints the value of a key
     Get {
         /// The name of the keyspace
@@ -251,6 +266,10 @@ pub(crate) enum CtlCommand {
         key: String,
         #[command(flatten)]
         value: ValueArgs,
+        /// Delete the key after this time, such as 30s, 15m or 720h. From 1s to 10 years are allowed. By default, the
+        /// key does not expire
+        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        expires: Option<Duration>,
         #[command(flatten)]
         once: OnceArgs,
     },
@@ -438,7 +457,11 @@ impl NodeArgs {
 
     /// The settings of the agents.
     pub(crate) fn agents(&self) -> Result<AgentsConfig, ConfigError> {
-        AgentsConfig::default().with_tick_interval(self.tick_interval)
+        let config = AgentsConfig::default().with_tick_interval(self.tick_interval)?;
+        match self.max_data {
+            Some(bytes) => config.with_max_data_bytes(bytes),
+            None => Ok(config),
+        }
     }
 
     /// Returns the HTTP address that the node publishes. `listening` is the address that the server is bound to. If
@@ -539,6 +562,7 @@ mod tests {
             "--name n1 --memory --tick-interval 0s",
             "--name n1 --memory --tick-interval 1",
             "--name n1 --memory --tick-interval 99999999999999999999h",
+            "--name n1 --memory --max-data 0MiB",
             "--name n/1 --memory",
             "--name n1 --memory --listen nowhere",
             "--name n1 --memory --unknown",

@@ -57,6 +57,8 @@ pub struct Site {
     config: FleetConfig,
     is_upgraded: bool,
     handler_limit: Option<Duration>,
+    /// The limit for the data of the first node.
+    max_data_bytes: Option<u64>,
 }
 
 impl Site {
@@ -85,6 +87,7 @@ impl Site {
             config: FleetConfig::default(),
             is_upgraded: false,
             handler_limit: None,
+            max_data_bytes: None,
         }
     }
 
@@ -97,6 +100,11 @@ impl Site {
     /// Sets the time limit for each call of a handler.
     pub fn limiting_handlers(self, limit: Duration) -> Self {
         Self { handler_limit: Some(limit), ..self }
+    }
+
+    /// Limits the data of the first node.
+    pub fn limiting_data(self, bytes: u64) -> Self {
+        Self { max_data_bytes: Some(bytes), ..self }
     }
 
     pub fn on_disk(self) -> Self {
@@ -146,6 +154,10 @@ impl Site {
         let config = config.with_shards(self.shards).unwrap();
         let config = match self.handler_limit {
             Some(limit) => config.with_handler_limit(limit).unwrap(),
+            None => config,
+        };
+        let config = match self.max_data_bytes.filter(|_| at == 0) {
+            Some(bytes) => config.with_max_data_bytes(bytes).unwrap(),
             None => config,
         };
         let (builder, types) = Agents::register(builder, KeyedTypes::new(), registry.clone(), &config).unwrap();

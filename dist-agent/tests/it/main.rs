@@ -24,6 +24,8 @@ mod developing;
 mod devices;
 mod effects;
 mod effects_in_order;
+mod ending;
+mod ending_over_http;
 mod environment;
 mod errors_over_http;
 mod events_over_http;

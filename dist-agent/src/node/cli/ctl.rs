@@ -70,6 +70,12 @@ enum CtlError {
         /// The idempotency key of the request.
         key: IdempotencyKey,
     },
+    /// The node has ignored the header that makes a key expire.
+    #[error(
+        "{0} is stored, but it will not expire, because the node runs an older program: delete the key, or upgrade \
+         the cluster and store the key again"
+    )]
+    NoExpiry(String),
     /// The user's input is missing or invalid, so no request was sent.
     #[error("{0}")]
     Input(String),
@@ -166,8 +172,11 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::Query(agent) => return agent_requests::query(client, agent, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
+        CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
         CtlCommand::Get { keyspace, key } => return keys::print(client, keyspace, key).map(|()| None),
-        CtlCommand::Put { keyspace, key, value, once } => keys::put(client, (keyspace, key), value, once),
+        CtlCommand::Put { keyspace, key, value, expires, once } => {
+            keys::put(client, (keyspace, key), value, *expires, once)
+        }
         CtlCommand::Delete { keyspace, key, once } => keys::delete(client, keyspace, key, once),
         CtlCommand::Keyspace(command) => keys::keyspace(client, command),
         CtlCommand::Status => status(client),

@@ -44,6 +44,7 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::GET, "/v1/agents/{quota}/{module}/{key}/watch", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}", Some(Role::Read)),
+    (Method::DELETE, "/v1/agents/{quota}/{module}/{key}", Some(Role::Write)),
     (Method::GET, "/v1/agents/{quota}", Some(Role::Read)),
     (Method::DELETE, "/v1/agents/{quota}", Some(Role::Write)),
     (Method::GET, "/v1/quotas", Some(Role::Read)),

@@ -1,5 +1,5 @@
-//! The routes that send commands and queries to agents, and that list agents. In their paths, a *quota* is a tenant,
-//! and a *module* is an agent type.
+//! The routes that send commands and queries to agents, and that list and end agents. In their paths, a *quota* is a
+//! tenant, and a *module* is an agent type.
 
 mod inspecting;
 mod watching;
@@ -62,6 +62,21 @@ pub(super) async fn query(
     let found = serving.agents.query_bytes(&id, query, options.timeout()).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
     Ok(answer("answer", &found))
+}
+
+/// Ends one agent. The module must be one that accepts commands over HTTP. This excludes the module that stores the
+/// states of live workers: deleting such an agent would let a replaced worker overwrite the state of its successor.
+pub(super) async fn end(
+    State(shared): State<Shared>,
+    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    options: Options,
+) -> Result<StatusCode, ApiError> {
+    let serving = shared.serving()?;
+    let id = id?;
+    codec(&shared, id.module())?;
+    let timeout = options.timeout();
+    serving.agents.end(&id, options.idempotency, timeout).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Lists an agent's dead letters: its outgoing messages (effects) that have failed permanently.

@@ -19,17 +19,18 @@ use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Json, Response};
 use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{KeyHash, KeyedValue as _, KvError, Policy, Precondition, ScanCursor};
+use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
 use super::error::{ApiError, Code};
 use super::quotas::{Limits, read_all};
 use super::request::{ApiQuery, Options, Page, cursor, from_json};
+use super::{Shared, expiry};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
 use crate::agents::CELL_VERSION;
 use crate::error::AgentError;
-use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES};
-use crate::node::blob::{Blob, BlobCommand};
+use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, SavedKey};
+use crate::node::blob::{Blob, BlobCommand, EXPIRY_FORMS};
 use crate::node::http::state::Serving;
 use crate::quotas::client::Quota;
 use crate::quotas::state::DEFAULT_QUOTA;
@@ -128,7 +129,7 @@ async fn block(
         NextBlock::Keys { keyspace: name, from } => {
             let from = from.map(KeyPosition::into_cursor);
             let behind = NextBlock::Keyspace { after: Some(name.clone()) };
-            let scan = match serving.kv.keyspace::<Blob>(&name).scan((), from).timeout(options.timeout()).await {
+            let (keys, next) = match scan_keys(serving, &name, from, options).await {
                 Ok(scan) => scan,
                 Err(KvError::KeyspaceNotFound { .. }) if serving.kv.keyspace_info(&name).await.is_ok() => {
                     let message =
@@ -141,11 +142,11 @@ async fn block(
                 }
                 Err(error) => return Err(error.into()),
             };
-            let next = match scan.next {
+            let next = match next {
                 Some(position) => NextBlock::Keys { keyspace: name.clone(), from: Some(KeyPosition::new(position)) },
                 None => behind,
             };
-            Ok((Block::Keys { keyspace: name, keys: scan.keys }, Some(next)))
+            Ok((Block::of_keys(name, keys), Some(next)))
         }
         NextBlock::Agents { from } => {
             let (agents, next) = serving.agents.save(from.map(KeyPosition::into_cursor), options.timeout()).await?;
@@ -156,6 +157,28 @@ async fn block(
             Ok((Block::Agents { version: CELL_VERSION.into(), agents }, Some(next)))
         }
     }
+}
+
+/// Reads the next keys of a keyspace. Also returns the position of the keys that follow them.
+async fn scan_keys(
+    serving: &Serving,
+    keyspace: &str,
+    from: Option<ScanCursor>,
+    options: &Options,
+) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
+    let (keyspace, nodes) = (serving.kv.keyspace::<Blob>(keyspace), serving.agents.nodes());
+    // Before the release of the data formats for keys that expire, the shard's leader may run an older program, which
+    // does not know the query for deadlines.
+    if !nodes.published().writes_forms(EXPIRY_FORMS) {
+        let scan = keyspace.scan((), from.clone()).timeout(options.timeout()).await?;
+        // Check again, because the formats may have been released a moment ago. Then some of these keys may expire.
+        if !nodes.latest(options.timeout() / 2).await.writes_forms(EXPIRY_FORMS) {
+            return Ok((scan.keys.into_iter().map(|(key, value)| (key, value, None)).collect(), scan.next));
+        }
+    }
+    let scan = keyspace.scan_with_deadlines((), from).timeout(options.timeout()).await?;
+    let keys = scan.keys.into_iter().map(|(key, (value, deadline))| (key, value, deadline.map(LogTime::as_millis)));
+    Ok((keys.collect(), scan.next))
 }
 
 /// Returns the cursor of a keyspace's first block of keys or agents. Fails if the keyspace has a custom value type,
@@ -212,6 +235,8 @@ pub(super) struct RestoreCounts {
     restored: u64,
     /// The number of items that already existed, and were left unchanged.
     kept: u64,
+    /// The number of keys that were left out, because they have expired since the backup.
+    expired: u64,
     /// The items that can never be restored, each with the reason.
     failed: Vec<String>,
 }
@@ -227,32 +252,58 @@ pub(super) async fn restore(
     let body = tokio::time::timeout(options.timeout(), to_bytes(body, BLOCK_HEAD_BYTES + MAX_BLOCK_BYTES)).await;
     let body = body.map_err(|_| ApiError::invalid("the block did not arrive before the request's deadline"))?;
     let body = body.map_err(|error| ApiError::invalid(format!("the block could not be read: {error}")))?;
-    let block =
+    let mut block =
         Block::from_bytes(&body).map_err(|error| ApiError::invalid(format!("invalid backup block: {error}")))?;
+    let expired = remove_expired(&mut block, serving.fleet().store().clock().wall());
+    let has_forms = match &block {
+        Block::ExpiringKeys { .. } => expiry::require_forms(&serving, &options).await,
+        _ => Ok(()),
+    };
     if check {
-        return Ok(Json(checked(&serving, &block)));
+        return Ok(Json(RestoreCounts { expired, ..checked(&serving, &block, has_forms) }));
     }
+    has_forms?;
+    serving.agents.nodes().published().check_room()?;
     let restored = match block {
         Block::Quotas(quotas) => restore_quotas(&serving, quotas, replace, &options).await?,
         Block::Keyspace { name, policy } => restore_keyspace(&serving, &name, &policy, replace, &options).await?,
-        Block::Keys { keyspace, .. } if keyspace == AGENTS_KEYSPACE => {
+        Block::Keys { keyspace, .. } | Block::ExpiringKeys { keyspace, .. } if keyspace == AGENTS_KEYSPACE => {
             return Err(ApiError::invalid("plain values cannot be restored into the keyspace of agents"));
         }
-        Block::Keys { keyspace, keys } => restore_keys(&serving, &keyspace, keys, replace, &options).await?,
+        Block::Keys { keyspace, keys } => {
+            let keys = keys.into_iter().map(|(key, value)| (key, value, None)).collect();
+            restore_keys(&serving, &keyspace, keys, replace, &options).await?
+        }
+        Block::ExpiringKeys { keyspace, keys } => restore_keys(&serving, &keyspace, keys, replace, &options).await?,
         Block::Agents { version, agents } => restore_agents(&serving, version, agents, replace, &options).await?,
         Block::End => RestoreCounts::default(),
     };
-    Ok(Json(restored))
+    Ok(Json(RestoreCounts { expired, ..restored }))
 }
 
-/// Counts the items of a block that can be restored, and lists those that cannot. Only agents are checked, because all
-/// other items can be restored whichever program the nodes run.
-fn checked(serving: &Serving, block: &Block) -> RestoreCounts {
+/// Removes the keys that have expired at `now` from a block, and returns their number.
+fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
+    let Block::ExpiringKeys { keyspace, keys } = block else { return 0 };
+    let all = keys.len();
+    keys.retain(|(_, _, expires_at)| expires_at.is_none_or(|time| time > now.as_millis()));
+    let expired = all - keys.len();
+    *block = Block::of_keys(std::mem::take(keyspace), std::mem::take(keys));
+    expired as u64
+}
+
+/// Counts the items of a block that can be restored, and lists those that cannot. Only agents and keys that expire are
+/// checked, because all other items can be restored whichever program the nodes run. `has_forms` is an error if the
+/// cluster cannot store keys that expire yet.
+fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
     let mut counts = RestoreCounts::default();
     match block {
         Block::Quotas(quotas) => counts.restored = quotas.len() as u64,
         Block::Keyspace { .. } => counts.restored = 1,
         Block::Keys { keys, .. } => counts.restored = keys.len() as u64,
+        Block::ExpiringKeys { keyspace, keys } => match has_forms {
+            Ok(()) => counts.restored = keys.len() as u64,
+            Err(error) => counts.failed.push(format!("{} keys of {keyspace}: {}", keys.len(), error.message)),
+        },
         Block::Agents { version, agents } if *version != u64::from(CELL_VERSION) => {
             counts.failed.push(format!("{} agents: {}", agents.len(), other_version(*version)));
         }
@@ -351,14 +402,18 @@ async fn restore_keyspace(
 async fn restore_keys(
     serving: &Serving,
     keyspace: &str,
-    keys: Vec<(String, Vec<u8>)>,
+    keys: Vec<SavedKey>,
     replace: bool,
     options: &Options,
 ) -> Result<RestoreCounts, ApiError> {
     let keyspace = serving.kv.keyspace::<Blob>(keyspace);
     let precondition = if replace { Precondition::None } else { Precondition::Absent };
-    let write = |(key, bytes): (String, Vec<u8>)| {
-        let request = keyspace.command(&key, BlobCommand::Put(bytes)).require(precondition).timeout(options.timeout());
+    let write = |(key, bytes, expires_at): SavedKey| {
+        let command = match expires_at {
+            Some(time) => BlobCommand::PutUntil(Box::new((bytes, time))),
+            None => BlobCommand::Put(bytes),
+        };
+        let request = keyspace.command(&key, command).require(precondition).timeout(options.timeout());
         async move {
             match request.versioned().await {
                 Ok(_) => (key, Ok(true)),

@@ -18,6 +18,8 @@ const COMMAND_SECONDS: &str = "dist_agent_command_seconds";
 const REQUESTS: &str = "dist_agent_requests_total";
 const DISK_FREE: &str = "dist_agent_disk_free_bytes";
 const DISK_SIZE: &str = "dist_agent_disk_size_bytes";
+const MEMORY_LIMIT: &str = "dist_agent_memory_limit_bytes";
+const DATA: &str = "dist_agent_data_bytes";
 /// A gauge, with the label `file`.
 const CERTIFICATE_END: &str = "dist_agent_certificate_end_timestamp_seconds";
 const STUCK_EFFECTS: &str = "dist_agent_stuck_effects";
@@ -35,8 +37,11 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>) -> 
         head(&mut text, name, kind);
         line(&mut text, name, "", value);
     }
-    if let Some(disk) = measurements.usage().disk {
-        for (name, bytes) in [(DISK_FREE, disk.free), (DISK_SIZE, disk.size)] {
+    let usage = measurements.usage();
+    let (free, size) = usage.disk.map(|disk| (disk.free, disk.size)).unzip();
+    for (name, bytes) in [(DISK_FREE, free), (DISK_SIZE, size), (MEMORY_LIMIT, usage.memory_limit), (DATA, usage.data)]
+    {
+        if let Some(bytes) = bytes {
             head(&mut text, name, "gauge");
             line(&mut text, name, "", bytes as f64);
         }

@@ -8,9 +8,9 @@ use raft_kv::{Keyspace, KvError, Precondition, fingerprint};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Shared;
 use super::error::{ApiError, Code};
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, paged};
+use super::{Shared, expiry};
 use crate::agent::message::AGENTS_KEYSPACE;
 use crate::id::{MAX_KEY_BYTES, check_name};
 use crate::node::blob::{Blob, BlobCommand, from_etag, to_etag};
@@ -48,10 +48,24 @@ pub(super) async fn put(
     body: Body,
 ) -> Result<Response, ApiError> {
     let keyspace = open_for(&shared, &keyspace, &key)?;
+    let serving = shared.serving()?;
     let condition = condition(&headers)?;
     refuse_partial_or_encoded_body(&headers)?;
-    let body = options.body(body).await?;
-    write(keyspace, &key, condition, &options, BlobCommand::Put(body.into())).await
+    let lifetime = expiry::lifetime_millis(&headers)?;
+    let bytes = options.body(body).await?.into();
+    serving.agents.nodes().published().check_room()?;
+    let command = match lifetime {
+        Some(millis) => {
+            expiry::require_forms(&serving, &options).await?;
+            BlobCommand::PutFor(Box::new((bytes, millis)))
+        }
+        None => BlobCommand::Put(bytes),
+    };
+    let mut response = write(keyspace, &key, condition, &options, command).await?;
+    if let Some(millis) = lifetime {
+        response.headers_mut().insert(expiry::HEADER, millis.into());
+    }
+    Ok(response)
 }
 
 pub(super) async fn delete(
@@ -225,6 +239,11 @@ fn fingerprint_input(command: &BlobCommand, condition: &Condition) -> Vec<u8> {
             fingerprint_input.extend_from_slice(bytes);
         }
         BlobCommand::Delete => fingerprint_input.extend_from_slice(b"delete\n"),
+        BlobCommand::PutFor(put) | BlobCommand::PutUntil(put) => {
+            let word = if matches!(command, BlobCommand::PutFor(_)) { "for" } else { "until" };
+            fingerprint_input.extend_from_slice(format!("put {word} {}\n", put.1).as_bytes());
+            fingerprint_input.extend_from_slice(&put.0);
+        }
     }
     fingerprint_input
 }
@@ -316,7 +335,12 @@ mod tests {
         // These bytes must not change. A request may run before an upgrade and be retried after it. Both attempts must
         // have the same fingerprint.
         assert_eq!(fingerprint_input(BlobCommand::Delete), b"None\ndelete\n");
+        assert_eq!(fingerprint_input(BlobCommand::Put(b"a".to_vec())), b"None\nput\na");
+        let put_for = |millis| BlobCommand::PutFor(Box::new((b"a".to_vec(), millis)));
+        assert_eq!(fingerprint_input(put_for(1_000)), b"None\nput for 1000\na");
         let all = [
+            fingerprint_input(put_for(1_000)),
+            fingerprint_input(put_for(2_000)),
             fingerprint_input(BlobCommand::Put(b"a".to_vec())),
             fingerprint_input(BlobCommand::Put(b"b".to_vec())),
             fingerprint_input(BlobCommand::Put(Vec::new())),

@@ -1,6 +1,6 @@
 //! Finds the problems that an operator should solve, and suggests a helpful command if there is one. Every node knows
 //! the cluster-wide problems. Some problems are known only to the node that has them: those with its disk, its
-//! certificates and its agents' effects (outgoing messages).
+//! memory, its certificates and its agents' effects (outgoing messages).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,10 +16,11 @@ use super::upgrade;
 use crate::agent::failed_timeouts::FailedTimeout;
 use crate::agent::message::TIMEOUT_RETRY_AFTER;
 use crate::agents::StuckEffects;
+use crate::agents::data_limit::{FullNode, Size, full_nodes};
 use crate::agents::node_versions::modules_of;
 use crate::node::measuring::Measurements;
 use crate::node::measuring::history::quantile_ms;
-use crate::node::measuring::machine::{CertificateExpiry, DiskSpace};
+use crate::node::measuring::machine::{CertificateExpiry, DiskSpace, Usage};
 use crate::node::own_name::own_name;
 use crate::node::timestamp::rfc3339;
 
@@ -33,6 +34,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 const LOW_DISK_PERCENT: u64 = 15;
 /// The percentage of free disk space below which the problem is critical.
 const CRITICAL_DISK_PERCENT: u64 = 5;
+
+/// The percentage of its memory limit from which a node's memory use is reported as a warning.
+const HIGH_MEMORY_PERCENT: u64 = 80;
+/// The percentage of its memory limit from which a node's memory use is critical.
+const CRITICAL_MEMORY_PERCENT: u64 = 90;
 
 /// A disk is reported as slow if the p99 latency of log syncs exceeds this many milliseconds.
 const SLOW_SYNC_MS: f64 = 100.0;
@@ -122,6 +128,7 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
     problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
     problems.extend(old_programs(&nodes.nodes, &groups));
+    problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full)));
     problems
 }
 
@@ -129,6 +136,7 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
 pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Vec<Problem> {
     let (node, now) = (serving.fleet().name().as_str(), SystemTime::now());
     let disk = measurements.usage().disk.and_then(|disk| full_disk(node, disk));
+    let memory = low_memory(node, &measurements.usage());
     let slow = slow_disk(node, &measurements.sync_times());
     let effects = serving.agents.stuck_effects().map(|stuck| stuck_effects(node, &stuck, now));
     let timeouts = failed_timeouts(node, &serving.agents.failed_timeouts());
@@ -137,7 +145,7 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Ve
     let certificates = certificates.iter().filter_map(|certificate| expiring_certificate(node, certificate, now));
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
-    let single = [disk, slow, effects, timeouts, forms].into_iter().flatten();
+    let single = [disk, memory, slow, effects, timeouts, forms].into_iter().flatten();
     single.chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
@@ -272,6 +280,23 @@ fn full_disk(node: &str, disk: DiskSpace) -> Option<Problem> {
     (percent < LOW_DISK_PERCENT).then(|| Problem::new(severity, "disk_low", node, message))
 }
 
+fn low_memory(node: &str, usage: &Usage) -> Option<Problem> {
+    let (used, limit) = (usage.memory?, usage.memory_limit?);
+    let percent = used.saturating_mul(100) / limit.max(1);
+    let severity = if percent < CRITICAL_MEMORY_PERCENT { Severity::Warning } else { Severity::Critical };
+    let data = usage.data.map(|bytes| format!(", and has {} of data", Size(bytes))).unwrap_or_default();
+    let message = format!(
+        "{node} uses {percent} % of its {} of memory{data}. The system kills a node that runs out of memory: give \
+         {node} more memory, add nodes, or delete data. To refuse writes in time, set --max-data",
+        Size(limit)
+    );
+    (percent >= HIGH_MEMORY_PERCENT).then(|| Problem::new(severity, "memory_low", node, message))
+}
+
+fn full_node(full: &FullNode) -> Problem {
+    Problem::new(Severity::Critical, "data_full", &full.name, full.to_string())
+}
+
 fn slow_disk(node: &str, syncs: &TimeCounts) -> Option<Problem> {
     let has_enough_syncs = syncs.iter().sum::<u64>() >= MIN_SYNCS;
     let bound = quantile_ms(syncs, 0.99).filter(|bound| has_enough_syncs && *bound > SLOW_SYNC_MS)?;
@@ -362,6 +387,13 @@ mod tests {
     fn problems_of_a_node_begin_at_their_thresholds() {
         let free = |free| full_disk("n1", DiskSpace { free, size: 1_000 }).map(|problem| problem.severity);
         assert_eq!((free(150), free(149), free(49)), (None, Some(Severity::Warning), Some(Severity::Critical)));
+        let used = |mebibytes: u64| {
+            let (memory, memory_limit, data) = (Some(mebibytes << 20), Some(1_000 << 20), Some(400 << 20));
+            low_memory("n1", &Usage { memory, memory_limit, data, ..Usage::default() })
+        };
+        let severities = [799, 800, 899, 900].map(|mebibytes| used(mebibytes).map(|problem| problem.severity));
+        assert_eq!(severities, [None, Some(Severity::Warning), Some(Severity::Warning), Some(Severity::Critical)]);
+        assert!(used(800).unwrap().message.contains("80 % of its 1000.0 MiB of memory, and has 400.0 MiB of data"));
         let syncs = |slow: u64| {
             let mut times = TimeCounts::default();
             (times[0], times[8]) = (100 - slow, slow);

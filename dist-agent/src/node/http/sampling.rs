@@ -1,7 +1,7 @@
 //! Takes a sample of this node's load once per *step* (two seconds). Samples are taken even if no client asks for them,
 //! so that a client that connects later can see the last few minutes. Also checks for cluster events.
 
-use raft_kv::run_blocking;
+use raft_kv::{DataMeter, run_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Shared;
@@ -45,7 +45,7 @@ fn check_for_events(shared: &Shared, serving: Option<&Serving>) -> bool {
 }
 
 async fn sample(shared: &Shared, files: WatchedFiles) {
-    let start = Instant::now();
+    let (start, meter) = (Instant::now(), DataMeter::default());
     let mut steps = interval(STEP);
     // If this task is late, skip the steps that it has missed, so that later samples are still taken at their scheduled
     // times.
@@ -57,7 +57,10 @@ async fn sample(shared: &Shared, files: WatchedFiles) {
         // Use a blocking thread, because a disk may be slow to report its free space.
         let measure =
             move || (usage(files.data_dir.as_deref()), is_due.then(|| certificate_expiries(&files.certificates)));
-        let (usage, certificates) = run_blocking(measure).await;
+        let (mut usage, certificates) = run_blocking(measure).await;
+        if let Ok(serving) = shared.serving() {
+            usage.data = Some(meter.measure(&serving.kv).await);
+        }
         let measurements = &shared.measurements;
         if let Some(certificates) = certificates {
             measurements.set_certificates(certificates);

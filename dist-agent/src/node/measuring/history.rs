@@ -235,7 +235,11 @@ mod tests {
             sync_times[sync] += 1;
             let totals = Totals { types: counts.totals(), log_bytes: Some(log_bytes), sync_times };
             let disk = Some(DiskSpace { free: 1, size: 2 });
-            history.add(number, totals, &Usage { cpu: Some(Duration::from_secs(cpu)), memory: Some(7), disk });
+            history.add(
+                number,
+                totals,
+                &Usage { cpu: Some(Duration::from_secs(cpu)), memory: Some(7), disk, ..Usage::default() },
+            );
         };
         let end = |is_ok: bool| if is_ok { Ok(()) } else { Err(AgentError::NotHappened { reason: String::new() }) };
         counts.count("room", RequestKind::Command, Duration::ZERO, &end(true));

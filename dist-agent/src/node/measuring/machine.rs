@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use batched_comm::tls;
 
+use super::memory_limit::memory_limit;
+
 /// The resource usage of the process. A field is `None` if the system does not report it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Usage {
@@ -12,6 +14,10 @@ pub(crate) struct Usage {
     pub(crate) cpu: Option<Duration>,
     /// The resident memory, in bytes.
     pub(crate) memory: Option<u64>,
+    /// The memory that the process may use, in bytes.
+    pub(crate) memory_limit: Option<u64>,
+    /// The estimated memory for the data in the node's replicas, in bytes. `None` until the node serves requests.
+    pub(crate) data: Option<u64>,
     /// The disk with the node's data. Also `None` if the node keeps its data in memory.
     pub(crate) disk: Option<DiskSpace>,
 }
@@ -31,9 +37,10 @@ pub(crate) struct CertificateExpiry {
     pub(crate) end: SystemTime,
 }
 
-/// Returns the current resource usage of the process. This may block on the disk.
+/// Returns the current resource usage of the process, without the size of its data. This may block on the disk.
 pub(crate) fn usage(data_dir: Option<&Path>) -> Usage {
-    Usage { cpu: cpu(), memory: memory().map(|(resident, _)| resident), disk: data_dir.and_then(disk) }
+    let memory = memory().map(|(resident, _)| resident);
+    Usage { cpu: cpu(), memory, memory_limit: memory_limit(), data: None, disk: data_dir.and_then(disk) }
 }
 
 /// Returns when each certificate expires. Unreadable certificates are skipped, because that error is logged elsewhere.
@@ -126,6 +133,7 @@ mod tests {
     fn the_process_and_the_disk_are_there() {
         let here = usage(Some(Path::new("/")));
         assert!(here.cpu.is_some() && here.memory.is_some_and(|bytes| bytes > 1 << 20), "{here:?}");
+        assert!(here.memory_limit > here.memory, "{here:?}");
         assert!(here.disk.is_some_and(|disk| disk.size > 0 && disk.free <= disk.size), "{here:?}");
         assert!(usage(None).disk.is_none() && usage(Some(Path::new("/no/such/place"))).disk.is_none());
         assert_eq!(process_metrics(SystemTime::now()).len(), 6);

@@ -1,5 +1,12 @@
 //! Parses sizes on the command line, such as `512MiB` or `10GiB`.
 
+use crate::config::AgentsConfig;
+
+pub(super) fn max_data(given: &str) -> Result<u64, String> {
+    let bytes = size(given)?;
+    AgentsConfig::default().with_max_data_bytes(bytes).map(|_| bytes).map_err(|error| error.to_string())
+}
+
 /// Reads a size, and returns it in bytes.
 pub(super) fn size(given: &str) -> Result<u64, String> {
     let digits = given.find(|character: char| !character.is_ascii_digit()).unwrap_or(given.len());

@@ -5,6 +5,7 @@ use std::time::Duration;
 use raft_fleet::FleetConfig;
 
 use crate::config::AgentsConfig;
+use crate::node::blob::LIFETIMES;
 
 /// How long a Raft group must be without commands before it hibernates (stops sending messages). `None` means never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +27,12 @@ const MAX_STOP_DELAY: Duration = Duration::from_secs(3_600);
 pub(super) fn stop_delay(given: &str) -> Result<Duration, String> {
     let delay = duration(given)?;
     if delay > MAX_STOP_DELAY { Err(format!("{given:?} is too long: at most 1h is allowed")) } else { Ok(delay) }
+}
+
+/// Reads the time after which a key expires.
+pub(super) fn lifetime(given: &str) -> Result<Duration, String> {
+    let lifetime = Some(duration(given)?).filter(|lifetime| LIFETIMES.contains(lifetime));
+    lifetime.ok_or_else(|| format!("{given:?} is not allowed: give a time from 1s to 87600h (10 years)"))
 }
 
 pub(super) fn duration(given: &str) -> Result<Duration, String> {

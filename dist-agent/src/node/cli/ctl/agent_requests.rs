@@ -1,4 +1,4 @@
-//! `ctl command`, `query` and `watch`: requests to one agent.
+//! `ctl command`, `query`, `watch` and `end`: requests to one agent.
 
 use std::convert::Infallible;
 
@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use ureq::http::Method;
 
 use super::requests::Answered;
-use super::{Client, CtlError, encode, events, input, write_out};
+use super::{Answer, Client, CtlError, encode, events, input, write_out};
 use crate::node::settings::{AgentArgs, OnceArgs, Output};
 
 const JSON: &str = "application/json";
@@ -32,6 +32,17 @@ pub(super) fn watch(client: &Client, agent: &AgentArgs, output: Output) -> Resul
     let query = input::optional_json(&agent.json)?;
     let query = query.map(|query| format!("?query={}", encode(&String::from_utf8_lossy(&query))));
     events::follow_agent(client, &format!("{}{}", path(agent, "watch"), query.unwrap_or_default()), output)
+}
+
+/// Ends an agent. The request has an idempotency key, so that a retry reports the result of the first attempt.
+pub(super) fn end(
+    client: &Client,
+    (quota, module, key): (&str, &str, &str),
+    once: &OnceArgs,
+) -> Result<Answer, CtlError> {
+    let path = format!("/v1/agents/{}/{}/{}", encode(quota), encode(module), encode(key));
+    client.once(&Method::DELETE, &path, None, once.idempotency_key.as_ref())?;
+    Ok(Answer::message(format!("{quota}/{module}/{key} has ended")))
 }
 
 fn path(agent: &AgentArgs, verb: &str) -> String {

@@ -41,6 +41,18 @@ struct Counts {
     agents: u64,
 }
 
+/// The sum of the nodes' answers to the blocks of a backup.
+#[derive(Debug, Default)]
+struct Totals {
+    restored: Counts,
+    /// The items that already existed, and were left unchanged.
+    kept: Counts,
+    /// The number of keys that have expired since the backup.
+    expired: u64,
+    /// The items that cannot be restored, each with the reason.
+    failed: Vec<String>,
+}
+
 /// Writes a backup. If the backup goes to standard output, prints the summary on standard error, and returns `None`.
 pub(super) fn save(client: &Client, file: &Path) -> Result<Option<Answer>, CtlError> {
     let failed = |error: io::Error| file_error(file, &error);
@@ -151,9 +163,10 @@ fn write(client: &Client, path: &Path, out: File) -> Result<(Counts, Vec<String>
 
 /// Checks which parts of a backup the cluster can restore. Nothing is written.
 pub(super) fn check(client: &Client, file: &Path) -> Result<Answer, CtlError> {
-    let (restorable, _, failed) = send_all(client, file, "/v1/restore?check=true", "checked")?;
-    let json = json!({"restorable": restorable, "failed": failed});
-    let text = format!("{} can be restored\n", restorable.text());
+    let Totals { restored: restorable, expired, failed, .. } =
+        send_all(client, file, "/v1/restore?check=true", "checked")?;
+    let json = json!({"restorable": restorable, "expired": expired, "failed": failed});
+    let text = format!("{} can be restored\n{}", restorable.text(), expired_text(expired));
     let failure = (!failed.is_empty()).then(|| CtlError::NotRestorable(failed.join("; ")));
     Ok(Answer { json, text, failure })
 }
@@ -161,9 +174,10 @@ pub(super) fn check(client: &Client, file: &Path) -> Result<Answer, CtlError> {
 /// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
 /// kept, or overwritten with the same data.
 pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
-    let (restored, kept, failed) = send_all(client, file, &format!("/v1/restore?replace={replace}"), "restored")?;
-    let json = json!({"restored": restored, "kept": kept, "failed": failed});
-    let mut text = format!("{} are restored\n", restored.text());
+    let Totals { restored, kept, expired, failed } =
+        send_all(client, file, &format!("/v1/restore?replace={replace}"), "restored")?;
+    let json = json!({"restored": restored, "kept": kept, "expired": expired, "failed": failed});
+    let mut text = format!("{} are restored\n{}", restored.text(), expired_text(expired));
     if kept != Counts::default() {
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
@@ -171,27 +185,25 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
     Ok(Answer { json, text, failure })
 }
 
-/// Validates the whole file first, and then sends each block to the HTTP endpoint `path`. Returns the counts of
-/// restored items, the counts of existing items that were kept, and the failures.
-fn send_all(
-    client: &Client,
-    file: &Path,
-    path: &str,
-    done: &'static str,
-) -> Result<(Counts, Counts, Vec<String>), CtlError> {
+fn expired_text(keys: u64) -> String {
+    if keys == 0 { String::new() } else { format!("{keys} keys have expired since the backup, and are left out\n") }
+}
+
+/// Validates the whole file first, and then sends each block to the HTTP endpoint `path`.
+fn send_all(client: &Client, file: &Path, path: &str, done: &'static str) -> Result<Totals, CtlError> {
     for_each_block(file, |_, _| Ok(()))?;
-    let (mut restored, mut kept, mut progress) = (Counts::default(), Counts::default(), Progress::new(done));
-    let mut failed = Vec::new();
+    let (mut totals, mut progress) = (Totals::default(), Progress::new(done));
     for_each_block(file, |block, bytes| {
         let send = || client.send(&Method::POST, path, Some(("application/octet-stream", bytes)));
         let answer = retry_for_a_while(send)?.json()?;
-        restored.add(block, answer["restored"].as_u64());
-        kept.add(block, answer["kept"].as_u64());
-        failed.extend(strings(&answer["failed"]));
-        progress.print_if_due(&restored);
+        totals.restored.add(block, answer["restored"].as_u64());
+        totals.kept.add(block, answer["kept"].as_u64());
+        totals.expired += answer["expired"].as_u64().unwrap_or(0);
+        totals.failed.extend(strings(&answer["failed"]));
+        progress.print_if_due(&totals.restored);
         Ok(())
     })?;
-    Ok((restored, kept, failed))
+    Ok(totals)
 }
 
 /// Reads a backup file, and calls `take` for each block except the end marker. An error about a block includes the
@@ -272,6 +284,7 @@ impl Counts {
             Block::Quotas(quotas) => self.quotas += all(quotas.len()),
             Block::Keyspace { .. } => self.keyspaces += all(1),
             Block::Keys { keys, .. } => self.keys += all(keys.len()),
+            Block::ExpiringKeys { keys, .. } => self.keys += all(keys.len()),
             Block::Agents { agents, .. } => self.agents += all(agents.len()),
             Block::End => {}
         }

@@ -2,12 +2,15 @@
 //! manage the keyspaces.
 
 use std::io::IsTerminal as _;
+use std::time::Duration;
 
 use dist_agent_dev::client::Request;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
+use super::requests::request;
 use super::{Answer, Client, CtlError, encode, input, write_out};
+use crate::node::blob::EXPIRES_HEADER;
 use crate::node::cli::table::Table;
 use crate::node::settings::{JsonArgs, KeyspaceCommand, OnceArgs, ValueArgs};
 
@@ -26,12 +29,22 @@ pub(super) fn put(
     client: &Client,
     (keyspace, key): (&str, &str),
     value: &ValueArgs,
+    expires: Option<Duration>,
     once: &OnceArgs,
 ) -> Result<Answer, CtlError> {
     let value = input::value(value)?;
     let sent = Some(("application/octet-stream", &value[..]));
-    client.once(&Method::PUT, &path(keyspace, key), sent, once.idempotency_key.as_ref())?;
-    Ok(Answer::message(format!("{key} is stored")))
+    let (path, given) = (path(keyspace, key), once.idempotency_key.as_ref());
+    let Some(lifetime) = expires else {
+        client.once(&Method::PUT, &path, sent, given)?;
+        return Ok(Answer::message(format!("{key} is stored")));
+    };
+    let millis = lifetime.as_millis().to_string();
+    let answered = client.run_once(|| request(&Method::PUT, &path, sent).with(EXPIRES_HEADER, &millis), given)?;
+    if answered.header(EXPIRES_HEADER) != Some(&millis) {
+        return Err(CtlError::NoExpiry(key.to_owned()));
+    }
+    Ok(Answer::message(format!("{key} is stored, and expires in {lifetime:?}")))
 }
 
 pub(super) fn delete(client: &Client, keyspace: &str, key: &str, once: &OnceArgs) -> Result<Answer, CtlError> {
@@ -72,4 +85,34 @@ fn table(json: &Value) -> Table {
 
 fn path(keyspace: &str, key: &str) -> String {
     format!("/v1/kv/{}/{}", encode(keyspace), encode(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::node::settings::CredentialArgs;
+
+    #[test]
+    fn an_expiry_that_an_older_node_has_ignored_is_an_error() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // This stand-in for an older node answers the health check, and then the write.
+        let answers =
+            ["200 OK\r\nContent-Length: 3\r\nConnection: close\r\n\r\nok\n", "204 No Content\r\nETag: \"1\"\r\n\r\n"];
+        std::thread::spawn(move || {
+            for (answer, stream) in answers.into_iter().zip(listener.incoming()) {
+                let mut stream = stream.unwrap();
+                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                write!(stream, "HTTP/1.1 {answer}").unwrap();
+            }
+        });
+        let timeout = Duration::from_secs(10);
+        let client = Client::new(vec![address], timeout, timeout, &CredentialArgs::default()).unwrap();
+        let (value, once) = (ValueArgs { value: Some("".into()), file: None }, OnceArgs { idempotency_key: None });
+        let error = put(&client, ("locks", "printer"), &value, Some(timeout), &once).err();
+        assert!(matches!(error, Some(CtlError::NoExpiry(_))), "{error:?}");
+    }
 }

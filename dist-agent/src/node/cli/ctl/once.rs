@@ -12,7 +12,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use dist_agent_dev::client::Problem;
+use dist_agent_dev::client::{Problem, Request};
 use ureq::http::Method;
 
 use super::requests::{Answered, Sent, failed, request};
@@ -37,29 +37,31 @@ impl Client {
         sent: Sent<'_>,
         given: Option<&IdempotencyKey>,
     ) -> Result<Answered, CtlError> {
+        self.run_once(|| request(method, path, sent), given)
+    }
+
+    /// Like [`Client::once`], but for a request that the caller builds, for instance to add a header.
+    pub(super) fn run_once<'a>(
+        &self,
+        request: impl Fn() -> Request<'a>,
+        given: Option<&IdempotencyKey>,
+    ) -> Result<Answered, CtlError> {
         let began = Instant::now();
         self.reach_in_time()?;
         let key = given.cloned().unwrap_or_else(own_key);
-        match self.send_once(method, path, sent, &key, began) {
+        match self.send_once(request(), &key, began) {
             // The agent rejected the serial as too old. It remembers only the highest serials of each client name.
             // After this key was created, other `ctl` processes on this machine sent many higher serials. The request
             // has not run, so send it again with a unique client name.
             Err(problem) if problem.is_overtaken && given.is_none() => {
                 let key = new_key();
-                self.send_once(method, path, sent, &key, began).map_err(|problem| failed(problem, Some(&key)))
+                self.send_once(request(), &key, began).map_err(|problem| failed(problem, Some(&key)))
             }
             result => result.map_err(|problem| failed(problem, Some(&key))),
         }
     }
 
-    fn send_once(
-        &self,
-        method: &Method,
-        path: &str,
-        sent: Sent<'_>,
-        key: &IdempotencyKey,
-        began: Instant,
-    ) -> Result<Answered, Problem> {
+    fn send_once(&self, request: Request<'_>, key: &IdempotencyKey, began: Instant) -> Result<Answered, Problem> {
         let is_printed = Cell::new(false);
         let print_key = || {
             if began.elapsed() > PRINT_KEY_AFTER && !is_printed.replace(true) {
@@ -68,7 +70,7 @@ impl Client {
             }
             false
         };
-        self.http.send(&self.retrying(request(method, path, sent).once(key.to_string()), began), print_key)
+        self.http.send(&self.retrying(request.once(key.to_string()), began), print_key)
     }
 }
 

@@ -1,0 +1,89 @@
+//! Ends one agent from the outside, without running its code.
+//!
+//! A *quota* is a tenant. Its *incarnation* is a number that increases when the quota is deleted and created again. The
+//! agents of a deleted quota stay in their shards for up to a minute, but count as absent. The command `Drop` has the
+//! same reply for such a leftover as for a real agent. So a query first checks whether the agent exists.
+
+use std::time::Duration;
+
+use raft_kv::{KvError, Precondition, fingerprint};
+use tokio::time::Instant;
+
+use super::command_execution::refused;
+use super::request_counts::RequestKind;
+use super::{Agents, as_not_happened, not_found, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery};
+use crate::error::{AgentError, IdempotencyKey};
+use crate::id::AgentId;
+
+/// The bytes from which the request's fingerprint is computed. They must never change, because a request may run before
+/// an upgrade and be retried after it.
+const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
+
+/// A precondition that always fails, because the versions of keys begin at 1.
+const NEVER: Precondition = Precondition::VersionIs(0);
+
+impl Agents {
+    /// Deletes an agent, together with its timeout, its waiting effects and its dead letters. An agent that has ended
+    /// itself counts as existing while it has waiting effects, so that these effects can be dropped, too.
+    pub(crate) async fn end(
+        &self,
+        id: &AgentId,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
+        let began = Instant::now();
+        let ended = self.end_until(id, key, rafted_value::deadline_after(began, timeout)).await;
+        self.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
+        ended
+    }
+
+    async fn end_until(&self, id: &AgentId, key: Option<IdempotencyKey>, deadline: Instant) -> Result<(), AgentError> {
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened)?;
+        let precondition = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
+            true => Precondition::Present,
+            // The agent may be missing because an earlier attempt of this request has ended it. Send a command that
+            // changes nothing, so that the shard looks up the idempotency key and repeats that attempt's reply.
+            false if key.is_some() => NEVER,
+            false => return Err(not_found(id)),
+        };
+        let request = self.inner.keyspace.command(id.as_stored(), AgentCommand::Drop { incarnation });
+        let mut request = request.require(precondition).timeout(left(deadline));
+        if let Some(key) = &key {
+            request = key.name(request, fingerprint(FINGERPRINT_INPUT));
+        }
+        match request.versioned().await {
+            Ok(ran) if ran.version.is_none() => {
+                self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
+                Ok(())
+            }
+            // If the key still has a value, the quota was deleted during this request, and the value belongs to a new
+            // quota with the same name.
+            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
+            Err(error) => Err(refused(error, key.as_ref())),
+        }
+    }
+
+    /// Whether the agent has a state or waiting effects in this incarnation of its quota.
+    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
+        let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
+        let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
+            // The agent belongs to another incarnation, or it has only waiting effects. Its cell shows which.
+            Ok(AgentAnswer::NotFound { .. }) => ask(AgentQuery::Cell).await,
+            answer => answer,
+        };
+        match answer {
+            Ok(AgentAnswer::Answer(_)) => Ok(true),
+            Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
+            // `Failed` means that the cell is too large to be sent. Such a cell has a state, so the first query has
+            // shown that it belongs to another incarnation.
+            Ok(AgentAnswer::Failed(_)) | Err(KvError::KeyNotFound { .. }) => Ok(false),
+            Ok(_) => Err(unexpected_answer()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}

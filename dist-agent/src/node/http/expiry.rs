@@ -1,0 +1,34 @@
+//! The parts of requests that concern keys that expire: the header of a write, and the check that the cluster already
+//! writes the data formats for such keys.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName};
+
+use super::error::ApiError;
+use super::request::{Options, text};
+use super::state::Serving;
+use crate::node::blob::{EXPIRES_HEADER, EXPIRY_FORMS, LIFETIMES};
+
+pub(super) const HEADER: HeaderName = HeaderName::from_static(EXPIRES_HEADER);
+
+/// Reads `X-Expires-In-Ms`, the time in ms after which a key expires.
+pub(super) fn lifetime_millis(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+    let Some(given) = text(headers, &HEADER)? else { return Ok(None) };
+    let millis = given.parse().ok().filter(|millis| LIFETIMES.contains(&Duration::from_millis(*millis)));
+    millis.map(Some).ok_or_else(|| {
+        let (least, most) = (LIFETIMES.start().as_millis(), LIFETIMES.end().as_millis());
+        ApiError::invalid(format!(
+            "X-Expires-In-Ms {given:?} is not a whole number of milliseconds from {least} to {most} (10 years): for \
+             a key that does not expire, omit the header"
+        ))
+    })
+}
+
+/// Refuses the request if the cluster cannot store keys that expire yet.
+pub(super) async fn require_forms(serving: &Serving, options: &Options) -> Result<(), ApiError> {
+    Ok(serving.agents.nodes().require_forms(EXPIRY_FORMS, "a key that expires", options.timeout()).await?)
+}
+
+#[cfg(test)]
+mod tests;

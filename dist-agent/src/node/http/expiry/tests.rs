@@ -1,0 +1,179 @@
+//! Tests keys that expire through the routes of three nodes. The nodes use a simulated network and virtual time.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use batched_comm::Identity;
+use batched_comm::test_net::{Link, TestNet};
+use futures_util::future::join_all;
+use hyper::service::Service as _;
+use hyper_util::service::TowerToHyperService;
+use raft_kv::{DataMeter, KeyedTypes, Policy};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::*;
+use crate::agents::Agents;
+use crate::node::backup::Block;
+use crate::node::blob::Blob;
+use crate::node::http::{Admission, SharedState, router};
+use crate::node::json::codec::Codecs;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+struct Node {
+    serving: Serving,
+    router: Router,
+}
+
+impl Node {
+    /// Returns the status and the body of the answer. `lifetime` is the value of `X-Expires-In-Ms`.
+    async fn send(&self, method: &str, path: &str, lifetime: Option<&str>, body: Vec<u8>) -> (u16, String) {
+        let request = Request::builder().method(method).uri(path).header("host", "localhost");
+        let request = lifetime.into_iter().fold(request, |request, millis| request.header(HEADER, millis));
+        let service = TowerToHyperService::new(self.router.clone());
+        let response = service.call(request.body(Body::from(body)).unwrap()).await.unwrap();
+        let status = response.status().as_u16();
+        (status, String::from_utf8_lossy(&to_bytes(response.into_body(), usize::MAX).await.unwrap()).into_owned())
+    }
+
+    async fn put(&self, key: &str, lifetime: Option<&str>) -> (u16, String) {
+        self.send("PUT", &format!("/v1/kv/demo/{key}"), lifetime, b"value".to_vec()).await
+    }
+
+    async fn has(&self, key: &str) -> bool {
+        let (status, body) = self.send("GET", &format!("/v1/kv/demo/{key}"), None, Vec::new()).await;
+        assert!(status == 200 || body.contains("key_not_found"), "{body}");
+        status == 200
+    }
+
+    /// Returns a block of a backup with `count` keys that expire together, after `lifetime`.
+    fn block(&self, count: usize, lifetime: Duration) -> Vec<u8> {
+        let time = self.serving.fleet().store().clock().wall().saturating_add(lifetime).as_millis();
+        let keys = (0..count).map(|number| (format!("k{number}"), vec![7], Some(time)));
+        Block::of_keys("demo".into(), keys.collect()).to_bytes()
+    }
+}
+
+/// Starts three nodes with the keyspace `demo`.
+async fn cluster(is_upgraded: bool) -> Vec<Node> {
+    let (net, authority) = (TestNet::new(1), Identity::in_memory_ca().unwrap());
+    let delay = |millis| Link::with_delay(Duration::from_millis(millis)..Duration::from_millis(millis));
+    net.set_default_link(delay(2));
+    let addresses = [7_001, 7_002, 7_003].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let start = |(at, address): (usize, SocketAddr)| {
+        let (name, net) = (format!("n{}", at + 1), net.clone());
+        let builder = Agents::builder(&name).listen(address).identity(authority.issue(&name).unwrap());
+        let builder = addresses.into_iter().fold(builder, |builder, member| builder.initial_member(member));
+        let builder = builder.keyspace_types(KeyedTypes::new().with::<Blob>()).fleet_settings(move |fleet| {
+            Ok(if is_upgraded { fleet.as_if_upgraded() } else { fleet }.in_test_net(&net))
+        });
+        builder.start()
+    };
+    let node = |agents: Agents| {
+        let serving = Serving { kv: agents.kv().unwrap().clone(), agents };
+        let serves = watch::channel(Some(Arc::new(serving.clone()))).1;
+        let shared = SharedState::new(Codecs::default(), serves, watch::channel(None).1, None);
+        Node { serving, router: router(shared, Admission::new(None, 100)) }
+    };
+    let started = join_all(addresses.into_iter().enumerate().map(start)).await;
+    let nodes: Vec<Node> = started.into_iter().map(|agents| node(agents.unwrap())).collect();
+    let policy = Policy::new().with_shards(2..=2).unwrap();
+    nodes[0].serving.kv.create_keyspace::<Blob>("demo", policy).await.unwrap();
+    nodes
+}
+
+async fn stop(nodes: Vec<Node>) {
+    for node in nodes {
+        node.serving.agents.shutdown().await;
+    }
+}
+
+#[test]
+fn a_lifetime_is_between_a_second_and_ten_years() {
+    let read = |given: &str| lifetime_millis(&[(HEADER, given.parse().unwrap())].into_iter().collect());
+    assert_eq!((read("1000"), read("315360000000")), (Ok(Some(1_000)), Ok(Some(315_360_000_000))));
+    for wrong in ["", "0", "999", "315360000001", "-1000", "30s", "1000.5", "99999999999999999999"] {
+        assert!(read(wrong).is_err(), "{wrong:?}");
+    }
+    assert_eq!(lifetime_millis(&HeaderMap::new()), Ok(None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expiry_is_refused_before_the_release_and_works_right_after_it() {
+    let nodes = cluster(true).await;
+    let (first, began) = (&nodes[0], Instant::now());
+    let (status, body) = first.put("a", Some("3000")).await;
+    assert!(status == 409 && body.contains("upgrade_pending") && body.contains("`ctl upgrade release`"), "{body}");
+    assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
+    let block = first.block(2, TIMEOUT);
+    assert_eq!(first.send("POST", "/v1/restore", None, block.clone()).await.0, 409);
+    let (_, checked) = first.send("POST", "/v1/restore?check=true", None, block).await;
+    assert!(checked.contains("2 keys of demo: ") && checked.contains("\"restored\":0"), "{checked}");
+
+    // Shards must be able to split before the release, and keep their keys.
+    assert_eq!(first.put("plain", None).await.0, 204);
+    first.serving.kv.set_policy("demo", Policy::new().with_shards(4..=4).unwrap()).await.unwrap();
+    let splitting = async {
+        while !first.serving.kv.keyspace_info("demo").await.is_ok_and(|demo| (demo.shards, demo.moves) == (4, 0)) {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, splitting).await.unwrap();
+
+    // Each node has cached the old data formats when the release returns.
+    nodes.iter().for_each(|node| drop(node.serving.agents.nodes().published()));
+    first.serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    let keys: Vec<String> = (0..12).map(|number| format!("k{number}")).collect();
+    let writes = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| node.put(key, Some("3000")));
+    for (status, body) in join_all(writes).await {
+        assert_eq!(status, 204, "{body}");
+    }
+    assert!(first.has("plain").await);
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_without_writes_accept_an_expiry_while_a_node_is_down_after_the_release() {
+    let mut nodes = cluster(true).await;
+    nodes[0].serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    stop(nodes.split_off(2)).await;
+    for number in 0..6 {
+        let (status, body) = nodes[0].put(&format!("k{number}"), Some("3000")).await;
+        assert_eq!(status, 204, "{body}");
+    }
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn thousands_of_keys_expire_together_on_all_replicas_while_other_writes_continue() {
+    const KEYS: usize = 2_500;
+    let nodes = cluster(false).await;
+    assert_eq!(nodes[2].put("first", Some("1000")).await.0, 204, "a new cluster accepts an expiry immediately");
+    assert_eq!((nodes[0].put("kept", Some("1000")).await.0, nodes[1].put("kept", None).await.0), (204, 204));
+    let lifetime = Duration::from_secs(5);
+    let end = Instant::now() + lifetime;
+    let (_, restored) = nodes[0].send("POST", "/v1/restore", None, nodes[0].block(KEYS, lifetime)).await;
+    assert!(restored.contains(&format!("\"restored\":{KEYS}")), "{restored}");
+    let bytes =
+        async || join_all(nodes.iter().map(async |node| DataMeter::default().measure(&node.serving.kv).await)).await;
+
+    sleep_until(end - Duration::from_millis(100)).await;
+    assert!(nodes[1].has("k0").await && !nodes[1].has("first").await && nodes[1].has("kept").await);
+    let before = bytes().await;
+    while Instant::now() < end + Duration::from_secs(2) {
+        let began = Instant::now();
+        assert_eq!(nodes[1].put("kept", None).await.0, 204);
+        assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
+        sleep(Duration::from_millis(50)).await;
+    }
+    let after = bytes().await;
+    assert!(before.iter().all(|bytes| *bytes > 100 * KEYS as u64), "{before:?}");
+    assert!(after[0] < 1_000 && after.iter().all(|bytes| *bytes == after[0]), "{after:?}");
+    stop(nodes).await;
+}

@@ -1,0 +1,215 @@
+//! Tests ending single agents, and the limit for a node's data, through the library.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use dist_agent::raft_fleet::GroupState;
+use dist_agent::{
+    Agent, AgentError, AgentHandle, AgentId, Agents, Delivery, Effect, NotDelivered, OnTick, Outcome, Registry, Sink,
+    messages,
+};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::decided::{lead, stop_all};
+use crate::in_process::{Site, eventually};
+
+const QUOTA: &str = "q";
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+messages! {
+    pub struct Room { bytes: Vec<u8> }
+    pub enum RoomCommand {
+        /// Stores this many bytes.
+        Fill(u32),
+        /// Sends a mail now, and another one when the timeout runs, after 2 s.
+        Invite,
+        /// Sends a mail, and ends the agent.
+        Close,
+    }
+}
+
+impl Agent for Room {
+    const MODULE: &'static str = "room";
+    type Command = RoomCommand;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn handle_command(id: &AgentId, _: Option<&Self>, command: RoomCommand) -> Outcome<Self, ()> {
+        let mail = Effect::deliver("mail", id.key().to_owned());
+        match command {
+            RoomCommand::Fill(bytes) => Outcome::set(Self { bytes: vec![7; bytes as usize] }, ()),
+            RoomCommand::Invite => {
+                Outcome::set(Self { bytes: Vec::new() }, ()).effect(mail).on_tick(OnTick::Timeout { ticks: 20 })
+            }
+            RoomCommand::Close => Outcome::remove(()).effect(mail),
+        }
+    }
+
+    fn handle_query(&self, _: &AgentId, (): ()) {}
+
+    fn handle_timeout(&self, id: &AgentId) -> Outcome<Self, ()> {
+        Outcome::keep(()).effect(Effect::deliver("mail", format!("timeout of {}", id.key()))).on_tick(OnTick::None)
+    }
+}
+
+/// A sink that refuses all mails until it is opened.
+#[derive(Clone, Default)]
+struct Mailbox {
+    is_open: Arc<AtomicBool>,
+    mails: Arc<Mutex<Vec<String>>>,
+}
+
+impl Sink for Mailbox {
+    async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
+        if !self.is_open.load(Ordering::Relaxed) {
+            return Err(NotDelivered::Later("closed".into()));
+        }
+        self.mails.lock().push(String::from_utf8(delivery.payload).unwrap());
+        Ok(())
+    }
+}
+
+fn registry(mailbox: &Mailbox) -> Registry {
+    let mut registry = crate::in_process::registry::<Room>();
+    registry.sink("mail", mailbox.clone()).unwrap();
+    #[cfg(feature = "workers")]
+    dist_agent::AgentStateStore::register(&mut registry).unwrap();
+    registry
+}
+
+fn room(agents: &Agents, key: &str) -> AgentHandle<Room> {
+    agents.agent(QUOTA, key).unwrap()
+}
+
+fn is_missing(result: Result<(), AgentError>) -> bool {
+    matches!(result, Err(AgentError::AgentNotFound { .. }))
+}
+
+async fn listed(agents: &Agents) -> Vec<String> {
+    let page = agents.list(QUOTA, None, None, 1_000, TIMEOUT).await.unwrap();
+    page.agents.iter().map(|id| id.key().to_owned()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_ends_alone_and_with_its_timeout_and_effects() {
+    let mailbox = Mailbox::default();
+    let nodes = Site::new(1, 1).start_all(|_| registry(&mailbox)).await;
+    let agents = &nodes[0].agents;
+    agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
+    let [lobby, lobby2, closed] = ["lobby", "lobby2", "closed"].map(|key| room(agents, key));
+    for room in [&lobby, &lobby2, &closed] {
+        room.command(RoomCommand::Invite).await.unwrap();
+    }
+    closed.command(RoomCommand::Close).await.unwrap();
+    assert_eq!((lobby.end().await, closed.end().await), (Ok(()), Ok(())));
+    assert!(is_missing(lobby.end().await) && is_missing(closed.end().await) && is_missing(lobby.query(()).await));
+    assert_eq!(listed(agents).await, ["lobby2"]);
+    mailbox.is_open.store(true, Ordering::Relaxed);
+    sleep(TIMEOUT).await;
+    assert_eq!(*mailbox.mails.lock(), ["lobby2", "timeout of lobby2"]);
+
+    // A retry has the result of the first attempt, whatever has happened to the agent since.
+    let end = |key: &str| lobby2.end().idempotency(key.parse().unwrap());
+    assert_eq!((end("first").await, end("first").await), (Ok(()), Ok(())));
+    assert!(is_missing(end("second").await));
+    lobby2.command(RoomCommand::Fill(1)).await.unwrap();
+    assert!(end("first").await.is_ok() && is_missing(end("second").await));
+    assert_eq!(lobby2.query(()).await, Ok(()));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_of_a_deleted_quota_is_not_found() {
+    let nodes = Site::new(1, 1).start_all(|_| registry(&Mailbox::default())).await;
+    let (agents, mut leftovers) = (&nodes[0].agents, 0);
+    agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
+    for _ in 0..3 {
+        room(agents, "old").command(RoomCommand::Fill(1)).await.unwrap();
+        // Wait until the shard has reported the agent. It then learns of the deletion only after up to 5 s.
+        sleep(Duration::from_secs(12)).await;
+        agents.quotas().delete(QUOTA, TIMEOUT).await.unwrap();
+        agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
+        leftovers += listed(agents).await.len();
+        assert!(is_missing(room(agents, "old").end().await));
+    }
+    assert!(leftovers > 0, "the test must meet an agent that its shard has not deleted yet");
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn agents_that_are_ended_while_their_leader_crashes_free_their_slots() {
+    const AGENTS: u64 = 100;
+    let site = Site::new(3, 2);
+    let mut nodes = site.start_all(|_| registry(&Mailbox::default())).await;
+    let agents = nodes[0].agents.clone();
+    agents.quotas().put(QUOTA, Some(AGENTS), TIMEOUT).await.unwrap();
+    let create_all = async |name: &str| {
+        let create = |number| room(&agents, &format!("{name}{number}")).command(RoomCommand::Fill(1)).timeout(TIMEOUT);
+        let created = join_all((0..AGENTS).map(|number| create(number).into_future())).await;
+        assert!(created.iter().all(Result::is_ok), "{created:?}");
+    };
+    create_all("old").await;
+    lead(&nodes, 2).await;
+    let end = async |number: u64| {
+        sleep(Duration::from_millis(2 * number)).await;
+        room(&agents, &format!("old{number}")).end().timeout(TIMEOUT).await
+    };
+    let crash = async {
+        sleep(Duration::from_millis(AGENTS)).await;
+        nodes.remove(2).crash().await;
+    };
+    let (ended, ()) = tokio::join!(join_all((0..AGENTS).map(end)), crash);
+    assert!(ended.iter().all(Result::is_ok), "{ended:?}");
+    assert_eq!(listed(&agents).await, [""; 0]);
+    eventually("the quota is empty", 0, async || agents.quotas().get(QUOTA, TIMEOUT).await.unwrap().count).await;
+    create_all("new").await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn a_full_follower_makes_a_client_refuse_commands_until_an_agent_is_ended() {
+    let (site, mailbox) = (Site::new(3, 1).limiting_data(1 << 20), Mailbox::default());
+    mailbox.is_open.store(true, Ordering::Relaxed);
+    let nodes = site.start_all(|_| registry(&mailbox)).await;
+    let app = site.client("app").await;
+    app.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
+    lead(&nodes, 1).await;
+    room(&app, "timer").command(RoomCommand::Invite).await.unwrap();
+    room(&app, "large").command(RoomCommand::Fill(1 << 20)).await.unwrap();
+    let is_refused = async || match room(&app, "small").command(RoomCommand::Fill(1)).await {
+        Err(AgentError::Overloaded { reason, .. }) => reason.starts_with("n1 is full"),
+        other => other.map(|()| false).unwrap(),
+    };
+    eventually("commands are refused", true, is_refused).await;
+    assert_eq!(mailbox.mails.lock().len(), 1, "the timeout must become due while the node is full");
+    eventually("the timeout runs", 2, async || mailbox.mails.lock().len()).await;
+    assert_eq!(room(&app, "large").query(()).await, Ok(()));
+    #[cfg(feature = "workers")]
+    {
+        use dist_agent::fleet_workers::StateStore as _;
+        let store = dist_agent::AgentStateStore::new(&nodes[1].agents, QUOTA).unwrap();
+        assert_eq!(store.open("devices#a", 1).await, Ok(None), "a worker can still start");
+    }
+
+    // Measuring the data must not keep the shard awake, and the data of a hibernating shard still counts.
+    let hibernates = || {
+        let groups = nodes[0].kv.fleet().groups();
+        groups.iter().any(|group| group.type_name == "kv.shard.agent" && group.state == GroupState::Hibernating)
+    };
+    eventually("the shard hibernates", true, async || hibernates()).await;
+    sleep(Duration::from_secs(2)).await;
+    assert!(is_refused().await);
+
+    room(&app, "large").end().await.unwrap();
+    let ended = Instant::now();
+    eventually("commands are accepted", false, is_refused).await;
+    assert!(ended.elapsed() < Duration::from_secs(3), "{:?}", ended.elapsed());
+    app.shutdown().await;
+    stop_all(nodes).await;
+}

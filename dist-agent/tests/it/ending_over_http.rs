@@ -1,0 +1,190 @@
+//! Tests with real nodes that agents can be ended, that keys expire, and that a full node makes all nodes refuse writes.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::support::{Client, Cluster, Response, run, until};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const EXPIRES: &str = "X-Expires-In-Ms";
+
+/// Runs `ctl`. Returns its exit code and its output.
+fn ctl(client: &Client, line: &str) -> (i32, String) {
+    let address = client.address.to_string();
+    run(&["ctl", "--http", &address].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn expect_ctl(client: &Client, line: &str, code: i32, text: &str) {
+    let (found, output) = ctl(client, line);
+    assert!(found == code && output.contains(text), "{line}: exit code {found}, {output}");
+}
+
+fn put_keyspace(client: &Client, name: &str, shards: u32) {
+    let (path, policy) =
+        (format!("/v1/keyspaces/{name}"), format!(r#"{{"min_shards": {shards}, "max_shards": {shards}}}"#));
+    client.send("PUT", &path, &[("X-Timeout-Ms", "30000")], Some(policy.as_bytes())).expect(201);
+}
+
+fn put_lock(client: &Client, key: &str, headers: &[(&str, &str)]) -> Response {
+    client.send("PUT", &format!("/v1/kv/locks/{key}"), headers, Some(b"n1"))
+}
+
+/// Returns the status of a read of the key.
+fn read_lock(client: &Client, key: &str) -> u16 {
+    client.get(&format!("/v1/kv/locks/{key}")).status
+}
+
+fn metric(client: &Client, name: &str) -> Option<u64> {
+    let page = String::from_utf8(client.get("/metrics").expect(200).body).unwrap();
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}
+
+#[test]
+fn an_agent_is_ended_and_a_backup_keeps_the_times_of_keys() {
+    let cluster = Cluster::start(1, true, &["--max-data", "1000000GiB"]);
+    let client = cluster.client(0);
+    put_keyspace(client, "locks", 1);
+    let began = Instant::now();
+    assert_eq!(put_lock(client, "short", &[(EXPIRES, "2000")]).expect(204).header(EXPIRES), Some("2000"));
+    expect_ctl(client, "put locks longer n1 --expires 5s", 0, "expires in 5s");
+    let stored = Instant::now();
+    assert_eq!(put_lock(client, "plain", &[]).expect(204).header(EXPIRES), None);
+    let file = cluster.directory().join("backup").display().to_string();
+    expect_ctl(client, &format!("backup {file}"), 0, "3 keys");
+    put_lock(client, "wrong", &[(EXPIRES, "999")]).expect_error(400, "invalid_request");
+    expect_ctl(client, "put locks wrong n1 --expires 999ms", 2, "from 1s to");
+
+    client.put_quota("q", "null");
+    for key in ["a", "a2", "b"] {
+        client.command(&format!("counter/{key}"), r#"{"add": 1}"#).expect(200);
+    }
+    let end = || client.send("DELETE", "/v1/agents/q/counter/a", &[("Idempotency-Key", "end-a")], None);
+    assert_eq!((end().status, end().status), (204, 204));
+    client.delete("/v1/agents/q/counter/a").expect_error(404, "agent_not_found");
+    client.delete("/v1/agents/none/counter/a").expect_error(404, "quota_not_found");
+    client.delete("/v1/agents/q/worker-state/a").expect_error(404, "unknown_module");
+    expect_ctl(client, "end q counter b", 0, "q/counter/b has ended");
+    expect_ctl(client, "end q counter b", 1, "agent_not_found");
+    assert_eq!(client.get("/v1/agents/q").json()["agents"], serde_json::json!([{"module": "counter", "key": "a2"}]));
+
+    until(TIMEOUT, "the first key expires", || (read_lock(client, "short") == 404).then_some(()));
+    client.delete("/v1/kv/locks/longer").expect(204);
+    client.delete("/v1/kv/locks/plain").expect(204);
+    for (flag, counts) in [("--check ", "restorable"), ("", "restored")] {
+        let (code, output) = ctl(client, &format!("--output json restore {flag}{file}"));
+        let answer: Value = serde_json::from_str(&output).unwrap();
+        let (keys, expired) = (answer[counts]["keys"].as_u64().unwrap(), answer["expired"].as_u64().unwrap());
+        // On a very slow machine, the second key may have expired, too.
+        let is_late = began.elapsed() > Duration::from_secs(5);
+        assert!(code == 0 && ((keys, expired) == (2, 1) || is_late), "{output}");
+    }
+    let late = stored + Duration::from_secs(5 + 2);
+    until(TIMEOUT, "the restored key expires", || {
+        let is_late = Instant::now() > late;
+        let is_gone = read_lock(client, "longer") == 404;
+        assert!(is_gone || !is_late, "the restore has extended the key's time");
+        is_gone.then_some(())
+    });
+    assert!(began.elapsed() >= Duration::from_secs(5), "the restored key has expired early");
+    assert_eq!((read_lock(client, "short"), read_lock(client, "plain")), (404, 200));
+
+    assert!(metric(client, "dist_agent_data_bytes").is_some_and(|bytes| bytes > 0));
+    if cfg!(target_os = "linux") {
+        assert!(metric(client, "dist_agent_memory_limit_bytes") > metric(client, "process_resident_memory_bytes"));
+        assert!(cluster.nodes[0].logged().contains("the limit does not protect it"));
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn keys_expire_although_their_leader_is_killed_and_a_full_node_stops_writes_until_it_has_room() {
+    let mut cluster = Cluster::start(3, false, &[]);
+    let killed = keys_expire_although_their_leader_is_killed(&mut cluster);
+    cluster.nodes[killed].set("DIST_AGENT_MAX_DATA", "2MiB");
+    cluster.nodes[killed].start();
+    cluster.nodes[killed].wait_until_ready();
+    assert_eq!(read_lock(cluster.client(killed), "printer"), 404);
+    a_full_node_stops_writes(&mut cluster, killed);
+}
+
+/// Returns the index of the killed node.
+fn keys_expire_although_their_leader_is_killed(cluster: &mut Cluster) -> usize {
+    let client = cluster.client(0).clone();
+    put_keyspace(&client, "locks", 1);
+    put_lock(&client, "kept", &[(EXPIRES, "1000")]).expect(204);
+    put_lock(&client, "kept", &[]).expect(204);
+    let group = client.get("/v1/keyspaces/locks/shards").json()["shards"][0]["group"].clone();
+    let leader = until(TIMEOUT, "the leader is known", || {
+        let groups = client.get("/v1/groups").json();
+        let found = groups["groups"].as_array().unwrap().iter().find(|row| row["name"] == group)?;
+        Some(found["leader"].as_str()?.strip_prefix('n')?.parse::<usize>().unwrap() - 1)
+    });
+    let lock = [(EXPIRES, "3000"), ("If-None-Match", "*"), ("Idempotency-Key", "lock-1")];
+    let began = Instant::now();
+    let etag = put_lock(&client, "printer", &lock).expect(204).header("ETag").map(str::to_owned);
+    let stored = Instant::now();
+    cluster.nodes[leader].kill();
+    let others = [cluster.client(leader + 1), cluster.client(leader + 2)];
+    until(TIMEOUT, "the key expires", || {
+        let is_late = stored.elapsed() > Duration::from_secs(6);
+        let found = others.map(|client| read_lock(client, "printer"));
+        assert!(!found.contains(&404) || began.elapsed() > Duration::from_millis(2_900), "the key expired early");
+        assert!(!found.contains(&200) || !is_late, "the key is still there after 6 s");
+        // Repeat the request all the time. If a repetition extended the time, the key would never expire.
+        let again = put_lock(others[0], "printer", &lock);
+        assert!(again.status >= 500 || (again.status, again.header("ETag")) == (204, etag.as_deref()), "{again:?}");
+        (found == [404, 404]).then_some(())
+    });
+    assert_eq!(read_lock(others[0], "kept"), 200, "a write without the header ends the expiry");
+    leader
+}
+
+/// `small` is the index of a node with a limit of 2 MiB.
+fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
+    let (client, name) = (cluster.client(small + 1).clone(), format!("n{}", small + 1));
+    let put = |key: &str, kibibytes: usize| client.put(&format!("/v1/kv/data/{key}"), vec![7; kibibytes << 10]);
+    let refusal = |client: &Client| {
+        let response = client.put("/v1/kv/data/probe", "");
+        (response.status == 429).then(|| response.expect_error(429, "overloaded").json()["message"].to_string())
+    };
+    let accepts = |client: &Client| (client.put("/v1/kv/data/probe", "").status == 204).then_some(());
+    // The node leads only some of these shards, so it is full only if it counts its followers, too.
+    put_keyspace(&client, "data", 6);
+    client.put_quota("q", "null");
+    client.command("counter/a", r#"{"add": 1}"#).expect(200);
+    for number in 0..19 {
+        put(&format!("k{number}"), 100).expect(204);
+    }
+    put("last", 300).expect(204);
+    for node in &cluster.nodes {
+        let message = until(TIMEOUT, "the node refuses writes", || refusal(&node.client));
+        assert!(message.contains(&format!("{name} is full")) && message.contains("--max-data is 2.0 MiB"), "{message}");
+        node.client.command("counter/a", r#"{"add": 1}"#).expect_error(429, "overloaded");
+        node.client.query("counter/a", r#""get""#).expect(200);
+        node.client.get("/v1/kv/data/k0").expect(200);
+    }
+    let block = client.get("/v1/backup").expect(200).body;
+    client.post("/v1/restore", &block).expect_error(429, "overloaded");
+    client.post("/v1/restore?check=true", &block).expect(200);
+    let health = client.get("/v1/health").json();
+    let is_it = |problem: &Value| problem["code"] == "data_full" && problem["subject"] == *name;
+    assert!(health["problems"].as_array().unwrap().iter().any(is_it), "{health}");
+    expect_ctl(&client, "status", 0, &format!("{name} is full"));
+    client.delete("/v1/agents/q/counter/a").expect(204);
+
+    client.delete("/v1/kv/data/last").expect(204);
+    until(TIMEOUT, "the node is still full at 93 %", || {
+        refusal(&client).unwrap().contains("has 1.9 MiB").then_some(())
+    });
+    client.delete("/v1/kv/data/k0").expect(204);
+    until(Duration::from_secs(3), "all nodes accept writes", || {
+        cluster.nodes.iter().try_for_each(|node| accepts(&node.client))
+    });
+
+    put("last", 300).expect(204);
+    until(TIMEOUT, "the node is full again", || refusal(&client));
+    cluster.nodes[small].kill();
+    until(TIMEOUT, "an unreachable node does not count", || accepts(&client));
+}
