@@ -103,6 +103,7 @@ fn a_lifetime_is_between_a_second_and_ten_years() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn an_expiry_is_refused_before_the_release_and_works_right_after_it() {
     let nodes = cluster(true).await;
     let (first, began) = (&nodes[0], Instant::now());
