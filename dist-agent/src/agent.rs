@@ -261,8 +261,9 @@ impl<S, R> Outcome<S, R> {
     /// Keeps the state, and does not count the command as run. Its idempotency key is not remembered, so the caller can
     /// send the same request again later. Use this for a "not now", such as a limit that is reached.
     ///
-    /// A refusal cannot have effects or set the timer, and hooks are not called for it. A command from another agent is
-    /// never sent again, so its refusal counts as [`Outcome::keep`].
+    /// A refusal cannot have effects or set the timer. It counts as [`Outcome::keep`] if the command is never sent again
+    /// under its key: if it comes from another agent, or has the HTTP header `Idempotency-Refusals: keep`. It also counts
+    /// as `keep` while the cluster can be rolled back to a release of dist-agent without refusals.
     pub fn refuse(reply: R) -> Self {
         Self { next: StateChange::Refuse, reply, on_tick: OnTick::Keep, effects: Vec::new() }
     }

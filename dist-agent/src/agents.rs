@@ -75,7 +75,7 @@ use crate::agents::request_counts::{RequestCounts, RequestKind};
 use crate::agents::shard_concurrency::ShardQueues;
 use crate::agents::usage_reporter::QuotaReporter;
 use crate::config::AgentsConfig;
-use crate::error::{ASK_ANOTHER_NODE, AgentError, COMMAND_TOKENS, IdempotencyKey};
+use crate::error::{ASK_ANOTHER_NODE, AgentError, COMMAND_TOKENS, IdempotencyKey, UNKNOWN_ROOM_WAIT};
 use crate::id::{AgentId, IdError};
 use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
@@ -212,6 +212,7 @@ impl Agents {
 
     pub(crate) async fn on_node(kv: Kv, registry: Arc<Registry>, config: AgentsConfig, owner: NodeOwner) -> Self {
         registry.store_types();
+        registry.use_clock(kv.fleet().store().clock().clone());
         make_quota_group(kv.fleet(), &config).await;
         let keyspace = make_keyspace(&kv, &config).await;
         let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME));
@@ -679,14 +680,8 @@ impl From<KvError> for AgentError {
             KvError::Unknown(why) => why.into(),
             KvError::Failed(reason) => Self::AgentFailed { reason },
             KvError::InvalidKey { bytes } => Self::Id(IdError::Key { bytes }),
-            KvError::TooManyClients => Self::Overloaded { reason, retry_after: TOO_MANY_CLIENTS_RETRY_AFTER },
+            KvError::TooManyClients => Self::Overloaded { reason, retry_after: UNKNOWN_ROOM_WAIT },
             _ => Self::NotHappened { reason },
         }
     }
 }
-
-/// To detect retries, an agent keeps a record for each client name that appears in idempotency keys. When the agent has
-/// the maximum number of records, it refuses new client names, and this retry delay is suggested to the caller. Each
-/// record expires after a time that its client has chosen. This process does not know when the next record expires, so
-/// the delay is a constant.
-const TOO_MANY_CLIENTS_RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_kv::limits::{MAX_REQUEST_NAME_BYTES, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use raft_kv::request::CommandRequest;
-use raft_kv::{KeyedValue, TEXT, is_request_name};
+use raft_kv::{KeyedValue, Keyspace, KvError, TEXT, is_request_name};
 
 use crate::config::ConfigError;
 use crate::id::{AgentId, IdError};
@@ -32,6 +32,10 @@ pub(crate) const SEND_AGAIN: &str = "then send it again";
 /// request as done.
 pub(crate) const REPLY_GONE: &str =
     "the request ran, and its reply is too large to send or is no longer kept: read the state to see the result";
+
+/// The retry delay that is suggested if an agent has no room for another idempotency key, and the time until it has room
+/// is not known.
+pub(crate) const UNKNOWN_ROOM_WAIT: Duration = Duration::from_secs(60);
 
 /// The error of a request to an agent, or of a request that reads or changes quotas.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -178,6 +182,8 @@ pub struct IdempotencyKey {
     name: String,
     serial: u64,
     keep: Duration,
+    /// Whether a refusal (`Outcome::refuse`) is remembered under this key, like any other reply.
+    pub(crate) keeps_refusals: bool,
 }
 
 /// The error for a text that is not a valid idempotency key.
@@ -203,7 +209,7 @@ impl IdempotencyKey {
         if client.is_empty() || client.len() > MAX_CLIENT_BYTES || !client.bytes().all(allowed) {
             return Err(IdempotencyKeyError::of(&format!("{client}:{serial}")));
         }
-        Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR })
+        Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR, keeps_refusals: false })
     }
 
     /// Sets how long an agent remembers the request: 1 minute to 24 hours, measured on the cluster's clock (log time).
@@ -230,6 +236,21 @@ impl IdempotencyKey {
     pub(crate) fn name<K: KeyedValue>(&self, request: CommandRequest<K>, fingerprint: u64) -> CommandRequest<K> {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
+
+    /// Returns the error for a request that `key` has refused because it has no room for this idempotency key. Asks the
+    /// key's shard when it will have room.
+    pub(crate) fn no_room<K: KeyedValue>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = AgentError> + use<K> {
+        let wait = keyspace.time_until_room(key, &self.name, self.serial).timeout(timeout);
+        async move {
+            let retry_after = wait.await.unwrap_or(UNKNOWN_ROOM_WAIT).max(Duration::from_millis(1));
+            AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after }
+        }
+    }
 }
 
 impl std::str::FromStr for IdempotencyKey {
@@ -242,7 +263,7 @@ impl std::str::FromStr for IdempotencyKey {
         // The first release of dist-agent accepts only keys with a serial, so the Python and TypeScript clients send
         // `order-4711` as `order-4711:0`. Treat both spellings as the same key.
         let numbered = numbered.or_else(|| Self::new(given, 0).ok());
-        let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR };
+        let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR, keeps_refusals: false };
         numbered.or_else(|| is_request_name(given).then(text)).ok_or_else(|| IdempotencyKeyError::of(given))
     }
 }

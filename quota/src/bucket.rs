@@ -83,9 +83,10 @@ impl Rate {
 pub struct Bucket {
     /// The rate that was last passed to `new` or `take`. Tokens accrue at this rate from `updated` on.
     rate: Rate,
-    /// The tokens that are missing from a full bucket. The meter's time 0 is `updated`.
-    meter: Meter,
-    /// When `meter` was last brought up to date. This time never decreases.
+    /// The tokens that are missing from a full bucket. These are the [parts](Meter::parts) of a meter whose time 0 is
+    /// `updated`. A whole meter would be larger, and a limiter may have a million buckets.
+    missing: (u64, u64),
+    /// When `missing` was last brought up to date. This time never decreases.
     updated: Instant,
 }
 
@@ -93,7 +94,7 @@ impl Bucket {
     /// Creates a full bucket.
     #[must_use]
     pub fn new(rate: Rate, now: Instant) -> Bucket {
-        Bucket { rate, meter: Meter::default(), updated: now }
+        Bucket { rate, missing: (0, 0), updated: now }
     }
 
     /// Takes `tokens` from the bucket, or takes nothing if the bucket has too few. Each call may pass a different
@@ -109,26 +110,27 @@ impl Bucket {
         if tokens > rate.max_tokens {
             return Err(TakeError::MoreThanMax { asked: tokens, max_tokens: rate.max_tokens });
         }
-        self.advance(now);
-        self.change_rate(rate);
-        match self.meter.available_at(rate.rule(), tokens.into()).unwrap_or(u64::MAX) {
-            0 => {
-                self.meter.charge(tokens.into());
-                Ok(())
-            }
-            wait => {
-                let retry_after = Duration::from_nanos(wait) + self.updated.saturating_duration_since(now);
-                Err(TakeError::Wait { retry_after })
-            }
+        let mut meter = self.meter_at(now);
+        if rate != self.rate {
+            // Keep the tokens that are left, up to the new maximum.
+            meter.change_rule(self.rate.rule(), rate.rule(), 0);
+            let (used, fraction) = meter.parts();
+            let left = u64::from(self.rate.max_tokens) - used;
+            meter = Meter::from_parts((u64::from(rate.max_tokens).saturating_sub(left), fraction));
+        }
+        let wait = meter.available_at(rate.rule(), tokens.into()).unwrap_or(u64::MAX);
+        meter.charge(rate.rule(), if wait == 0 { tokens.into() } else { 0 });
+        *self = Bucket { rate, missing: meter.parts(), updated: self.updated.max(now) };
+        match Duration::from_nanos(wait) {
+            Duration::ZERO => Ok(()),
+            wait => Err(TakeError::Wait { retry_after: wait + self.updated.saturating_duration_since(now) }),
         }
     }
 
     /// How many whole tokens the bucket holds at `now`.
     #[must_use]
     pub fn tokens(&self, now: Instant) -> u32 {
-        let mut copy = *self;
-        copy.advance(now);
-        u32::try_from(copy.meter.left(copy.rate.rule())).unwrap_or(0)
+        u32::try_from(self.meter_at(now).left(self.rate.rule())).unwrap_or(0)
     }
 
     /// The rate that was last passed to [`Bucket::new`] or [`Bucket::take`].
@@ -143,19 +145,12 @@ impl Bucket {
         self.updated
     }
 
-    /// Adds the tokens for the time since `updated`.
-    fn advance(&mut self, now: Instant) {
-        self.meter.advance(self.rate.rule(), nanos(now.saturating_duration_since(self.updated)));
-        self.meter.restart_clock();
-        self.updated = self.updated.max(now);
-    }
-
-    /// Applies a new rate. The number of tokens stays the same, up to the new maximum.
-    fn change_rate(&mut self, rate: Rate) {
-        if rate != self.rate {
-            self.meter.keep_left(self.rate.rule(), rate.rule());
-            self.rate = rate;
-        }
+    /// Returns a meter that has the tokens for the time since `updated`. The meter's time 0 is `now`.
+    #[inline]
+    fn meter_at(&self, now: Instant) -> Meter {
+        let mut meter = Meter::from_parts(self.missing);
+        meter.advance(self.rate.rule(), nanos(now.saturating_duration_since(self.updated)));
+        Meter::from_parts(meter.parts())
     }
 }
 

@@ -54,6 +54,8 @@ pub struct Meter {
     /// With a steady refill, the part of the next unit that has come back, in multiples of `1 / every`.
     fraction: u64,
     added: u64,
+    /// The added units that are in use. They count in both `used` and `added`, until a refill removes them from both.
+    spent: u64,
     /// The latest time that was passed to `advance`. While a window is open, the time at which it began.
     since: u64,
 }
@@ -65,7 +67,7 @@ impl Meter {
         self.used
     }
 
-    /// The number of units that [`Meter::add`] has added, minus those that a refill has found spent.
+    /// The number of units that [`Meter::add`] has added. Each refill subtracts those that have been used.
     #[must_use]
     pub fn added(&self) -> u64 {
         self.added
@@ -83,7 +85,7 @@ impl Meter {
         let now = now.max(self.since);
         match (rule.refill, self.resets_at(rule)) {
             (Refill::Steady { units, every }, _) => {
-                self.spend_added(rule);
+                self.remove_spent();
                 let parts = u128::from(now - self.since) * u128::from(units) + u128::from(self.fraction);
                 let every = u128::from(every.get());
                 if parts >= u128::from(self.used) * every {
@@ -95,7 +97,7 @@ impl Meter {
                 }
             }
             (_, Some(end)) if end <= now => {
-                self.spend_added(rule);
+                self.remove_spent();
                 self.used = 0;
             }
             (Refill::Window(_), Some(_)) => return,
@@ -105,17 +107,19 @@ impl Meter {
     }
 
     /// Counts `units` as used, even if fewer are left.
-    pub fn charge(&mut self, units: u64) {
+    pub fn charge(&mut self, rule: Rule, units: u64) {
         self.used = self.used.saturating_add(units);
+        self.spend_added(rule, units);
     }
 
     /// Adds units on top of the limit. They are spent after the limit's own units, and a refill does not remove them.
-    pub fn add(&mut self, units: u64) {
+    pub fn add(&mut self, rule: Rule, units: u64) {
         self.added = self.added.saturating_add(units);
+        self.spend_added(rule, units);
     }
 
     /// Takes back up to `units` of a charge that was made at the time `charged_at`, and returns how many. Takes back
-    /// nothing if a refill may have brought these units back already.
+    /// nothing if a refill may have brought these units back already. `rule` must have been in force since then.
     pub fn refund(&mut self, rule: Rule, units: u64, charged_at: u64) -> u64 {
         let is_counted = match rule.refill {
             Refill::Never => true,
@@ -124,6 +128,7 @@ impl Meter {
             Refill::Calendar(period) => self.since < period.end(charged_at),
         };
         let refunded = if is_counted { units.min(self.used) } else { 0 };
+        self.spent -= refunded.saturating_sub(self.excess(rule)).min(self.spent);
         self.used -= refunded;
         refunded
     }
@@ -150,7 +155,7 @@ impl Meter {
     pub fn available_at(&self, rule: Rule, units: u64) -> Option<u64> {
         let Ok(missing @ 1..) = u128::try_from(i128::from(units) - self.left(rule)) else { return Some(self.since) };
         let mut refilled = *self;
-        refilled.spend_added(rule);
+        refilled.remove_spent();
         if units > rule.units.saturating_add(refilled.added) {
             return None;
         }
@@ -171,22 +176,29 @@ impl Meter {
         }
     }
 
-    /// Makes the latest time that was passed to `advance` the time 0.
-    pub(crate) fn restart_clock(&mut self) {
-        self.since = 0;
+    /// Creates a meter without added units, at the time 0.
+    pub(crate) fn from_parts((used, fraction): (u64, u64)) -> Self {
+        Self { used, fraction: if used == 0 { 0 } else { fraction }, ..Self::default() }
     }
 
-    /// Like [`Meter::change_rule`], but keeps the units that are left instead of those that are used.
-    pub(crate) fn keep_left(&mut self, old: Rule, new: Rule) {
-        self.change_rule(old, new, self.since);
-        self.used = new.units.saturating_sub(old.units.saturating_sub(self.used));
-        self.spend_added(new);
+    /// The inverse of [`Meter::from_parts`].
+    pub(crate) fn parts(&self) -> (u64, u64) {
+        (self.used, self.fraction)
     }
 
-    /// Pays for the use above the limit with added units. Without this step, a refill would bring added units back.
-    fn spend_added(&mut self, rule: Rule) {
-        let spent = self.used.saturating_sub(rule.units).min(self.added);
-        (self.used, self.added) = (self.used - spent, self.added - spent);
+    /// Returns the use above the limit that added units have not paid for.
+    fn excess(&self, rule: Rule) -> u64 {
+        (self.used - self.spent).saturating_sub(rule.units)
+    }
+
+    /// Pays for up to `most` units of the excess with added units.
+    fn spend_added(&mut self, rule: Rule, most: u64) {
+        self.spent += self.excess(rule).min(most).min(self.added - self.spent);
+    }
+
+    /// Prepares a refill, which must not bring added units back.
+    fn remove_spent(&mut self) {
+        (self.used, self.added, self.spent) = (self.used - self.spent, self.added - self.spent, 0);
         if self.used == 0 {
             self.fraction = 0;
         }
@@ -212,7 +224,7 @@ mod tests {
     fn charged(rule: Rule, units: u64, now: u64) -> Meter {
         let mut meter = Meter::default();
         meter.advance(rule, now);
-        meter.charge(units);
+        meter.charge(rule, units);
         meter
     }
 
@@ -227,7 +239,7 @@ mod tests {
         for rule in [steady(7, 1_000), steady(7, 3), window(7, 1_000), daily] {
             for (used, added, asked) in [(7, 0, 1), (7, 0, 7), (30, 0, 2), (9, 3, 8), (5, 3, 10)] {
                 let mut meter = charged(rule, used, 500);
-                meter.add(added);
+                meter.add(rule, added);
                 let at = meter.available_at(rule, asked).unwrap();
                 assert!(left_at(meter, rule, at - 1) < asked.into(), "{rule:?} {used} {added} {asked}");
                 assert!(left_at(meter, rule, at) >= asked.into(), "{rule:?} {used} {added} {asked}");
@@ -252,9 +264,21 @@ mod tests {
         for rule in [steady(10, DAY), window(10, DAY), Rule::new(10, Refill::Calendar(Period::Day))] {
             for (used, left) in [(4, 15), (12, 13), (40, 10)] {
                 let mut meter = charged(rule, used, 0);
-                meter.add(5);
+                meter.add(rule, 5);
                 assert_eq!(left_at(meter, rule, 9 * DAY), left, "{rule:?} {used}");
             }
+        }
+    }
+
+    #[test]
+    fn a_new_rule_neither_revives_nor_destroys_added_units() {
+        let daily = |units| Rule::new(units, Refill::Calendar(Period::Day));
+        for (old, used, new, left) in [(Rule::new(0, Refill::Never), 7, daily(10), 13), (daily(10), 9, daily(1), 11)] {
+            let mut meter = charged(old, 0, 0);
+            meter.add(old, 10);
+            meter.charge(old, used);
+            meter.change_rule(old, new, 1);
+            assert_eq!(left_at(meter, new, DAY), left, "{old:?}");
         }
     }
 
@@ -263,7 +287,7 @@ mod tests {
         let refund = |rule, now| {
             let mut meter = charged(rule, 5, 100);
             meter.advance(rule, now);
-            meter.charge(5);
+            meter.charge(rule, 5);
             meter.refund(rule, 3, 100)
         };
         assert_eq!(refund(Rule::new(10, Refill::Never), 9 * DAY), 3);
@@ -277,9 +301,9 @@ mod tests {
     fn the_largest_numbers_do_not_overflow() {
         for rule in [steady(u64::MAX, 1), steady(u64::MAX, u64::MAX), steady(1, u64::MAX), window(u64::MAX, u64::MAX)] {
             let mut meter = charged(rule, u64::MAX, 1);
-            meter.charge(1);
+            meter.charge(rule, 1);
             assert!(meter.available_at(rule, 1).is_some());
-            meter.add(u64::MAX);
+            meter.add(rule, u64::MAX);
             meter.advance(rule, u64::MAX);
             assert!(meter.left(rule) > 0);
         }

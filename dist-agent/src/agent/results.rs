@@ -116,11 +116,13 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
-    // Count a refusal as run in two cases. A command with an origin is never sent again on purpose, so a delayed copy of
+    // A refusal counts as `Keep` in two cases. A command with an origin is never sent again on purpose, so a delayed copy of
     // it must not run later. And replicas with an earlier release of dist-agent remember every command.
     if handled.next == StateChange::Refuse {
-        let ran = command.origin.is_some() || written_version(context) < REFUSES_SINCE;
-        return Outcome { ran, ..Outcome::keep(AgentReply::Ran { reply: handled.reply, activated: false }) };
+        if command.origin.is_none() && written_version(context) >= REFUSES_SINCE {
+            return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });
+        }
+        handled.next = StateChange::Keep;
     }
     if let Some(reason) = too_large(context, known.and_then(AgentCell::stored), &handled) {
         return Outcome::keep(AgentReply::Failed(reason));

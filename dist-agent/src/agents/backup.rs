@@ -73,6 +73,8 @@ impl Agents {
         if known == 0 {
             return Err(self.inner.unknown_module(id));
         }
+        let forms = self.inner.registry.module(id.module()).map_or(0, |module| module.forms());
+        published.check_forms(forms, &format!("the module {:?}", id.module()))?;
         let Some(state) = cell.stored() else { return Ok(()) };
         if found > known {
             return Err(malformed(format!(

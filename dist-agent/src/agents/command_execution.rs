@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use raft_kv::{HashRange, KvError, fingerprint};
-use rafted_value::{Backoff, UnknownOutcome};
+use rafted_value::{Backoff, Forms, UnknownOutcome};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
@@ -141,6 +141,13 @@ impl<'a> CommandExecution<'a> {
 
     async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
         self.convert_for_all_nodes()?;
+        let forms = self.module.forms();
+        if forms > Forms::FIRST && !self.agents.nodes.published().writes_forms(forms) {
+            let feature = format!("the module {:?}", self.id.module());
+            // Box the future, because every command would otherwise have to carry its size.
+            Box::pin(self.agents.nodes.require_forms(forms, &feature, self.left())).await?;
+            self.timeout = self.left();
+        }
         let mut given = None;
         // The error to return if the deadline passes.
         let mut why = None;
@@ -253,12 +260,13 @@ impl<'a> CommandExecution<'a> {
     }
 
     async fn send(&self, incarnation: u64, range: HashRange, slot: Option<Slot>) -> Result<Attempt, AgentError> {
+        let is_final = self.key.as_ref().is_some_and(|key| key.keeps_refusals);
         let command = AgentCommand::User(UserCommand {
             incarnation,
             version: self.version,
             tick_millis: self.tick_millis,
             grant: slot.as_ref().map(|slot| *slot.grant()),
-            origin: self.effect.as_ref().map(|effect| effect.origin),
+            origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
             command: self.command.clone(),
         });
         let turn = match self.agents.queues.turn(range.lower(), self.id.quota(), self.deadline).await {
@@ -294,7 +302,7 @@ impl<'a> CommandExecution<'a> {
                 if !error.is_unknown() {
                     slot.into_iter().for_each(Slot::put_back);
                 }
-                return Err(refused(error, self.key.as_ref()));
+                return Err(refused(error, self.key.as_ref(), (self.agents, self.id), self.left()).await);
             }
         };
         let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
@@ -377,8 +385,14 @@ impl<'a> CommandExecution<'a> {
 }
 
 /// Converts the error of a command that was sent with the idempotency key `key`.
-pub(super) fn refused(error: KvError, key: Option<&IdempotencyKey>) -> AgentError {
+pub(super) async fn refused(
+    error: KvError,
+    key: Option<&IdempotencyKey>,
+    (agents, id): (&Inner, &AgentId),
+    timeout: Duration,
+) -> AgentError {
     match (error, key) {
+        (KvError::TooManyClients, Some(key)) => key.no_room(&agents.keyspace, id.as_stored(), timeout).await,
         (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
         (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
             AgentError::AlreadyDone { key: key.clone() }

@@ -60,7 +60,7 @@ impl Agents {
             // If the key still has a value, the quota was deleted during this request, and the value belongs to a new
             // quota with the same name.
             Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
-            Err(error) => Err(refused(error, key.as_ref())),
+            Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
         }
     }
 

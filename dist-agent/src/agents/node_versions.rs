@@ -149,7 +149,6 @@ impl Agents {
     }
 }
 
-#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only the node uses it"))]
 impl Nodes {
     /// Refuses a request that needs the data formats `forms`, unless the cluster writes them. `feature` names what
     /// needs them, such as "a key that expires". Unlike [`ClusterModules::check_forms`], this method does not refuse

@@ -3,7 +3,7 @@
 //! and a hold that ends changes in place. So the difference between two states, which goes into the log, is short.
 //!
 //! ```text
-//!   record:  stage (1) | time (8) | length of name (1) | number of shares (1) | name | shares
+//!   record:  stage (1) | time (8) | time of the charge (8) | length of name (1) | number of shares (1) | name | shares
 //!   share:   position of the limit in the budget (2) | units (8)
 //! ```
 //!
@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use super::messages::AtEnd;
 
-const HEAD_BYTES: usize = 11;
+const HEAD_BYTES: usize = 19;
 const SHARE_BYTES: usize = 10;
 
 /// The number of settled or released holds that a budget remembers at least.
@@ -65,8 +65,9 @@ pub(super) type Share = (usize, u64);
 pub(super) struct Record<'a> {
     start: usize,
     pub(super) stage: Stage,
-    /// When the hold ends, or has ended.
+    /// When the hold ends, has timed out, or was last settled.
     pub(super) time: u64,
+    charged_at: u64,
     pub(super) name: &'a [u8],
     shares: &'a [u8],
 }
@@ -77,8 +78,10 @@ pub(super) struct StoredHold {
     /// The bytes of the record that this hold replaces.
     place: Range<usize>,
     pub(super) stage: Stage,
-    /// When the hold ends, or has ended.
+    /// When the hold ends, has timed out, or was last settled.
     pub(super) time: u64,
+    /// When the hold was first charged.
+    pub(super) charged_at: u64,
     name: Vec<u8>,
     pub(super) shares: Vec<Share>,
 }
@@ -96,8 +99,15 @@ impl<'a> Record<'a> {
     }
 
     pub(super) fn copy(&self) -> StoredHold {
-        let Self { stage, time, name, .. } = *self;
-        StoredHold { place: self.place(), stage, time, name: name.to_vec(), shares: self.shares().collect() }
+        let Self { stage, time, charged_at, name, .. } = *self;
+        StoredHold {
+            place: self.place(),
+            stage,
+            time,
+            charged_at,
+            name: name.to_vec(),
+            shares: self.shares().collect(),
+        }
     }
 
     fn place(&self) -> Range<usize> {
@@ -110,6 +120,7 @@ impl StoredHold {
     fn write(&self, bytes: &mut Vec<u8>) {
         bytes.push(STAGES.iter().position(|stage| *stage == self.stage).unwrap_or_default() as u8);
         bytes.extend(self.time.to_le_bytes());
+        bytes.extend(self.charged_at.to_le_bytes());
         bytes.extend([self.name.len() as u8, self.shares.len() as u8]);
         bytes.extend(&self.name);
         for (limit, units) in &self.shares {
@@ -124,17 +135,12 @@ impl Holds {
         let mut rest = &self.records[..];
         std::iter::from_fn(move || {
             let start = self.records.len() - rest.len();
-            let (&[stage, time @ .., name_bytes, shares], tail) = rest.split_first_chunk::<HEAD_BYTES>()?;
+            let (&[stage, times @ .., name_bytes, shares], tail) = rest.split_first_chunk::<HEAD_BYTES>()?;
             let (name, tail) = tail.split_at_checked(name_bytes.into())?;
             let (shares, tail) = tail.split_at_checked(usize::from(shares) * SHARE_BYTES)?;
             rest = tail;
-            Some(Record {
-                start,
-                stage: *STAGES.get(usize::from(stage))?,
-                time: u64::from_le_bytes(time),
-                name,
-                shares,
-            })
+            let (stage, times) = (*STAGES.get(usize::from(stage))?, u128::from_le_bytes(times));
+            Some(Record { start, stage, time: times as u64, charged_at: (times >> 64) as u64, name, shares })
         })
     }
 
@@ -145,7 +151,7 @@ impl Holds {
     /// Returns a hold without shares, which [`Holds::store`] will append.
     pub(super) fn draft(&self, name: &str, stage: Stage, time: u64) -> StoredHold {
         let end = self.records.len();
-        StoredHold { place: end..end, stage, time, name: name.into(), shares: Vec::new() }
+        StoredHold { place: end..end, stage, time, charged_at: time, name: name.into(), shares: Vec::new() }
     }
 
     /// Stores a hold in its place. If this changes the length of the record, all other copies become invalid.

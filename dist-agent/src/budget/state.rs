@@ -36,6 +36,8 @@ rafted_value::messages! {
         name: String,
         limit: Limit,
         meter: Meter,
+        /// When `set` last changed how units come back. The meter cannot tell whether an earlier charge still counts.
+        changed_at: u64,
     }
 }
 
@@ -113,6 +115,19 @@ impl Account {
         self.meter.advance(self.limit.rule(), now);
         &mut self.meter
     }
+
+    fn charge(&mut self, units: u64, now: u64) {
+        let rule = self.limit.rule();
+        self.at(now).charge(rule, units);
+    }
+
+    /// Changes a charge that was made at the time `charged_at` from `before` to `units`. Returns the units that stay
+    /// charged, which are more than `units` if the difference may have come back already.
+    fn correct(&mut self, (before, charged_at): (u64, u64), units: u64, now: u64) -> u64 {
+        self.charge(units.saturating_sub(before), now);
+        let too_many = if charged_at >= self.changed_at { before.saturating_sub(units) } else { 0 };
+        units.max(before) - self.meter.refund(self.limit.rule(), too_many, charged_at)
+    }
 }
 
 impl Books {
@@ -132,9 +147,9 @@ impl Books {
         due.sort_by_key(|(hold, _)| hold.time);
         for (mut hold, at_end) in due {
             if at_end == AtEnd::Charge {
-                hold.shares.iter().for_each(|&(limit, units)| budget.limits[limit].at(hold.time).charge(units));
+                hold.shares.iter().for_each(|&(limit, units)| budget.limits[limit].charge(units, hold.time));
             }
-            hold.stage = Stage::TimedOut(at_end);
+            (hold.stage, hold.charged_at) = (Stage::TimedOut(at_end), hold.time);
             budget.holds.store(&hold);
         }
         Self { budget, now, held, open_holds }
@@ -150,7 +165,10 @@ impl Books {
             BudgetCommand::Release { hold } => self.release(&hold),
             BudgetCommand::Add(units) => {
                 let shares = self.shares(&units)?;
-                shares.iter().for_each(|&(limit, units)| self.meter(limit).add(units));
+                for &(limit, units) in &shares {
+                    let rule = self.budget.limits[limit].limit.rule();
+                    self.meter(limit).add(rule, units);
+                }
                 Ok(BudgetReply::Changed { left: self.left_of(&shares) })
             }
             BudgetCommand::Drop(names) => self.drop_limits(names),
@@ -164,6 +182,9 @@ impl Books {
             let position = self.position(&name)?;
             let account = &mut self.budget.limits[position];
             account.meter.change_rule(account.limit.rule(), limit.rule(), self.now);
+            if (Limit { units: limit.units, ..account.limit }) != limit {
+                account.changed_at = self.now;
+            }
             account.limit = limit;
             left.insert(name, self.left(position));
         }
@@ -175,7 +196,7 @@ impl Books {
         if let Some(refusal) = self.refusal(&shares)? {
             return Ok(refusal);
         }
-        shares.iter().for_each(|&(limit, units)| self.meter(limit).charge(units));
+        shares.iter().for_each(|&(limit, units)| self.budget.limits[limit].charge(units, self.now));
         Ok(BudgetReply::Taken { left: self.left_of(&shares) })
     }
 
@@ -207,7 +228,7 @@ impl Books {
     fn settle(&mut self, Settle { hold, units }: Settle) -> Result<BudgetReply, Invalid> {
         let used = self.shares(&units)?;
         let Some(name) = hold else {
-            used.iter().for_each(|&(limit, units)| self.meter(limit).charge(units));
+            used.iter().for_each(|&(limit, units)| self.budget.limits[limit].charge(units, self.now));
             return if used.is_empty() {
                 Err(Invalid::NoLimit)
             } else {
@@ -239,20 +260,17 @@ impl Books {
         let charged: BTreeMap<usize, u64> = match hold.stage {
             Stage::TimedOut(AtEnd::Charge) | Stage::Settled => hold.shares.iter().copied().collect(),
             Stage::Open(_) | Stage::TimedOut(AtEnd::Return) => {
-                hold.time = self.now;
+                hold.charged_at = self.now;
                 BTreeMap::new()
             }
         };
         if let Stage::Open(_) = hold.stage {
             hold.shares.iter().for_each(|&(limit, units)| self.held[limit] = self.held[limit].saturating_sub(units));
         }
-        (hold.stage, hold.shares) = (Stage::Settled, Vec::new());
+        (hold.stage, hold.time, hold.shares) = (Stage::Settled, self.now, Vec::new());
         for (limit, units) in total {
-            let (before, rule) = (charged.get(&limit).copied().unwrap_or(0), self.budget.limits[limit].limit.rule());
-            let meter = self.meter(limit);
-            meter.charge(units.saturating_sub(before));
-            let refunded = meter.refund(rule, before.saturating_sub(units), hold.time);
-            hold.shares.push((limit, units.max(before) - refunded));
+            let before = (charged.get(&limit).copied().unwrap_or(0), hold.charged_at);
+            hold.shares.push((limit, self.budget.limits[limit].correct(before, units, self.now)));
         }
         self.store(&hold)
     }
@@ -287,7 +305,7 @@ impl Books {
             if self.budget.limits.len() >= MAX_LIMITS {
                 return Err(Invalid::TooManyLimits);
             }
-            self.budget.limits.push(Account { name: name.clone(), limit, meter: Meter::default() });
+            self.budget.limits.push(Account { name: name.clone(), limit, meter: Meter::default(), changed_at: 0 });
             self.held.push(0);
         }
         Ok(())
@@ -329,7 +347,7 @@ impl Books {
             if i128::from(self.left(position)) >= i128::from(asked) {
                 continue;
             }
-            let Account { name, limit, meter } = &self.budget.limits[position];
+            let Account { name, limit, meter, .. } = &self.budget.limits[position];
             let most = limit.units.saturating_add(meter.added());
             // A limit of 0 units is a balance that `add` fills, so no amount is too large for it.
             if asked > most && limit.units > 0 {
@@ -363,7 +381,7 @@ impl Books {
             let next_end = ends.pop().filter(|Reverse((end, ..))| fits_at.is_none_or(|time| *end < time));
             let Some(Reverse((end, units, is_charged))) = next_end else { return fits_at };
             meter.advance(rule, end);
-            meter.charge(if is_charged { units } else { 0 });
+            meter.charge(rule, if is_charged { units } else { 0 });
             (held, now) = (held.saturating_sub(units), end);
         }
     }
@@ -395,7 +413,7 @@ impl Books {
         let count = self.held.len();
         let usage = |position| {
             let (left, held) = (self.left(position), self.held[position]);
-            let Account { ref name, limit, meter } = self.budget.limits[position];
+            let Account { ref name, limit, meter, .. } = self.budget.limits[position];
             let (used, added, resets_at_ms) = (meter.used(), meter.added(), meter.resets_at(limit.rule()));
             (name.clone(), Usage { limit, used, held, added, left, resets_at_ms })
         };

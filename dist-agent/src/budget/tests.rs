@@ -92,6 +92,17 @@ fn real_use_counts_in_full_and_once_after_the_hold_has_ended() {
 }
 
 #[test]
+fn a_charge_from_before_a_reset_is_not_refunded_after_the_limit_has_changed() {
+    let agents = agents();
+    let budget = budget_with(&agents, &[("a", Limit::resetting(100, Resets::Daily))]);
+    budget.command(settle("h", 100)).unwrap();
+    agents.pass(DAY);
+    budget_with(&agents, &[("a", Limit::resetting(100, Resets::Monthly))]).command(take(&[("a", 100)])).unwrap();
+    budget.command(settle("h", 0)).unwrap();
+    assert_eq!(left(&budget), [0]);
+}
+
+#[test]
 fn limits_that_a_command_brings_along_count_only_for_the_first_use() {
     let agents = agents();
     let budget = agents.agent::<Budget>("q", "b");
@@ -158,10 +169,14 @@ fn ended_holds_are_forgotten_and_open_holds_are_not() {
     for number in 0..20 * KEPT_SETTLED {
         agents.pass(SECOND);
         budget.command(settle(&format!("h{number}"), 1)).unwrap();
-        budget.command(settle(&format!("h{}", number.saturating_sub(KEPT_SETTLED - 1)), 1)).unwrap();
-        assert!(bytes() < 1_000, "{} bytes after {number} holds", bytes());
+        budget.command(settle(&format!("h{}", number.saturating_sub(KEPT_SETTLED / 2 - 1)), 1)).unwrap();
+        assert!(bytes() < 1_400, "{} bytes after {number} holds", bytes());
     }
-    budget.command(settle("late", 50)).unwrap();
+    for number in 0..2 * KEPT_SETTLED {
+        agents.pass(SECOND);
+        budget.command(settle("late", 50)).unwrap();
+        budget.command(settle(&format!("i{number}"), 0)).unwrap();
+    }
     let used = 20 * KEPT_SETTLED as i64 + 50;
     assert_eq!(left(&budget), [1_000_000 - 1 - used], "no repeated or late settle was charged twice");
     agents.pass(3 * DAY);
@@ -186,7 +201,7 @@ fn holds_are_listed_in_pages_and_few_of_them_stay_after_their_time() {
     assert_eq!(listed, names);
     agents.pass(MINUTE);
     budget.command(take(&[("a", 1)])).unwrap();
-    assert!(encode_to_vec(&budget.state().unwrap()).unwrap().len() < 26 * KEPT_TIMED_OUT);
+    assert!(encode_to_vec(&budget.state().unwrap()).unwrap().len() < 34 * KEPT_TIMED_OUT);
 }
 
 /// If this test fails, the stored format has changed, and the module needs a new version.

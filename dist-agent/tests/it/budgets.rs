@@ -9,17 +9,17 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::decided::stop_all;
-use crate::in_process::{Site, cluster, eventually, registry};
+use crate::in_process::{Site, cluster, registry};
 use crate::support::{Cluster, START, until};
 
-const BUDGET: &str = "default/budget/acme";
+const BUDGET: &str = "/v1/agents/default/budget/acme";
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
 fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     let cluster = Cluster::start(3, true, &[]);
     let send = |node: usize, headers: &[(&str, &str)], command: Value| {
-        let path = format!("/v1/agents/{BUDGET}/command");
+        let path = format!("{BUDGET}/command");
         cluster.client(node % 3).send("POST", &path, headers, Some(command.to_string().as_bytes()))
     };
     let reply =
@@ -56,12 +56,15 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     // A hold ends without a command, and a query sees that.
     let (began, reserve) = (Instant::now(), json!({"reserve": {"hold": "h", "units": {"credits": 1}, "for_ms": 300}}));
     assert_eq!(reply(0, &[], reserve), json!({"reserved": {"left": {"credits": 0}}}));
-    let usage = || cluster.client(1).query(BUDGET, "\"usage\"").expect(200).json()["answer"]["usage"]["credits"].take();
+    let usage = || {
+        cluster.client(1).post(&format!("{BUDGET}/query"), "\"usage\"").expect(200).json()["answer"]["usage"]["credits"]
+            .take()
+    };
     let free = json!({"limit": {"units": 5}, "used": 6, "held": 0, "added": 2, "left": 1, "resets_at_ms": null});
     until(START, "the hold ends", || (usage() == free).then_some(()));
     assert!(began.elapsed() >= Duration::from_millis(299));
     assert_eq!(reply(0, &[], json!({"extend": {"hold": "h", "for_ms": 9}})), json!({"ended": {"hold": "h"}}));
-    let holds = cluster.client(2).query(BUDGET, "\"holds\"").expect(200).json();
+    let holds = cluster.client(2).post(&format!("{BUDGET}/query"), "\"holds\"").expect(200).json();
     assert_eq!(holds["answer"], json!({"holds": {"holds": [], "next": null}}));
 
     for (command, expected) in [
@@ -98,7 +101,8 @@ async fn work_under_a_hold_is_charged_unless_it_fails() {
     reserve("dies").at_end(AtEnd::Charge).await.unwrap();
     let refused = reserve("too much").await;
     assert!(matches!(refused, Err(BudgetError::LimitReached { retry_after: None, .. })), "{refused:?}");
-    eventually("the hold is charged", Ok((230, 0)), used).await;
+    tokio::time::sleep(MINUTE).await;
+    assert_eq!(used().await, Ok((230, 0)));
     stop_all(nodes).await;
 }
 

@@ -569,10 +569,7 @@ impl<K: KeyedValue> Cell<K> {
         above.keys.restore(upper);
         below.requests.clients.restore(lower_clients);
         above.requests.clients.restore(upper_clients);
-        for (id, page) in self.requests.receipts.pages(None) {
-            let half = if id.hash() < at { &mut below } else { &mut above };
-            half.requests.receipts.put_page(id.clone(), page.clone());
-        }
+        (below.requests.receipts, above.requests.receipts) = self.requests.receipts.divide(at);
         (below, above)
     }
 }

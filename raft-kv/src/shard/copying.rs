@@ -152,18 +152,18 @@ impl<K: KeyedValue> Shard<K> {
             bytes = self.encoded(&keys, schema)?;
             was_halved = true;
         }
-        let has_receipts = match round {
+        let has_receipts = || match round {
             0 => self.cells.receipt_pages(range, None).next().is_some(),
             _ => !self.round.receipts.is_empty(),
         };
-        let after_keys = if has_receipts { Cursor::Receipts(None) } else { after_receipts(is_last) };
+        let after_keys = || if has_receipts() { Cursor::Receipts(None) } else { after_receipts(is_last) };
         let Some(last) = keys.last().map(|key| key.as_str().to_owned()) else {
-            return Ok(ChunkContent { keys: Vec::new(), fragment: None, to: after_keys });
+            return Ok(ChunkContent { keys: Vec::new(), fragment: None, to: after_keys() });
         };
         if bytes.len() > MAX_BYTES_PER_CHUNK {
             return Ok(fragment(last, &bytes, 0, fingerprint(&bytes)));
         }
-        let to = if is_full || is_cut || was_halved { Cursor::Key(last) } else { after_keys };
+        let to = if is_full || is_cut || was_halved { Cursor::Key(last) } else { after_keys() };
         Ok(ChunkContent { keys: bytes, fragment: None, to })
     }
 

@@ -68,7 +68,8 @@ pub const TEXT: char = '=';
 pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
-/// is dropped.
+/// is dropped. Requests without a serial number have a separate limit of this size, with two exceptions: their replies
+/// of up to 256 bytes are always kept, and so is at least 128 bytes per request of their larger replies.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
 /// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for a shorter time.

@@ -334,8 +334,7 @@ rafted_value::messages! {
         /// be encoded. An export fails during an upgrade if, after a rollback, the older program would be unable to
         /// read the moving keys.
         Unreadable(String),
-        /// The keys of a hash range, and for each of them its deadline in milliseconds of log time. The box keeps this
-        /// enum at the size that older programs expect.
+        /// The keys of a hash range, and for each of them its deadline in milliseconds of log time.
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
         /// The answer to [`ShardQuery::Room`].
         Room {

@@ -5,8 +5,8 @@
 //!   receipt:  hash of the name (16) | fingerprint (8) | version (8) | time (6) | kind and length (2) | reply
 //! ```
 //!
-//! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. It has
-//! the hashes from its own lower bound up to that of the key's next page. A request reads and rewrites only one page,
+//! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each
+//! page covers a range of the names' hashes, which ends where the next page begins. A request reads and rewrites only one page,
 //! so its cost does not depend on the number of receipts. Snapshots and moves also work page by page.
 
 use std::sync::Arc;
@@ -26,8 +26,10 @@ pub const MAX_REQUEST_NAMES_PER_KEY: usize = 5_000_000;
 /// A page with more receipts than this is divided.
 const MAX_PAGE_RECEIPTS: usize = 64;
 
-/// A page keeps replies up to its share of [`MAX_KEPT_BYTES_PER_KEY`], but at least up to this size. So a key keeps all
-/// replies of up to 128 bytes, however many it has.
+/// A reply of up to this size is kept as long as its receipt.
+const SMALL_REPLY_BYTES: usize = 256;
+
+/// A page keeps larger replies up to its share of [`MAX_KEPT_BYTES_PER_KEY`], but at least up to this total size.
 const MIN_PAGE_REPLY_BYTES: u64 = 2 * MAX_KEPT_REPLY_BYTES as u64;
 
 /// The memory that a page needs in addition to its receipts: its entries in the maps, and its allocation.
@@ -149,6 +151,10 @@ impl<'a> Receipt<'a> {
         bytes.extend(Self::encode(self.name(), self.fingerprint(), self.time(), &KeptReply::Gone));
     }
 
+    fn large_reply_bytes(self) -> u64 {
+        if self.reply.len() > SMALL_REPLY_BYTES { self.reply.len() as u64 } else { 0 }
+    }
+
     fn kind(self) -> u16 {
         (self.word(4) >> 48) as u16
     }
@@ -224,15 +230,28 @@ impl Receipts {
     }
 
     /// Stores a page that [`Receipts::pages`] has returned, or removes the page if `bytes` is empty.
-    pub(super) fn put_page(&mut self, mut id: PageId, bytes: Arc<[u8]>) {
+    pub(super) fn put_page(&mut self, id: PageId, bytes: Arc<[u8]>) {
+        let oldest = Receipt::all(&bytes).map(Receipt::time).min();
+        self.put(id, oldest.map(|oldest| Page { count: Receipt::all(&bytes).count(), oldest, bytes }));
+    }
+
+    /// Returns the receipts of the keys whose hashes are below `at`, and the rest.
+    pub(super) fn divide(&self, at: KeyHash) -> (Self, Self) {
+        let (mut below, mut above) = (Self::default(), Self::default());
+        for (id, page) in &self.pages {
+            if id.hash < at { &mut below } else { &mut above }.put(id.clone(), Some(page.clone()));
+        }
+        (below, above)
+    }
+
+    fn put(&mut self, mut id: PageId, page: Option<Page>) {
         // Share the key's text with the key's other pages.
         let known = self.counts.get_key_value(id.key.as_str()).map(|(key, count)| (key.clone(), *count));
         let mut count;
         (id.key, count) = known.unwrap_or((id.key, 0));
-        let oldest = Receipt::all(&bytes).map(Receipt::time).min();
-        let old = match oldest {
-            Some(oldest) => {
-                let page = Page { count: Receipt::all(&bytes).count(), oldest, bytes };
+        let oldest = page.as_ref().map(|page| page.oldest);
+        let old = match page {
+            Some(page) => {
                 count += page.count;
                 self.memory_bytes += page.memory_bytes();
                 self.pages.insert(id.clone(), page)
@@ -269,12 +288,12 @@ impl Receipts {
             let upper: Vec<_> = receipts.extract_if(.., |receipt| receipt.name() >= middle).collect();
             self.write(PageId { lower: middle, ..id.clone() }, &upper, u64::MAX);
         }
-        let reply_bytes: u64 = receipts.iter().map(|receipt| receipt.reply.len() as u64).sum();
+        let reply_bytes: u64 = receipts.iter().map(|receipt| receipt.large_reply_bytes()).sum();
         let allowed = if reply_bytes > MIN_PAGE_REPLY_BYTES { self.allowed_reply_bytes(&id) } else { u64::MAX };
         self.write(id, &receipts, allowed);
     }
 
-    /// Returns the total size of the replies that a page may keep. It is proportional to the page's range of hashes.
+    /// Returns the total size of the large replies that a page may keep. It is proportional to the page's range of hashes.
     fn allowed_reply_bytes(&self, id: &PageId) -> u64 {
         let next = self.pages.get_next(&PageId { lower: id.lower.saturating_add(1), ..id.clone() });
         let upper = next.filter(|(next, _)| next.key == id.key).map_or(NameHash::MAX, |(next, _)| next.lower);
@@ -282,13 +301,13 @@ impl Receipts {
         ((share >> 64) as u64).max(MIN_PAGE_REPLY_BYTES)
     }
 
-    /// Replaces a page. Drops the oldest replies until the others have at most `allowed_reply_bytes`.
+    /// Replaces a page. Drops its oldest large replies until the others have at most `allowed_reply_bytes`.
     fn write(&mut self, id: PageId, receipts: &[Receipt<'_>], allowed_reply_bytes: u64) {
-        let mut reply_bytes: usize = receipts.iter().map(|receipt| receipt.reply.len()).sum();
-        let mut bytes = Vec::with_capacity(receipts.len() * HEAD_BYTES + reply_bytes);
+        let mut reply_bytes: u64 = receipts.iter().map(|receipt| receipt.large_reply_bytes()).sum();
+        let mut bytes = Vec::with_capacity(receipts.iter().map(|receipt| HEAD_BYTES + receipt.reply.len()).sum());
         for receipt in receipts {
-            if reply_bytes as u64 > allowed_reply_bytes && !receipt.reply.is_empty() {
-                reply_bytes -= receipt.reply.len();
+            if reply_bytes > allowed_reply_bytes && receipt.large_reply_bytes() > 0 {
+                reply_bytes -= receipt.large_reply_bytes();
                 receipt.write_without_reply(&mut bytes);
             } else {
                 receipt.write(&mut bytes);

@@ -154,7 +154,7 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     const ORDERS: u32 = 12_000;
     let restored =
         |shard: &Shard<List>| rafted_value::decode::<Shard<List>>(&rafted_value::encode(shard).unwrap()).unwrap();
-    let key_of = |number: u32| if number % 8 == 0 { key(number) } else { "hot".to_owned() };
+    let key_of = |number: u32| if number.is_multiple_of(8) { key(number) } else { "hot".to_owned() };
     let (mut source, mut target) = (Shard::default(), Shard::default());
     source.command_in(&at(1), ShardCommand::Take(Step::Serve { id: ID, range: HashRange::ALL }));
     (0..ORDERS).for_each(|number| assert!(order(&mut source, &key_of(number), number)));
@@ -188,4 +188,19 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     assert!(target.memory_bytes() > 40 * u64::from(next));
     (0..5).for_each(|_| drop(target.command_in(&later, ShardCommand::Tick { limit: 1 })));
     assert_eq!(target.memory_bytes(), 0, "ticks remove the expired names");
+}
+
+/// If this test fails, the stored format of receipts has changed, and shards need a new format version.
+#[test]
+fn receipts_are_stored_as_in_format_6() {
+    let mut shard = Shard::<List>::default();
+    shard.command_in(&at(1), ShardCommand::Take(Step::Serve { id: ID, range: HashRange::ALL }));
+    order(&mut shard, "k", 1);
+    shard.command_in(
+        &at(10),
+        ShardCommand::Take(Step::Send { transfer: Transfer { workflow: 3, range: HashRange::ALL } }),
+    );
+    order(&mut shard, "k", 2);
+    let hex: String = rafted_value::encode(&shard).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
+    expect_test::expect_file!["receipts_format_6.txt"].assert_eq(&hex);
 }

@@ -27,8 +27,11 @@ struct Model {
 #[derive(Debug, Clone)]
 struct ModelLimit {
     limit: Limit,
+    /// The use of the limit's own units.
     used_parts: i64,
+    /// The added units that are left, and those that were spent since the last refill.
     added: i64,
+    spent: i64,
     /// The start of the window, or the time of the last reset.
     began: u64,
 }
@@ -53,20 +56,33 @@ impl ModelLimit {
         self.limit.every_ms.is_some() && self.limit.window.is_none()
     }
 
-    fn spend_added(&mut self) {
-        let spent = (self.used() - self.limit.units as i64).clamp(0, self.added);
-        (self.used_parts, self.added) = ((self.used_parts - spent * PARTS).max(0), self.added - spent);
+    fn excess(&self) -> i64 {
+        (self.used() - self.limit.units as i64).max(0)
+    }
+
+    fn spend_added(&mut self, most: u64) {
+        let spent = self.excess().min(self.added).min(most as i64);
+        (self.used_parts, self.added, self.spent) =
+            (self.used_parts - spent * PARTS, self.added - spent, self.spent + spent);
+    }
+
+    fn refund(&mut self, units: u64) -> u64 {
+        let units = (units as i64).min(self.used() + self.spent);
+        let to_added = (units - self.excess()).clamp(0, self.spent);
+        (self.added, self.spent) = (self.added + to_added, self.spent - to_added);
+        self.used_parts -= (units - to_added) * PARTS;
+        units as u64
     }
 
     /// Lives through the millisecond that ends at `now`.
     fn step(&mut self, now: u64) {
         let Limit { units, every_ms, resets, .. } = self.limit;
         if self.is_rate() {
-            self.spend_added();
             self.used_parts = (self.used_parts - units as i64 * PARTS / every_ms.unwrap() as i64).max(0);
-        } else if every_ms.is_some_and(|length| now >= self.began + length) || resets.is_some() && now % HOUR == 0 {
-            self.spend_added();
-            (self.used_parts, self.began) = (0, now);
+        } else if every_ms.is_some_and(|length| now >= self.began + length)
+            || resets.is_some() && now.is_multiple_of(HOUR)
+        {
+            (self.used_parts, self.spent, self.began) = (0, 0, now);
         }
     }
 
@@ -75,6 +91,7 @@ impl ModelLimit {
             self.began = now;
         }
         self.used_parts += units as i64 * PARTS;
+        self.spend_added(units);
     }
 }
 
@@ -130,8 +147,7 @@ impl Model {
                 _ => !limit.is_rate(),
             };
             limit.charge(units.saturating_sub(before), self.now);
-            let refund = if still_counts { before.saturating_sub(units).min(limit.used() as u64) } else { 0 };
-            limit.used_parts -= refund as i64 * PARTS;
+            let refund = if still_counts { limit.refund(before.saturating_sub(units)) } else { 0 };
             hold.charged.insert(name, units.max(before) - refund);
         }
         let units = hold.charged.clone();
@@ -196,7 +212,11 @@ impl Model {
                 open.into_iter().for_each(|hold| hold.time = self.now + for_ms);
             }
             BudgetCommand::Add(units) => {
-                units.into_iter().for_each(|(name, units)| self.limits.get_mut(&name).unwrap().added += units as i64);
+                for (name, units) in units {
+                    let limit = self.limits.get_mut(&name).unwrap();
+                    limit.added += units as i64;
+                    limit.spend_added(units);
+                }
             }
             BudgetCommand::Drop(names) => {
                 self.limits.remove(&names[0]);
@@ -209,12 +229,8 @@ impl Model {
     }
 
     fn set(&mut self, name: String, limit: Limit) {
-        let new = ModelLimit { limit, used_parts: 0, added: 0, began: self.now };
-        let known = self.limits.entry(name).or_insert(new);
-        if known.is_rate() {
-            known.spend_added();
-        }
-        known.limit = limit;
+        let new = ModelLimit { limit, used_parts: 0, added: 0, spent: 0, began: self.now };
+        self.limits.entry(name).or_insert(new).limit = limit;
     }
 }
 

@@ -96,7 +96,11 @@ async fn write(
         request = key.name(request, fingerprint);
     }
     let mut response = StatusCode::NO_CONTENT.into_response();
-    if let Some(version) = request.versioned().await?.version {
+    let written = request.versioned().await;
+    if let (Err(KvError::TooManyClients), Some((name, _))) = (&written, named) {
+        return Err(name.no_room(&keyspace, key, options.timeout()).await.into());
+    }
+    if let Some(version) = written?.version {
         response.headers_mut().insert(header::ETAG, etag(version)?);
     }
     Ok(response)

@@ -38,6 +38,7 @@ pub(crate) const MAX_PAGE: u32 = 1_000;
 const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("x-timeout-ms");
 const IDEMPOTENCY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 const KEEP_HEADER: HeaderName = HeaderName::from_static("idempotency-keep-ms");
+const REFUSALS_HEADER: HeaderName = HeaderName::from_static("idempotency-refusals");
 const RATE_HEADER: HeaderName = HeaderName::from_static("x-rate-limit");
 const INTEGERS_HEADER: HeaderName = HeaderName::from_static("x-exact-integers");
 
@@ -100,6 +101,9 @@ impl Options {
         let mut idempotency = text(headers, &IDEMPOTENCY_HEADER)?.map(read_key).transpose()?;
         if let Some(given) = text(headers, &KEEP_HEADER)? {
             idempotency = idempotency.map(|key| read_keep(key, given)).transpose()?;
+        }
+        if let Some(key) = &mut idempotency {
+            key.keeps_refusals = text(headers, &REFUSALS_HEADER)?.map(read_refusals).transpose()?.is_some();
         }
         let rate_limit = text(headers, &RATE_HEADER)?.map(read_rate).transpose()?;
         Ok(Self { deadline: now + timeout, idempotency, rate_limit, integers: integers(headers)? })
@@ -176,6 +180,11 @@ fn read_keep(key: IdempotencyKey, given: &str) -> Result<IdempotencyKey, ApiErro
             "Idempotency-Keep-Ms {given:?} is not a whole number of milliseconds from {least} to {most}"
         ))
     })
+}
+
+fn read_refusals(given: &str) -> Result<(), ApiError> {
+    let error = || ApiError::invalid(format!("Idempotency-Refusals {given:?} is not `keep`: send that, or no header"));
+    given.eq_ignore_ascii_case("keep").then_some(()).ok_or_else(error)
 }
 
 fn read_rate(given: &str) -> Result<Rate, ApiError> {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::{Keyspace, check_key};
 use crate::error::KvError;
 use crate::keyed_value::KeyedValue;
@@ -25,8 +27,9 @@ pub struct Watch<K: KeyedValue> {
     last_fingerprint: Option<u64>,
     /// The version of the value in the last answer.
     last_version: Option<u64>,
-    /// Whether the last answer changed without a write. Such an answer depends on the time, and may change constantly.
-    is_drifting: bool,
+    /// The end of the pause after an answer that changed without a write. Such an answer depends on the time, and may
+    /// change constantly.
+    paused_until: Option<Instant>,
 }
 
 /// The state of a watched key.
@@ -43,7 +46,7 @@ impl<K: KeyedValue> Keyspace<K> {
         check_key(key)?;
         let (keyspace, key) = (self.clone(), key.to_owned());
         let query = ShardQuery::Get { key: key.clone(), query };
-        Ok(Watch { keyspace, key, query, last_fingerprint: None, last_version: None, is_drifting: false })
+        Ok(Watch { keyspace, key, query, last_fingerprint: None, last_version: None, paused_until: None })
     }
 }
 
@@ -55,8 +58,8 @@ impl<K: KeyedValue> Watch<K> {
     /// elects a new leader, or if the key moves to another shard. After an error, call this method again. The method is
     /// cancel safe: if you drop its future, the next call still returns the answer for the latest write.
     pub async fn next(&mut self) -> Result<WatchedKey<K::Answer>, KvError> {
-        if self.is_drifting {
-            tokio::time::sleep(DRIFT_PAUSE).await;
+        if let Some(end) = self.paused_until {
+            tokio::time::sleep_until(end).await;
         }
         loop {
             let read = |answer| match answer {
@@ -71,7 +74,8 @@ impl<K: KeyedValue> Watch<K> {
             let (seen, fingerprint) = asked.await?;
             if self.last_fingerprint.replace(fingerprint) != Some(fingerprint) {
                 let version = seen.value.as_ref().map(|(_, version)| *version);
-                self.is_drifting = version.is_some() && version == self.last_version;
+                let is_drifting = version.is_some() && version == self.last_version;
+                self.paused_until = is_drifting.then(|| Instant::now() + DRIFT_PAUSE);
                 self.last_version = version;
                 return Ok(seen);
             }
