@@ -167,3 +167,36 @@ impl std::fmt::Debug for NodeBuilder {
         f.debug_struct("NodeBuilder").field("modules", &self.modules).finish()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::{Agent, Outcome};
+    use crate::id::AgentId;
+
+    crate::messages! { struct OwnBudget; }
+
+    impl Agent for OwnBudget {
+        const MODULE: &'static str = "budget";
+        const VERSION: u32 = 7;
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn handle_command(_: &AgentId, _: Option<&Self>, (): ()) -> Outcome<Self, ()> {
+            Outcome::keep(())
+        }
+
+        fn handle_query(&self, _: &AgentId, (): ()) {}
+    }
+
+    #[test]
+    fn a_program_with_its_own_module_named_budget_keeps_that_module() {
+        let version = |builder: NodeBuilder| builder.parts().unwrap().0.module("budget").map(|module| module.version());
+        let built_in = || Node::builder().built_in_modules();
+        assert_eq!(version(built_in()), Some(1));
+        assert_eq!(version(built_in().agent::<OwnBudget>()), Some(7));
+        assert_eq!(version(built_in().retire("budget")), None);
+    }
+}

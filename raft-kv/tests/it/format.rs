@@ -91,7 +91,7 @@ fn a_command_with_a_retention_time_has_these_bytes() {
 
 #[test]
 fn a_shard_has_these_bytes() {
-    assert_eq!(Shard::<List>::VERSION, 0x5_0001);
+    assert_eq!([1, 2, 3].map(Shard::<List>::version_in), [0x4_0001, 0x5_0001, 0x6_0001]);
     let bytes = encode(&shard()).unwrap();
     expect![[r#"
         01000000 00000000 05000000 00000000 02000000 00000000 00000000 00000000

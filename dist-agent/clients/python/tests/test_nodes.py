@@ -30,7 +30,8 @@ CALLERS = 64
 TIMEOUT = 600
 """The timeout of a call, in seconds. It is long, because it only has to catch hangs: these tests do not measure
 speed."""
-FOLDER = Path(__file__).parents[1]
+FOLDER = Path(__file__).resolve().parents[1]
+MANUAL = Path(os.environ.get("MANUAL", FOLDER / "../../../docs"))
 
 pytestmark = pytest.mark.skipif(not PROGRAM, reason="DIST_AGENT_PROGRAM is not set")
 
@@ -267,7 +268,7 @@ def test_a_block_settles_releases_or_charges_its_hold(nodes: Nodes) -> None:
 
 
 def test_the_manuals_recipes_for_budgets_work(nodes: Nodes) -> None:
-    page = (FOLDER.parents[2] / "docs/budgets.md").read_text()
+    page = (MANUAL / "budgets.md").read_text()
     with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
         recipes: dict[str, Any] = {"cluster": cluster, "call_the_model": lambda prompt: (prompt.upper(), 999_000)}
         exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), recipes)
