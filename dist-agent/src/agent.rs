@@ -121,6 +121,13 @@ pub trait Agent: Wire {
         None
     }
 
+    /// Whether a command runs even while a node has reached its limit for data. Such a command must add little data.
+    #[doc(hidden)]
+    fn runs_when_full(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Decodes a command that was encoded for a different [`Agent::VERSION`]. Commands of earlier versions stay in the
     /// log, and an upgraded program may replay them. A replayed command must have the same outcome as it had in the
     /// older program.

@@ -237,6 +237,17 @@ impl IdempotencyKey {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
 
+    /// Whether `key` remembers a request under this idempotency key. Returns `false` if its shard does not answer.
+    pub(crate) fn is_remembered<K: KeyedValue>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = bool> + use<K> {
+        let wait = keyspace.time_until_room(key, &self.name, self.serial).timeout(timeout);
+        async move { wait.await == Ok(None) }
+    }
+
     /// Returns the error for a request that `key` has refused because it has no room for this idempotency key. Asks the
     /// key's shard when it will have room.
     pub(crate) fn no_room<K: KeyedValue>(
@@ -247,7 +258,8 @@ impl IdempotencyKey {
     ) -> impl Future<Output = AgentError> + use<K> {
         let wait = keyspace.time_until_room(key, &self.name, self.serial).timeout(timeout);
         async move {
-            let retry_after = wait.await.unwrap_or(UNKNOWN_ROOM_WAIT).max(Duration::from_millis(1));
+            let retry_after =
+                wait.await.map_or(UNKNOWN_ROOM_WAIT, Option::unwrap_or_default).max(Duration::from_millis(1));
             AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after }
         }
     }

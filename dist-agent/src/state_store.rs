@@ -20,7 +20,6 @@ use tokio::sync::Mutex;
 
 use crate::agent::module_registry::{RegisterError, Registry};
 use crate::agent::{Agent, Outcome};
-use crate::agents::data_limit::WORKER_STATE_MODULE;
 use crate::agents::{AgentHandle, Agents};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
@@ -218,11 +217,16 @@ rafted_value::messages! {
 }
 
 impl Agent for WorkerState {
-    const MODULE: &'static str = WORKER_STATE_MODULE;
+    const MODULE: &'static str = "worker-state";
     type Command = StateCommand;
     type Reply = StateReply;
     type Query = ();
     type Answer = Self;
+
+    /// Without its commands, a worker could not start after a crash, and would lose its state when it moves.
+    fn runs_when_full(_: &Self::Command) -> bool {
+        true
+    }
 
     fn handle_command(_: &AgentId, state: Option<&Self>, command: StateCommand) -> Outcome<Self, StateReply> {
         let greatest = state.map_or(0, |state| state.greatest);

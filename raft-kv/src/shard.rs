@@ -582,7 +582,7 @@ const SWEPT_AT_ONCE: u64 = 32;
 const FORGOTTEN_PER_COMMAND: usize = 4;
 
 /// A shard without commands gets a tick to clean up, once a record of a named request has been expired for this long.
-const CLEANED_AFTER: Duration = Duration::from_secs(600);
+const CLEANED_AFTER: Duration = Duration::from_secs(60);
 
 /// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below
 /// 2^53, so a JSON number can represent it exactly.

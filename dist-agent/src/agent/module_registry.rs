@@ -343,6 +343,8 @@ pub(crate) trait Module: Send + Sync {
     fn query_version(&self) -> u32;
     /// The version of the cluster's data formats that the module needs.
     fn forms(&self) -> u32;
+    /// Whether a command in the newest format runs even while a node has reached its limit for data.
+    fn runs_when_full(&self, command: &[u8]) -> bool;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
@@ -422,6 +424,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn forms(&self) -> u32 {
         A::FORMS
+    }
+
+    fn runs_when_full(&self, command: &[u8]) -> bool {
+        read_command::<A>(A::VERSION, command).is_ok_and(|command| A::runs_when_full(&command))
     }
 
     fn oldest(&self) -> u32 {

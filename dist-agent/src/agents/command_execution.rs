@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use raft_kv::{HashRange, KvError, fingerprint};
-use rafted_value::{Backoff, Forms, UnknownOutcome};
+use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
@@ -16,7 +16,7 @@ use crate::agent::message::{
 };
 use crate::agent::module_registry::Module;
 use crate::agent::results::unreadable;
-use crate::agents::node_versions::UPGRADE_HOLD;
+use crate::agents::node_versions::{ClusterModules, UPGRADE_HOLD};
 use crate::agents::request_counts::RequestKind;
 use crate::error::{ASK_ANOTHER_NODE, AgentError, IdempotencyKey, UPGRADE_FIRST};
 use crate::id::AgentId;
@@ -140,14 +140,14 @@ impl<'a> CommandExecution<'a> {
     }
 
     async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
-        self.convert_for_all_nodes()?;
-        let forms = self.module.forms();
-        if forms > Forms::FIRST && !self.agents.nodes.published().writes_forms(forms) {
-            let feature = format!("the module {:?}", self.id.module());
+        let published = self.agents.nodes.published();
+        if !published.writes_forms(self.module.forms()) || published.check_room().is_err() {
             // Box the future, because every command would otherwise have to carry its size.
-            Box::pin(self.agents.nodes.require_forms(forms, &feature, self.left())).await?;
+            Box::pin(self.check_cluster()).await?;
             self.timeout = self.left();
         }
+        self.convert_for_all_nodes(&published)?;
+        drop(published);
         let mut given = None;
         // The error to return if the deadline passes.
         let mut why = None;
@@ -196,13 +196,27 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    /// Converts the command to a version that every node can read. Refuses the command while a node is full.
-    fn convert_for_all_nodes(&mut self) -> Result<(), AgentError> {
+    /// Refuses the command if its module needs data formats that are not released yet, or if a node is full.
+    async fn check_cluster(&self) -> Result<(), AgentError> {
+        let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
+        nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
+        let Err(full) = nodes.published().check_room() else { return Ok(()) };
+        // An effect always runs. If its retries were refused for a day, its target would forget that it has run.
+        if self.effect.is_some() || self.module.runs_when_full(&self.command) {
+            return Ok(());
+        }
+        // Let a retry pass, so that it gets the reply of the attempt that has run.
+        match &self.key {
+            Some(key) if key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await => Ok(()),
+            _ => Err(full),
+        }
+    }
+
+    /// Converts the command to a version that every node can read.
+    fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
         let (module, version) = (self.id.module(), self.version);
-        let published = self.agents.nodes.published();
         // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
         let known = published.known(module).ok_or_else(|| self.agents.unknown_module(self.id))?;
-        published.check_room_for(module)?;
         let tick_interval = published.tick_interval.ok_or_else(|| AgentError::NotHappened {
             reason: "no node of the cluster has published its tick interval yet".to_owned(),
         })?;

@@ -19,10 +19,6 @@ use tokio::time::MissedTickBehavior;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 
-/// The module that stores the states of live workers. Its commands run even while a node is full. Otherwise a worker
-/// could not start again after a crash, and would lose its state when it moves to another node.
-pub(crate) const WORKER_STATE_MODULE: &str = "worker-state";
-
 /// The attribute that a node has while it is full. Its value is `BYTES/MAX_BYTES`.
 const FULL_ATTRIBUTE: &str = "agents.full";
 

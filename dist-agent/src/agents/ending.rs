@@ -68,7 +68,12 @@ impl Agents {
     async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
         let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
         let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
-            // The agent belongs to another incarnation, or it has only waiting effects. Its cell shows which.
+            Ok(AgentAnswer::NotFound { newer: true }) => {
+                self.inner.quotas.forget(id.quota());
+                let reason = format!("the quota {:?} was just deleted and created again", id.quota());
+                return Err(AgentError::NotHappened { reason });
+            }
+            // The agent belongs to an older incarnation, or it has only waiting effects. Its cell shows which.
             Ok(AgentAnswer::NotFound { .. }) => ask(AgentQuery::Cell).await,
             answer => answer,
         };

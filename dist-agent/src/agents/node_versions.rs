@@ -20,7 +20,7 @@ use raft_fleet::{
 use tokio::time::Instant;
 
 use super::Agents;
-use super::data_limit::{FullNode, WORKER_STATE_MODULE, full_nodes};
+use super::data_limit::{FullNode, full_nodes};
 use crate::agent::module_registry::{InUse, Registry};
 use crate::config::AgentsConfig;
 use crate::error::{AgentError, UPGRADE_FIRST};
@@ -267,11 +267,6 @@ impl ClusterModules {
     /// Refuses a request that may add data, if a node is full.
     pub(crate) fn check_room(&self) -> Result<(), AgentError> {
         self.full.as_ref().map_or(Ok(()), |full| Err(full.refusal()))
-    }
-
-    /// Like [`ClusterModules::check_room`], for a command to an agent of this module.
-    pub(crate) fn check_room_for(&self, module: &str) -> Result<(), AgentError> {
-        if self.full.is_some() && module != WORKER_STATE_MODULE { self.check_room() } else { Ok(()) }
     }
 
     /// Returns the oldest version of the module's states that all nodes can read, and a node that cannot read older

@@ -53,7 +53,7 @@ impl<A: Agent> AgentHandle<A> {
     }
 
     /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects and its dead
-    /// letters. An effect that is being delivered at that moment may still arrive. A later command creates the agent
+    /// letters. Effects that a node has already picked up for delivery may still arrive. A later command creates the agent
     /// again. Await the returned request to send it. You can set a [`timeout`](AgentEndRequest::timeout) on it first.
     ///
     /// Returns [`AgentError::AgentNotFound`] if the agent has neither a state nor waiting effects.

@@ -41,7 +41,7 @@ pub(super) enum Invalid {
     NoLength { limit: String },
     #[error("the command names no limit: name at least one, with its units")]
     NoLimit,
-    #[error("there is no limit {limit:?}, and the budget has {known}: create it with `set`, or send it in `limits`")]
+    #[error("there is no limit {limit:?}, and the budget has {known}: check the name, or create the limit with `set`")]
     UnknownLimit { limit: String, known: String },
     #[error("{asked} units of {limit:?} were requested, but it never has more than {most}: take fewer, or raise it")]
     NeverEnough { limit: String, asked: u64, most: u64 },

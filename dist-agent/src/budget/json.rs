@@ -12,9 +12,10 @@ pub(super) fn units_and_limits<U: DeserializeOwned, L: DeserializeOwned + Defaul
     mut members: Members,
 ) -> Result<(U, L), String> {
     let Some(units) = members.get_mut("units").filter(|units| units.is_object()).map(Value::take) else {
-        let units = read(Value::Object(members));
-        let hint = r#"write {"NAME": UNITS}, or {"units": {"NAME": UNITS}, "limits": {…}}"#;
-        return Ok((units.map_err(|error| format!("{error}: {hint}"))?, L::default()));
+        if members.values().any(Value::is_object) {
+            return Err(r#"write {"NAME": UNITS}, or {"units": {"NAME": UNITS}, "limits": {…}}"#.to_owned());
+        }
+        return Ok((read(Value::Object(members))?, L::default()));
     };
     let limits = members.remove("limits").map(read).transpose()?.unwrap_or_default();
     match members.keys().find(|name| *name != "units") {

@@ -86,17 +86,22 @@ impl Agent for Budget {
         }
     }
 
+    /// Real use must count, and holds must be able to end, even if nothing new is admitted.
+    fn runs_when_full(command: &BudgetCommand) -> bool {
+        use BudgetCommand::{Drop, Extend, Release, Settle};
+        matches!(command, Settle(_) | Extend { .. } | Release { .. } | Drop(_))
+    }
+
     fn invalid_command(reply: &BudgetReply) -> Option<&str> {
         if let BudgetReply::Invalid(reason) = reply { Some(reason) } else { None }
     }
 }
 
-/// Shows the use of each limit as it is stored. Unlike the query `usage`, this does not account for the time since the
-/// last command.
+/// Shows the use of each limit as it is stored. Holds may have ended since then, and units may have come back.
 #[cfg(feature = "node")]
 impl serde::Serialize for Budget {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Books::at(self.clone(), 0).usage().serialize(serializer)
+        serializer.collect_map([("usage_when_last_changed", Books::at(self.clone(), 0).usage())])
     }
 }
 

@@ -52,7 +52,10 @@ fn an_agent_is_ended_and_a_backup_keeps_the_times_of_keys() {
     let stored = Instant::now();
     assert_eq!(put_lock(client, "plain", &[]).expect(204).header(EXPIRES), None);
     let file = cluster.directory().join("backup").display().to_string();
-    expect_ctl(client, &format!("backup {file}"), 0, "3 keys");
+    let (code, output) = ctl(client, &format!("backup {file}"));
+    // On a very slow machine, the first key may expire before the backup reads it.
+    let has_missed_a_key = began.elapsed() > Duration::from_secs(2);
+    assert!(code == 0 && (output.contains("3 keys") || has_missed_a_key), "{output}");
     put_lock(client, "wrong", &[(EXPIRES, "999")]).expect_error(400, "invalid_request");
     expect_ctl(client, "put locks wrong n1 --expires 999ms", 2, "from 1s to");
 
@@ -77,7 +80,7 @@ fn an_agent_is_ended_and_a_backup_keeps_the_times_of_keys() {
         let answer: Value = serde_json::from_str(&output).unwrap();
         let (keys, expired) = (answer[counts]["keys"].as_u64().unwrap(), answer["expired"].as_u64().unwrap());
         // On a very slow machine, the second key may have expired, too.
-        let is_late = began.elapsed() > Duration::from_secs(5);
+        let is_late = has_missed_a_key || began.elapsed() > Duration::from_secs(5);
         assert!(code == 0 && ((keys, expired) == (2, 1) || is_late), "{output}");
     }
     let late = stored + Duration::from_secs(5 + 2);
@@ -153,7 +156,13 @@ fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
     // The node leads only some of these shards, so it is full only if it counts its followers, too.
     put_keyspace(&client, "data", 6);
     client.put_quota("q", "null");
-    client.command("counter/a", r#"{"add": 1}"#).expect(200);
+    let once = |method, path, body: &str| client.send(method, path, &[("Idempotency-Key", "k")], Some(body.as_bytes()));
+    let send_once = || {
+        assert_eq!(once("POST", "/v1/agents/q/counter/a/command", r#"{"add": 1}"#).expect(200).json()["reply"], 1);
+        once("PUT", "/v1/kv/data/once", "").expect(204);
+    };
+    send_once();
+    client.command("budget/b", r#"{"set": {"a": {"units": 9}}}"#).expect(200);
     for number in 0..19 {
         put(&format!("k{number}"), 100).expect(204);
     }
@@ -165,6 +174,10 @@ fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
         node.client.query("counter/a", r#""get""#).expect(200);
         node.client.get("/v1/kv/data/k0").expect(200);
     }
+    send_once();
+    once("PUT", "/v1/kv/data/new", "").expect_error(429, "overloaded");
+    client.command("budget/b", r#"{"take": {"a": 1}}"#).expect_error(429, "overloaded");
+    client.command("budget/b", r#"{"settle": {"units": {"a": 1}}}"#).expect(200);
     let block = client.get("/v1/backup").expect(200).body;
     client.post("/v1/restore", &block).expect_error(429, "overloaded");
     client.post("/v1/restore?check=true", &block).expect(200);

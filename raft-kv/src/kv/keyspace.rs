@@ -144,16 +144,16 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
-    /// Returns how long to wait after [`KvError::TooManyClients`] until the key can remember the refused request, unless
-    /// other requests take the room first. `client` and `serial` are those of the request. Fails if the shard's leader
-    /// runs a program that does not read forms 3.
+    /// Returns the time until a key can remember the request with this `client` and `serial`, unless other requests
+    /// take the room first. Returns `None` if the key already remembers the request. Fails if the shard's leader runs a
+    /// program that does not read forms 3.
     #[doc(hidden)]
-    pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Duration> {
+    pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Option<Duration>> {
         let (keyspace, key) = (self.clone(), key.to_owned());
         let once = Once { client: client.to_owned(), serial, fingerprint: 0 };
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             let read = |answer| match answer {
-                ShardAnswer::Room { wait_ms } => Ok(Duration::from_millis(wait_ms)),
+                ShardAnswer::Room { wait_ms } => Ok(wait_ms.map(Duration::from_millis)),
                 other => Err(other.into()),
             };
             let query = ShardQuery::Room { key: key.clone(), once };

@@ -283,8 +283,8 @@ rafted_value::messages! {
             /// An encoded query for each key.
             query: Option<Vec<u8>>,
         },
-        /// Asks when a key that has refused a request with [`Refused::TooManyClients`] can remember that request. Only
-        /// programs that read forms 3 know this query.
+        /// Asks whether a key remembers a named request, or when it has room for it. Only programs that read forms 3 know
+        /// this query.
         Room {
             /// The key.
             key: String,
@@ -338,8 +338,8 @@ rafted_value::messages! {
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
         /// The answer to [`ShardQuery::Room`].
         Room {
-            /// The time from the shard's last command until the key has room.
-            wait_ms: u64,
+            /// The time from the shard's last command until the key has room; `None` if the key remembers the request.
+            wait_ms: Option<u64>,
         },
     }
 

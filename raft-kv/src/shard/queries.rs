@@ -1,10 +1,12 @@
 //! Answers the queries of a shard. A query changes nothing that is replicated.
 
+use std::time::Duration;
+
 use rafted_value::{Context, LogTime, decode, encode};
 
 use super::copying::NotExported;
-use super::idempotency::{KEPT_FOR, Retention};
-use super::message::{Once, Scanned, ShardAnswer, ShardQuery, ShardStats};
+use super::idempotency::{KEPT_FOR, Retention, Verdict};
+use super::message::{Once, Refused, Scanned, ShardAnswer, ShardQuery, ShardStats};
 use super::named_requests::Rules;
 use super::ownership::Owner;
 use super::step::Phase;
@@ -54,8 +56,14 @@ impl<K: KeyedValue> Shard<K> {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
         let rules = Rules::new(Retention::Requested(KEPT_FOR), has_receipts(context));
-        let wait = self.cells.time_until_room(key, once, rules, context.log_time());
-        ShardAnswer::Room { wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX) }
+        let wait = match self.cells.check(hash, key, once, rules, context.log_time()) {
+            Verdict::Run => Some(Duration::ZERO),
+            Verdict::Refused(Refused::TooManyClients) => {
+                Some(self.cells.time_until_room(key, once, rules, context.log_time()))
+            }
+            Verdict::Ran(_) | Verdict::Refused(_) => None,
+        };
+        ShardAnswer::Room { wait_ms: wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)) }
     }
 
     /// Adds the deadline of each key to the answer of a scan.

@@ -17,6 +17,7 @@ use super::Shared;
 use super::error::{ApiError, Code};
 use super::request::{AgentPath, ApiPath, ApiQuery, Options, Page, cursor, paged};
 use crate::agents::Cost;
+use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::json::codec::Codec;
 
@@ -75,8 +76,12 @@ pub(super) async fn end(
     let id = id?;
     codec(&shared, id.module())?;
     let timeout = options.timeout();
-    serving.agents.end(&id, options.idempotency, timeout).await?;
-    Ok(StatusCode::NO_CONTENT)
+    match serving.agents.end(&id, options.idempotency, timeout).await {
+        Err(AgentError::AgentNotFound { .. }) => {
+            Err(ApiError::new(Code::AGENT_NOT_FOUND, format!("nothing was ended, because there was no agent {id}")))
+        }
+        ended => Ok(ended.map(|()| StatusCode::NO_CONTENT)?),
+    }
 }
 
 /// Lists an agent's dead letters: its outgoing messages (effects) that have failed permanently.

@@ -53,7 +53,13 @@ pub(super) async fn put(
     refuse_partial_or_encoded_body(&headers)?;
     let lifetime = expiry::lifetime_millis(&headers)?;
     let bytes = options.body(body).await?.into();
-    serving.agents.nodes().published().check_room()?;
+    if let Err(full) = serving.agents.nodes().published().check_room() {
+        // Let a retry pass, so that it gets the result of the attempt that has run.
+        match &options.idempotency {
+            Some(name) if name.is_remembered(&keyspace, &key, options.timeout()).await => {}
+            _ => return Err(full.into()),
+        }
+    }
     let command = match lifetime {
         Some(millis) => {
             expiry::require_forms(&serving, &options).await?;

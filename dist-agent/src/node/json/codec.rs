@@ -180,8 +180,9 @@ const TYPES: [(&str, &str); 5] = [
     ("expected struct ", "expected an object"),
 ];
 
-/// serde's phrases for the kinds of enum variants, each with its replacement in JSON terms.
-const CASES: [(&str, &str); 6] = [
+/// serde's phrases for counts and for the kinds of enum variants, each with its replacement in JSON terms.
+const CASES: [(&str, &str); 7] = [
+    ("expected u64", "expected a whole number of at least 0, without a decimal point"),
     ("unknown variant", "unknown name"),
     ("newtype variant", r#"a name with a value, such as {"name": 1}"#),
     ("tuple variant", r#"a name with a list, such as {"name": [1, 2]}"#),
