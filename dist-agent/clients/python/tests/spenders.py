@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from dist_agent import AsyncBudget, AsyncClient, AsyncHold, LimitReached, NotHappened, UnknownOutcome
+from dist_agent import AsyncBudget, AsyncClient, AsyncHold, HoldEnded, LimitReached, NotHappened, UnknownOutcome
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,13 @@ class Spenders:
         """Reserves units. Returns `None` if the caller simulates its death, and abandons the hold."""
         dies = random.random() < 0.1
         seconds = (self._plan.short_hold if dies else self._plan.long_hold) / 1000
-        hold: AsyncHold = await self._complete(lambda: budget.reserve(units, seconds=seconds))
+        hold: AsyncHold | None = None
+        try:
+            hold = await self._complete(lambda: budget.reserve(units, seconds=seconds))
+        except HoldEnded:
+            # Retries may outlast a short hold.
+            if not dies:
+                raise
         self._report.abandoned_holds += dies
         return None if dies else hold
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from types import MappingProxyType
 from typing import Any
@@ -46,9 +47,9 @@ async def test_each_method_sends_its_command(kind: Any) -> None:
         assert await done(budget.take(MappingProxyType(units), **own)) == {"tokens": 5}
         await done(budget.take(units, limits=MappingProxyType(limits), **own))
         await done(budget.charge(units, **own))
-        hold = await done(budget.reserve(units, seconds=1.5, hold="h", at_end="charge", limits=limits, **own))
+        hold = await done(budget.reserve(units, seconds=1.5, hold="h", at_end="charge", limits=limits))
         assert (hold.name, hold.left) == ("h", {"tokens": 5})
-        assert await done(hold.extend(30, **own)) == 7
+        assert await done(hold.extend(30)) == 7
         assert await done(hold.settle({"tokens": 0}, **own)) == hold.left == {"tokens": -3}
         await done(budget.hold("other").release(**own))
         assert await done(budget.end(**own)) is True
@@ -66,8 +67,9 @@ async def test_each_method_sends_its_command(kind: Any) -> None:
         ]
         path = "/v1/agents/default/budget/acme"
         assert [one.target for one in asked] == [f"POST {path}/command"] * 10 + [f"DELETE {path}"]
-        assert {*keys(asked)} == {"order-4711:0"}
-        assert {one.headers["idempotency-keep-ms"] for one in asked} == {"60000"}
+        with_own_key = asked[:6] + asked[8:]
+        assert {*keys(with_own_key)} == {"order-4711:0"}
+        assert {one.headers["idempotency-keep-ms"] for one in with_own_key} == {"60000"}
 
 
 async def test_usage_and_all_pages_of_holds_are_read(kind: Any) -> None:
@@ -110,17 +112,54 @@ async def test_an_unexpected_reply_is_never_a_success(kind: Any) -> None:
                 await done(budget.hold("h").extend(1))
 
 
-async def test_the_name_of_a_hold_is_random_or_is_the_callers_key(kind: Any) -> None:
-    async with connected(kind, [reply("reserved")] * 3) as (client, asked):
+async def test_the_name_of_a_hold_is_random_by_default_and_a_key_is_refused(kind: Any) -> None:
+    async with connected(kind, [reply("reserved")] * 2) as (client, asked):
         budget = client.budget("default", "acme")
-        names = [(await done(budget.reserve({"tokens": 1}, key=key))).name for key in (None, None, "order-4711")]
+        names = [(await done(budget.reserve({"tokens": 1}))).name for _ in range(2)]
         assert [body["reserve"]["hold"] for body in bodies(asked)] == names
         assert names[0] != names[1]
-        assert names[2] == "order-4711"
-        with pytest.raises(ValueError, match="pass `hold`, too"):
-            budget.reserve({"tokens": 1}, key="x" * 129)
+        for own in ({"key": "order-4711"}, {"keep": 60}):
+            with pytest.raises(TypeError, match="unexpected keyword"):
+                budget.reserve({"tokens": 1}, **own)
+            with pytest.raises(TypeError, match="unexpected keyword"):
+                budget.hold("h").extend(1, **own)
         with pytest.raises(ValueError, match="1 millisecond to 366 days"):
             budget.reserve({"tokens": 1}, seconds=0)
+
+
+@pytest.mark.parametrize("verb", ["reserve", "extend"])
+async def test_a_retry_fails_if_the_time_of_the_hold_may_be_over(kind: Any, verb: str) -> None:
+    yes = reply("reserved") if verb == "reserve" else {"reply": {"extended": {"ends_at_ms": 7}}}
+    async with connected(kind, [yes, "break", yes, "break", yes, *UNKNOWN, yes, *UNKNOWN, yes]) as (client, asked):
+        budget = client.budget("default", "acme")
+
+        async def send(seconds: float) -> Any:
+            if verb == "extend":
+                return await done(budget.hold("h").extend(seconds))
+            return await done(budget.reserve({"tokens": 9}, hold="h", seconds=seconds))
+
+        # The reply to a single attempt is never a replay.
+        await send(0.001)
+        # The client pauses for 25 ms before the second attempt.
+        await send(60)
+        with pytest.raises(HoldEnded, match="'h'"):
+            await send(0.01)
+
+        with pytest.raises(UnknownOutcome) as late:
+            await send(1)
+        await asyncio.sleep(1)
+        with pytest.raises(HoldEnded, match="'h'"):
+            await done(late.value.retry())
+
+        # A second `retry` uses the stored reply, and must check the time, too.
+        with pytest.raises(UnknownOutcome) as early:
+            await send(1)
+        await done(early.value.retry())
+        await asyncio.sleep(1)
+        with pytest.raises(HoldEnded, match="'h'"):
+            await done(early.value.retry())
+        assert verbs(asked) == [verb] * 11
+        assert [lane.open for lane in client._own.names._lanes] == [set()]
 
 
 async def test_retry_of_reserve_returns_the_hold_and_leaving_charges_it(kind: Any) -> None:

@@ -74,8 +74,8 @@ async def test_a_node_must_confirm_the_expiry_of_a_key(kind: Any) -> None:
         with pytest.raises(ExpiryIgnored, match="WITHOUT expiry") as ignored:
             await done(orders.put("o-17", "new", expires=30))
         assert ignored.value.etag == '"9"'
-        for expires in (0, 0.9, 11 * 365 * 86_400, float("nan")):
-            with pytest.raises(ValueError, match="1 second to 10 years"):
+        for expires in (0, 0.9, 3650 * 86_400 + 1, float("nan")):
+            with pytest.raises(ValueError, match="1 second to 3,650 days"):
                 await done(orders.put("o-17", "new", expires=expires))
         assert [one.headers["x-expires-in-ms"] for one in asked] == ["1500", "30000"]
 

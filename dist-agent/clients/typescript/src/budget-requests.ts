@@ -5,9 +5,6 @@ import { write } from "./json.js";
 import * as requests from "./requests.js";
 import type { OwnKey, Request } from "./requests.js";
 
-/** The maximum length of a hold's name, in bytes. */
-const MAX_HOLD_NAME = 128;
-
 /** How long a hold lasts by default. */
 const DEFAULT_DURATION = 120_000;
 
@@ -62,12 +59,15 @@ export interface TakeOptions extends OwnKey {
 }
 
 /** The options of `Budget.reserve` and `Budget.withHold`, in addition to those of every call. */
-export interface ReserveOptions extends TakeOptions {
-  /** How long the hold lasts, in milliseconds: 1 millisecond to 366 days. Defaults to 120,000. */
+export interface ReserveOptions extends Pick<TakeOptions, "limits"> {
+  /**
+   * How long the hold lasts, in milliseconds: 1 millisecond to 366 days. Defaults to 120,000. The time runs from the
+   * moment when the cluster ran the command, which is before you get the reply.
+   */
   readonly duration?: number | undefined;
   /**
-   * The name of the hold, 1 to 128 bytes. It defaults to `key`, or to a random name if there is no `key`. If you
-   * reserve an open hold again with the same units, the hold is renewed.
+   * The name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If you reserve an open hold again
+   * with the same units, the hold is renewed.
    */
   readonly hold?: string | undefined;
   /** Whether the units are returned or charged if the hold is still open after `duration`. Defaults to "return". */
@@ -101,19 +101,23 @@ export function take(path: string, given: Units, options: TakeOptions): Request<
 }
 
 /** Chooses the name of a new hold. */
-export function holdName({ hold, key }: ReserveOptions): string {
-  if (hold !== undefined) return hold;
-  if (key === undefined) return requests.randomName(16);
-  // Each request with this key must be the same command. With a random name, nodes would refuse it as a conflict.
-  if (key.length <= MAX_HOLD_NAME) return key;
-  throw new TypeError(`the key has ${key.length} characters, but a hold's name has at most 128: pass \`hold\`, too`);
+export function holdName({ hold }: ReserveOptions): string {
+  return hold ?? requests.randomName(16);
+}
+
+/** Refuses an idempotency key for `reserve` and `extend`. The types catch a key only in an object literal. */
+export function checkNoKey(options: object): void {
+  const { key, keep }: OwnKey = options;
+  if (key === undefined && keep === undefined) return;
+  throw new TypeError("`reserve` and `extend` accept no `key` or `keep`: remove them, the hold's name identifies it");
 }
 
 /** Builds the request that reserves units. */
 export function reserve(path: string, hold: string, units: Units, options: ReserveOptions): Request<Units> {
   const { duration = DEFAULT_DURATION, atEnd = "return", limits } = options;
-  const content = { hold, units: checkedUnits(units), for_ms: checkedDuration(duration), at_end: atEnd, limits };
-  return command(path, { reserve: content }, "reserved", options);
+  const forMs = checkedDuration(duration);
+  const content = { hold, units: checkedUnits(units), for_ms: forMs, at_end: atEnd, limits };
+  return { ...command(path, { reserve: content }, "reserved", {}), hold: { name: hold, duration: forMs } };
 }
 
 /** Builds the request that settles a hold. */
@@ -133,8 +137,10 @@ export function release(path: string, hold: string, own: OwnKey): Request<Units>
 }
 
 /** Builds the request that extends a hold. Its result is the new `ends_at_ms`. */
-export function extend(path: string, hold: string, duration: number, own: OwnKey): Request<number> {
-  return converted(requests.command(path, { extend: { hold, for_ms: checkedDuration(duration) } }, own), (reply) => {
+export function extend(path: string, hold: string, duration: number): Request<number> {
+  const forMs = checkedDuration(duration);
+  const request = requests.command(path, { extend: { hold, for_ms: forMs } });
+  return converted({ ...request, hold: { name: hold, duration: forMs } }, (reply) => {
     const [kind, content] = variant(reply);
     if (kind === "extended") return integer(content["ends_at_ms"]);
     if (kind === "ended" && typeof content["hold"] === "string") throw new HoldEnded(content["hold"]);

@@ -54,9 +54,13 @@ export class Budget {
 
   /**
    * Reserves units from all named limits, or rejects with `LimitReached` and reserves nothing. After `UnknownOutcome`,
-   * the error's `retry` returns the hold.
+   * the error's `retry` returns the hold. If the reply took more than one attempt, and `duration` has passed since the
+   * call began, the call or its `retry` rejects with `HoldEnded` instead.
+   *
+   * There is no `key`, because a repeat with that key would report success even after the hold has ended.
    */
   reserve(units: Units, options: CallOptions & ReserveOptions = {}): Promise<Hold> {
+    requests.checkNoKey(options);
     const hold = this.hold(requests.holdName(options));
     const request = requests.reserve(this.#path, hold.name, units, options);
     return this.#client.run(requests.converted(request, (left) => hold.withLeft(left)), options);
@@ -156,11 +160,15 @@ export class Hold {
   }
 
   /**
-   * Makes the hold last for `duration` milliseconds from now, and returns its new end in milliseconds since 1970.
-   * Rejects with `HoldEnded` if the hold is no longer open.
+   * Makes the hold last for `duration` milliseconds from the moment when the cluster runs the command, and returns its
+   * new end in milliseconds since 1970.
+   *
+   * Rejects with `HoldEnded` if the hold is no longer open. The call or its `retry` also rejects with `HoldEnded` if
+   * the reply took more than one attempt, and `duration` has passed since the call began.
    */
-  extend(duration: number, options: CallOptions & OwnKey = {}): Promise<number> {
-    return this.#client.run(requests.extend(this.#path, this.name, duration, options), options);
+  extend(duration: number, options: CallOptions = {}): Promise<number> {
+    requests.checkNoKey(options);
+    return this.#client.run(requests.extend(this.#path, this.name, duration), options);
   }
 
   /**

@@ -3,7 +3,7 @@
 import { Budget } from "./budget.js";
 import { Call, MAX_TIMEOUT, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Serial } from "./core.js";
-import { DistAgentError, errorOf, type CallOptions } from "./errors.js";
+import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
 import type { Conditions, Expiry, OwnKey, Request, Seen, Value } from "./requests.js";
@@ -62,6 +62,24 @@ export interface Sending<T> {
    * serial. This matters when a hold has already repeated the request.
    */
   answer?: NodeAnswer;
+  /** The number of attempts so far, including those of `retry`. */
+  attempts: number;
+}
+
+/** Returns the time since the first call of a request started. */
+function ageOf({ wallStart, monotonicStart }: Sending<unknown>): number {
+  return Math.max(Date.now() - wallStart, now() - monotonicStart);
+}
+
+/**
+ * Parses a successful response. Throws `HoldEnded` if the response may be a replay for a hold whose time is over. That
+ * time began at the earliest when the first attempt was sent.
+ */
+function resultOf<T>(sending: Sending<T>, answer: NodeAnswer): T {
+  const found = sending.request.read(answer);
+  const { hold } = sending.request;
+  if (hold !== undefined && sending.attempts > 1 && ageOf(sending) >= hold.duration) throw new HoldEnded(hold.name);
+  return found;
 }
 
 /**
@@ -131,7 +149,7 @@ export class Client {
     const kept = key === undefined ? this.timeoutOf(options) + KEPT_AFTER_CALL : keep;
     const serial = request.changes && key === undefined ? this.#names.take() : undefined;
     const times = { wallStart: Date.now(), monotonicStart: now(), kept };
-    return { request, serial, ...times, mayHaveHappened: false, isFinished: false };
+    return { request, serial, ...times, mayHaveHappened: false, isFinished: false, attempts: 0 };
   }
 
   /** @internal */
@@ -188,13 +206,14 @@ export class Client {
   /** @internal */
   async runAgain<T>(sending: Sending<T>, options: CallOptions): Promise<T> {
     const { request, serial } = sending;
-    if (sending.answer !== undefined) return request.read(sending.answer);
+    if (sending.answer !== undefined) return resultOf(sending, sending.answer);
     let end: "close" | "abandon" | "interrupt" = "interrupt";
     try {
       const call = this.#call(sending, options);
       let step = call.begin(now());
       while ("send" in step) {
         await sleep(step.send.pause, options.signal);
+        sending.attempts += 1;
         const got = await this.#try(sending, step.send, options.signal);
         step = call.after(now(), got);
       }
@@ -202,7 +221,7 @@ export class Client {
       if ("answer" in step) {
         this.#preferredNode = call.node;
         try {
-          const found = request.read(step.answer);
+          const found = resultOf(sending, step.answer);
           sending.answer = step.answer;
           end = "close";
           return found;
@@ -242,11 +261,11 @@ export class Client {
     return timeout === undefined ? this.#timeout : checkedTimeout(timeout);
   }
 
-  #call({ request, wallStart, monotonicStart, kept, mayHaveHappened }: Sending<unknown>, options: CallOptions): Call {
+  #call(sending: Sending<unknown>, options: CallOptions): Call {
     options.signal?.throwIfAborted();
+    const { request, kept, mayHaveHappened } = sending;
     const { changes, endsAgent } = request;
-    const age = Math.max(Date.now() - wallStart, now() - monotonicStart);
-    const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - age : Infinity;
+    const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - ageOf(sending) : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.timeoutOf(options), left);
     const [nodes, first] = [this.#nodes.length, this.#preferredNode];

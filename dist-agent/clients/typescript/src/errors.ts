@@ -106,7 +106,12 @@ export class ExpiryIgnored extends DistAgentError {
   }
 }
 
-/** A limit of the budget has too few units left. Nothing was taken or reserved. */
+/**
+ * A limit of the budget has too few units left. Nothing was taken or reserved.
+ *
+ * If you passed your own `key`, a delayed earlier attempt of the same call may still run. If you then send the request
+ * again with that key, you get the result of that attempt.
+ */
 export class LimitReached extends DistAgentError {
   override readonly name = "LimitReached";
   /** The name of the limit. */
@@ -123,7 +128,12 @@ export class LimitReached extends DistAgentError {
   }
 }
 
-/** The hold was not extended, because it is no longer open. You can still settle it. */
+/**
+ * The hold is no longer open, or its time may be over. You can still settle it.
+ *
+ * The second case occurs if the reply to `reserve` or `extend` took more than one attempt, and `duration` has passed
+ * since the call began. If the hold is still open, it ends automatically, and its `atEnd` applies.
+ */
 export class HoldEnded extends DistAgentError {
   override readonly name = "HoldEnded";
   /** The name of the hold. */
@@ -131,7 +141,8 @@ export class HoldEnded extends DistAgentError {
 
   /** @internal */
   constructor(hold: string) {
-    const message = `the hold ${JSON.stringify(hold)} is no longer open: reserve again if you still need its units`;
+    const advice = "reserve again if you still need its units";
+    const message = `the hold ${JSON.stringify(hold)} has ended or may have ended: ${advice}`;
     super({ code: "hold_ended", message, status: 200 });
     this.hold = hold;
   }

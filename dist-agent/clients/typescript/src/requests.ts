@@ -23,6 +23,8 @@ export interface Request<T> {
   readonly keep?: number | undefined;
   /** Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`. */
   readonly endsAgent?: boolean;
+  /** The hold that the request reserves or extends, if any, and how long it lasts after the command has run. */
+  readonly hold?: { readonly name: string; readonly duration: number };
 }
 
 /** The caller's own idempotency key for a write. Without a key, the client generates one. */
@@ -65,8 +67,8 @@ export interface Conditions {
 /** The expiry of a key in a keyspace. */
 export interface Expiry {
   /**
-   * Delete the key after this many milliseconds: 1 second to 10 years. If the node is too old for this, it stores the
-   * value without expiry, and the write fails with `ExpiryIgnored`.
+   * Delete the key after this many milliseconds: 1 second to 3,650 days. If the node is too old for this, it stores
+   * the value without expiry, and the write fails with `ExpiryIgnored`.
    */
   readonly expires?: number | undefined;
 }
@@ -162,7 +164,7 @@ export function put(
   const { expires } = options;
   const headers: Record<string, string> = { "Content-Type": "application/octet-stream", ...given(options) };
   if (expires !== undefined) {
-    headers["X-Expires-In-Ms"] = String(milliseconds("expires", expires, 1_000, 3_653 * DAY, "1 second to 10 years"));
+    headers["X-Expires-In-Ms"] = String(milliseconds("expires", expires, 1_000, 3_650 * DAY, "1 second to 3,650 days"));
   }
   const read = expires === undefined ? newEtag : expiringEtag;
   return { method: "PUT", path: `${path}/${quoted(key)}`, read, body: bodyOf(value), headers, changes: true };

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { Hold, UnknownOutcome, type Budget, type Units } from "../src/index.js";
 import { write } from "../src/json.js";
@@ -51,9 +52,9 @@ test("each method sends its command", async (context) => {
   assert.deepEqual(await budget.take(units, own), { tokens: 5 });
   await budget.take(units, { limits, ...own });
   assert.deepEqual(await budget.charge(units, own), { tokens: -(2 ** 60) });
-  const hold = await budget.reserve(units, { duration: 1_500, hold: "h", atEnd: "charge", limits, ...own });
+  const hold = await budget.reserve(units, { duration: 1_500, hold: "h", atEnd: "charge", limits });
   assert.deepEqual([hold.name, hold.left], ["h", { tokens: 5 }]);
-  assert.equal(await hold.extend(30_000, own), 7);
+  assert.equal(await hold.extend(30_000), 7);
   assert.deepEqual([await hold.settle({ tokens: 0 }, own), hold.left], [{ tokens: -3 }, { tokens: -3 }]);
   await budget.hold("other").release(own);
   assert.equal(await budget.end(own), true);
@@ -72,7 +73,7 @@ test("each method sends its command", async (context) => {
   ]);
   const path = "/v1/agents/default/budget/acme";
   assert.deepEqual([...new Set(asked.map(({ target }) => target))], [`POST ${path}/command`, `DELETE ${path}`]);
-  for (const { headers } of asked) {
+  for (const { headers } of [...asked.slice(0, 7), ...asked.slice(9)]) {
     assert.deepEqual([headers["idempotency-key"], headers["idempotency-keep-ms"]], ["order-4711:0", "60000"]);
   }
 });
@@ -122,13 +123,44 @@ test("arguments that JSON would drop are refused before they are sent", async (c
   assert.deepEqual(asked, []);
 });
 
-test("the name of a hold is random or is the caller's key", async (context) => {
-  const [budget] = await start(context, [reply("reserved"), reply("reserved"), reply("reserved")]);
+test("the name of a hold is random by default, and a key is refused", async (context) => {
+  const [budget] = await start(context, [reply("reserved"), reply("reserved")]);
   assert.notEqual((await budget.reserve(units)).name, (await budget.reserve(units)).name);
-  assert.equal((await budget.reserve(units, { key: "order-4711" })).name, "order-4711");
-  assert.throws(() => budget.reserve(units, { key: "x".repeat(129) }), /pass `hold`, too/);
+  for (const own of [{ key: "order-4711" }, { keep: 60_000 }]) {
+    const options = { timeout: 1_000, ...own };
+    assert.throws(() => budget.reserve(units, options), /no `key` or `keep`/);
+    assert.throws(() => budget.hold("h").extend(1, options), /no `key` or `keep`/);
+    await assert.rejects(budget.withHold(units, options, () => assert.fail()), /no `key` or `keep`/);
+  }
   assert.throws(() => budget.reserve(units, { duration: 0 }), /1 millisecond to 366 days/);
 });
+
+for (const verb of ["reserve", "extend"]) {
+  test(`a retry of ${verb} fails if the time of the hold may be over`, async (context) => {
+    const yes = verb === "reserve" ? reply("reserved") : { reply: { extended: { ends_at_ms: 7 } } };
+    const [budget, asked] = await start(context, [yes, "break", yes, "break", yes, ...UNKNOWN, yes, ...UNKNOWN, yes]);
+    const send = (duration: number): Promise<unknown> =>
+      verb === "reserve" ? budget.reserve(units, { hold: "h", duration }) : budget.hold("h").extend(duration);
+    const ended = { name: "HoldEnded", hold: "h" };
+
+    // The reply to a single attempt is never a replay.
+    await send(1);
+    // The client pauses for 25 ms before the second attempt.
+    await send(60_000);
+    await assert.rejects(send(10), ended);
+
+    const late = await failure(send(1_000), UnknownOutcome);
+    await sleep(1_000);
+    await assert.rejects(late.retry(), ended);
+
+    // A second `retry` uses the stored reply, and must check the time, too.
+    const early = await failure(send(1_000), UnknownOutcome);
+    await early.retry();
+    await sleep(1_000);
+    await assert.rejects(early.retry(), ended);
+    assert.equal(asked.length, 11);
+  });
+}
 
 test("retry of reserve returns the hold, and the end of the callback charges it", async (context) => {
   const [budget, asked] = await start(context, [...UNKNOWN, reply("reserved"), reply("settled")]);

@@ -5,7 +5,8 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client, Hold, LimitReached, NotHappened, UnknownOutcome, type Budget, type Units } from "../src/index.js";
+import { Client, Hold, HoldEnded, LimitReached, NotHappened, UnknownOutcome } from "../src/index.js";
+import type { Budget, Units } from "../src/index.js";
 
 interface Plan {
   readonly clients: readonly (readonly string[])[];
@@ -100,7 +101,11 @@ async function sit(budget: Budget): Promise<void> {
 /** Reserves units. Returns `undefined` if the caller simulates its death, and abandons the hold. */
 async function holdOf(budget: Budget, units: Units): Promise<Hold | undefined> {
   const dies = Math.random() < 0.1;
-  const hold = await complete(() => budget.reserve(units, { duration: dies ? plan.short_hold : plan.long_hold }));
+  const duration = dies ? plan.short_hold : plan.long_hold;
+  const hold = await complete(() => budget.reserve(units, { duration })).catch((error: unknown) => {
+    // Retries may outlast a short hold.
+    if (!(dies && error instanceof HoldEnded)) throw error;
+  });
   report.abandoned_holds += Number(dies);
   return dies ? undefined : (hold as Hold);
 }

@@ -64,8 +64,8 @@ test("a node must confirm the expiry of a key", async (context) => {
   assert.equal(await orders.put("o-17", "new", { expires: 1_500.2 }), '"8"');
   const ignored = { name: "ExpiryIgnored", message: /WITHOUT expiry/, etag: '"9"' };
   await assert.rejects(orders.put("o-17", "new", { expires: 30_000 }), ignored);
-  for (const expires of [0, 999, 11 * 365 * 86_400_000, Number.NaN]) {
-    assert.throws(() => orders.put("o-17", "new", { expires }), /1 second to 10 years/);
+  for (const expires of [0, 999, 3_650 * 86_400_000 + 1, Number.NaN]) {
+    assert.throws(() => orders.put("o-17", "new", { expires }), /1 second to 3,650 days/);
   }
   assert.deepEqual(asked.map(({ headers }) => headers["x-expires-in-ms"]), ["1500", "30000"]);
 });

@@ -109,7 +109,7 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
 
     async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
-            return sending.request.read(sending.answer)
+            return sending.read(sending.answer)
         http = await self._open()
         try:
             call = self._call(sending, timeout)
@@ -231,8 +231,8 @@ class AsyncKeyspace:
         - `if_match="*"`: write only if the key exists.
         - `if_none_match="*"`: write only if the key does not exist.
 
-        With `expires`, the key is deleted after this many seconds: 1 second to 10 years. If the node is too old for
-        this, it stores the value without expiry, and the call raises `ExpiryIgnored`.
+        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days. If the node is too old
+        for this, it stores the value without expiry, and the call raises `ExpiryIgnored`.
         """
         conditions = {"If-Match": if_match, "If-None-Match": if_none_match}
         return await self._client._run(requests.put(self._path, key, value, conditions, expires), timeout)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 class Budget:
     """A handle to one budget: a set of named limits, such as credits, rates and seats.
 
-    Each write accepts `key` and `keep`, like `Agent.command`. `set`, `add`, `drop`, `take` and `charge` return the
-    units that are left, by the name of the limit. An unknown limit raises `Refused`.
+    Each write except `reserve` and `extend` accepts `key` and `keep`, like `Agent.command`. `set`, `add`, `drop`,
+    `take` and `charge` return the units that are left, by the name of the limit. An unknown limit raises `Refused`.
     """
 
     def __init__(self, client: Client, path: str) -> None:
@@ -76,8 +76,6 @@ class Budget:
         hold: str | None = None,
         at_end: AtEnd = "return",
         limits: Mapping[str, Limit] | None = None,
-        key: str | None = None,
-        keep: float | None = None,
         timeout: float | None = None,
     ) -> Hold:
         """Reserves units from all named limits, or raises `LimitReached` and reserves nothing.
@@ -87,16 +85,20 @@ class Budget:
             hold.settle({"tokens": call_the_model()})
         ```
 
-        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days.
-        - `hold`: the name of the hold, 1 to 128 bytes. It defaults to `key`, or to a random name if there is no `key`.
-          If you reserve an open hold again with the same units, the hold is renewed.
+        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days. The time runs from the moment when the
+          cluster ran the command, which is before you get the reply.
+        - `hold`: the name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If you reserve an
+          open hold again with the same units, the hold is renewed.
         - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
         - `limits`: limits to create first, unless they exist.
 
-        After `UnknownOutcome`, the error's `retry` returns the hold.
+        After `UnknownOutcome`, the error's `retry` returns the hold. If the reply took more than one attempt, and
+        `seconds` have passed since the call began, the call or its `retry` raises `HoldEnded` instead.
+
+        There is no `key`, because a repeat with that key would report success even after the hold has ended.
         """
-        handle = self.hold(requests.hold_name(hold, key))
-        request = requests.reserve(self._path, handle.name, units, seconds, at_end, limits, key, keep)
+        handle = self.hold(requests.hold_name(hold))
+        request = requests.reserve(self._path, handle.name, units, seconds, at_end, limits)
         return self._client._run(then(request, handle._reserved), timeout)
 
     def hold(self, name: str) -> Hold:
@@ -156,12 +158,14 @@ class Hold(BaseHold["Client"]):
         """Closes the hold without a charge, and returns the units that are left. The hold may have ended."""
         return self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
 
-    def extend(
-        self, seconds: float, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
-    ) -> int:
-        """Makes the hold last for `seconds` from now, and returns its new end in milliseconds since 1970. Raises
-        `HoldEnded` if the hold is no longer open."""
-        return self._client._run(requests.extend(self._path, self.name, seconds, key, keep), timeout)
+    def extend(self, seconds: float, *, timeout: float | None = None) -> int:
+        """Makes the hold last for `seconds` from the moment when the cluster runs the command, and returns its new end
+        in milliseconds since 1970.
+
+        Raises `HoldEnded` if the hold is no longer open. The call or its `retry` also raises `HoldEnded` if the reply
+        took more than one attempt, and `seconds` have passed since the call began.
+        """
+        return self._client._run(requests.extend(self._path, self.name, seconds), timeout)
 
     def __enter__(self) -> Self:
         return self

@@ -9,13 +9,10 @@ from typing import Any, Literal, NotRequired, TypedDict, TypeVar
 
 from . import _requests as requests
 from ._errors import HoldEnded, LimitReached
-from ._requests import DAY, Request
+from ._requests import DAY, HoldTime, Request
 
 T = TypeVar("T")
 U = TypeVar("U")
-
-MAX_HOLD_NAME = 128
-"""The maximum length of a hold's name, in bytes."""
 
 Units = Mapping[str, int]
 """A number of units for each named limit."""
@@ -93,31 +90,19 @@ def take(
     return _command(path, {"take": content}, "taken", key, keep)
 
 
-def hold_name(hold: str | None, key: str | None) -> str:
+def hold_name(hold: str | None) -> str:
     """Chooses the name of a new hold."""
-    if hold is not None:
-        return hold
-    if key is None:
-        return secrets.token_hex(16)
-    # Each request with this key must be the same command. With a random name, nodes would refuse it as a conflict.
-    if len(key) > MAX_HOLD_NAME:
-        raise ValueError(f"the key has {len(key)} characters, but a hold's name has at most 128: pass `hold`, too")
-    return key
+    return secrets.token_hex(16) if hold is None else hold
 
 
 def reserve(
-    path: str,
-    hold: str,
-    units: Units,
-    seconds: float,
-    at_end: AtEnd,
-    limits: Mapping[str, Limit] | None,
-    key: str | None,
-    keep: float | None,
+    path: str, hold: str, units: Units, seconds: float, at_end: AtEnd, limits: Mapping[str, Limit] | None
 ) -> Request[dict[str, int]]:
     """Builds the request that reserves units."""
-    content = _given(hold=hold, units=units, for_ms=_for_ms(seconds), at_end=at_end, limits=limits)
-    return _command(path, {"reserve": content}, "reserved", key, keep)
+    for_ms = _for_ms(seconds)
+    content = _given(hold=hold, units=units, for_ms=for_ms, at_end=at_end, limits=limits)
+    request = _command(path, {"reserve": content}, "reserved", None, None)
+    return replace(request, hold=HoldTime(hold, for_ms / 1000))
 
 
 def settle(
@@ -132,7 +117,7 @@ def release(path: str, hold: str, key: str | None, keep: float | None) -> Reques
     return _command(path, {"release": {"hold": hold}}, "released", key, keep)
 
 
-def extend(path: str, hold: str, seconds: float, key: str | None, keep: float | None) -> Request[int]:
+def extend(path: str, hold: str, seconds: float) -> Request[int]:
     """Builds the request that extends a hold. Its result is the new `ends_at_ms`."""
 
     def read(reply: Any) -> int:
@@ -143,7 +128,9 @@ def extend(path: str, hold: str, seconds: float, key: str | None, keep: float | 
                 raise HoldEnded(name)
         raise _unexpected(reply)
 
-    return then(requests.command(path, {"extend": {"hold": hold, "for_ms": _for_ms(seconds)}}, key, keep), read)
+    for_ms = _for_ms(seconds)
+    request = then(requests.command(path, {"extend": {"hold": hold, "for_ms": for_ms}}, None), read)
+    return replace(request, hold=HoldTime(hold, for_ms / 1000))
 
 
 def usage(path: str) -> Request[dict[str, Usage]]:

@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 import httpx2
 
 from ._core import MAX_TIMEOUT, Answer, Call, Kind, Lost, Names, Problem, Send, Serial
-from ._errors import DistAgentError, error_of
+from ._errors import DistAgentError, HoldEnded, error_of
 from ._network import AttemptTimeouts
 from ._requests import Request
 
@@ -116,6 +116,20 @@ class Sending(Generic[T]):
     answer: Answer | None = None
     """The successful response, if there was one. A later `retry` uses it, because the nodes may have forgotten a closed
     serial. This matters when a hold has already repeated the request."""
+    attempts: int = 0
+    """The number of attempts so far, including those of `retry`."""
+
+    def age(self) -> float:
+        """Returns the seconds since the first call started."""
+        return max(time.time() - self.wall_start, time.monotonic() - self.monotonic_start)
+
+    def read(self, answer: Answer) -> T:
+        """Parses a successful response. Raises `HoldEnded` if the response may be a replay for a hold whose time is
+        over. That time began at the earliest when the first attempt was sent."""
+        found, hold = self.request.read(answer), self.request.hold
+        if hold is not None and self.attempts > 1 and self.age() >= hold.seconds:
+            raise HoldEnded(hold.name)
+        return found
 
     def finish(self) -> None:
         """Records that the outcome of the request is known."""
@@ -193,8 +207,7 @@ class Cluster(Generic[H]):
     def _call(self, sending: Sending[Any], timeout: float | None) -> Call:
         seconds = self._seconds(timeout)
         if sending.request.changes:
-            age = max(time.time() - sending.wall_start, time.monotonic() - sending.monotonic_start)
-            seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - age)
+            seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - sending.age())
             if seconds <= 0:
                 raise ValueError("too late to retry: the request could run twice; check whether it took effect")
         return Call(
@@ -209,6 +222,7 @@ class Cluster(Generic[H]):
     def _build(
         self, http: httpx2.Client | httpx2.AsyncClient, sending: Sending[Any], send: Send, timeouts: AttemptTimeouts
     ) -> httpx2.Request:
+        sending.attempts += 1
         request = sending.request
         headers = {"X-Timeout-Ms": str(send.node_timeout_ms), **request.headers}
         if send.is_last_of_connection:
@@ -237,7 +251,7 @@ class Cluster(Generic[H]):
         if isinstance(end, Answer):
             self._preferred_node = call.node
             try:
-                found = sending.request.read(end)
+                found = sending.read(end)
             except DistAgentError:
                 sending.finish()
                 raise

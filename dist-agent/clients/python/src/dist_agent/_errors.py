@@ -101,7 +101,11 @@ class ExpiryIgnored(DistAgentError):
 
 
 class LimitReached(DistAgentError):
-    """A limit of the budget has too few units left. Nothing was taken or reserved."""
+    """A limit of the budget has too few units left. Nothing was taken or reserved.
+
+    If you passed your own `key`, a delayed earlier attempt of the same call may still run. If you then send the request
+    again with that key, you get the result of that attempt.
+    """
 
     limit: str
     """The name of the limit."""
@@ -115,13 +119,17 @@ class LimitReached(DistAgentError):
 
 
 class HoldEnded(DistAgentError):
-    """The hold was not extended, because it is no longer open. You can still settle it."""
+    """The hold is no longer open, or its time may be over. You can still settle it.
+
+    The second case occurs if the reply to `reserve` or `extend` took more than one attempt, and `seconds` have passed
+    since the call began. If the hold is still open, it ends automatically, and its `at_end` applies.
+    """
 
     hold: str
     """The name of the hold."""
 
     def __init__(self, hold: str) -> None:
-        message = f"the hold {hold!r} is no longer open: reserve again if you still need its units"
+        message = f"the hold {hold!r} has ended or may have ended: reserve again if you still need its units"
         super().__init__(_Report("hold_ended", message, 200))
         self.hold = hold
 

@@ -28,6 +28,13 @@ DAY = 24 * 3600
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
+class HoldTime(NamedTuple):
+    """The name of a budget's hold, and how long the hold lasts after its command has run."""
+
+    name: str
+    seconds: float
+
+
 @dataclass(frozen=True)
 class Request(Generic[T]):
     """An HTTP request, with the function that parses its response."""
@@ -47,6 +54,8 @@ class Request(Generic[T]):
     """How long the nodes must remember the caller's idempotency key, if the caller supplied a time."""
     ends_agent: bool = False
     """Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`."""
+    hold: HoldTime | None = None
+    """The hold that the request reserves or extends, if any."""
 
 
 class Value(NamedTuple):
@@ -123,7 +132,7 @@ def put(
     """Builds the request that writes a key. Its result is the new ETag."""
     headers = _BYTES | _given(conditions)
     if expires is not None:
-        headers["X-Expires-In-Ms"] = str(milliseconds("expires", expires, 1, 3653 * DAY, "1 second to 10 years"))
+        headers["X-Expires-In-Ms"] = str(milliseconds("expires", expires, 1, 3650 * DAY, "1 second to 3,650 days"))
     read = _new_etag if expires is None else _expiring_etag
     return Request("PUT", f"{path}/{_quoted(key)}", read, _bytes(value), headers, changes=True)
 

@@ -62,7 +62,7 @@ class Client(Cluster[httpx2.Client]):
 
     def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
-            return sending.request.read(sending.answer)
+            return sending.read(sending.answer)
         http = self._own.connections
         try:
             call = self._call(sending, timeout)
@@ -183,8 +183,8 @@ class Keyspace:
         - `if_match="*"`: write only if the key exists.
         - `if_none_match="*"`: write only if the key does not exist.
 
-        With `expires`, the key is deleted after this many seconds: 1 second to 10 years. If the node is too old for
-        this, it stores the value without expiry, and the call raises `ExpiryIgnored`.
+        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days. If the node is too old
+        for this, it stores the value without expiry, and the call raises `ExpiryIgnored`.
         """
         conditions = {"If-Match": if_match, "If-None-Match": if_none_match}
         return self._client._run(requests.put(self._path, key, value, conditions, expires), timeout)
