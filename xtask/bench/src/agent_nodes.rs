@@ -131,7 +131,8 @@ impl AgentNodes {
         self.round_with(prefix, work)
     }
 
-    /// Like `round`, but `prefix` selects the workload. The nodes get this text before their `work` command.
+    /// Like `round`, but `prefix` selects the workload. The prefix is put in front of the `work` command that each node
+    /// gets.
     pub fn round_with(&mut self, prefix: &str, work: Work) -> Result<Round> {
         let before = self.entries()?;
         let tasks = shares(0..work.tasks as u64, self.nodes.len()).map(|share| (share.end - share.start) as usize);

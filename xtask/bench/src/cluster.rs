@@ -155,7 +155,7 @@ impl Cluster {
         self.round_with("", work)
     }
 
-    /// Like `round`, but the client gets `prefix` before its `work` command.
+    /// Like `round`, but puts `prefix` in front of the `work` command that the client gets.
     pub fn round_with(&mut self, prefix: &str, work: Work) -> Result<(Round, f64)> {
         let applied = self.applied()?;
         self.client.begin(prefix, work)?;
@@ -291,7 +291,8 @@ pub fn start_nodes(protocol: Protocol, groups: usize, tls: &Path, data: &Path) -
 }
 
 /// A shell script that runs a program, and kills it when the script's standard input is closed. So the program never
-/// outlives the benchmark process, even if the benchmark process is killed. The first argument is the signal's name.
+/// outlives the benchmark process, even if the benchmark process is killed. The script's first argument is the name of
+/// the signal that kills the program.
 const WATCHER: &str =
     r#"signal=$1; shift; "$@" </dev/null >/dev/null 2>&1 & echo $!; cat >/dev/null; kill -s "$signal" $!; wait"#;
 
@@ -333,7 +334,7 @@ fn http(protocol: Protocol, tls: &Path, data: Option<&Path>) -> Result<(Peer, Ve
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, nodes))
 }
 
-/// Starts a database with the command line `server`, and its client.
+/// Starts a database and its client. `server` is the database's command line.
 fn database(
     protocol: Protocol,
     server: &[OsString],
@@ -341,7 +342,8 @@ fn database(
     connections: usize,
 ) -> Result<(Peer, Vec<Node>)> {
     let (program, arguments) = server.split_first().context("the command line is empty")?;
-    // Let the database shut down. After SIGKILL, its children and its shared memory would remain.
+    // Use SIGTERM, so that the database shuts down cleanly. After SIGKILL, its children and its shared memory would
+    // remain.
     let node = watch(program, arguments, address, "TERM")?;
     let client = [format!("--address={address}"), format!("--connections={connections}")].map(OsString::from);
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, vec![node]))

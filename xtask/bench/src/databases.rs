@@ -13,14 +13,15 @@ pub type CommandLine = Vec<OsString>;
 
 /// The folder in which Debian installs PostgreSQL, with a subfolder for each major version.
 const DEBIAN_POSTGRES: &str = "/usr/lib/postgresql";
-/// A prefix for a command line that runs it as the user `nobody`. Unlike `su`, `setpriv` keeps the process id.
+/// A prefix that makes a command line run as the user `nobody`. Unlike `su`, `setpriv` keeps the process id.
 const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 const NOBODY: &str = "65534:65534";
-/// The number of connections that PostgreSQL allows in addition to those of the client, as for health checks.
+/// The number of connections that PostgreSQL allows in addition to those of the client, for instance for health checks.
 const SPARE_CONNECTIONS: usize = 16;
 const REDIS: &str = "redis-server";
 
-/// Whether PostgreSQL can be started with its data in a folder like `data`. Prints its version, or a hint.
+/// Returns whether PostgreSQL can be started. `data` is a sample data folder, which PostgreSQL's user must be able to
+/// reach. Prints PostgreSQL's version, or the reason why it cannot be started.
 pub fn has_postgres(data: &Path) -> Result<bool> {
     let Some(programs) = postgres_folder() else {
         println!("PostgreSQL is not installed (Debian: postgresql), so the rows have no comparison with it");
@@ -38,7 +39,7 @@ pub fn has_postgres(data: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Whether Redis can be started. Prints its version, or a hint.
+/// Returns whether Redis can be started. Prints its version, or the reason why it cannot be started.
 pub fn has_redis() -> Result<bool> {
     if !path_folders().iter().any(|folder| folder.join(REDIS).is_file()) {
         println!("{REDIS} is not on the PATH (Debian: redis-server), so the rows have no comparison with Redis");

@@ -25,8 +25,8 @@ pub fn cpu_time_of(process: u32) -> Duration {
 /// single thread.
 pub fn cpu_time_with_children(process: u32) -> Duration {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    // Read the children's times in nanoseconds. Each of hundreds of children may use less than a hundredth of a second
-    // in a round.
+    // Read the children's times from `schedstat`, which counts nanoseconds. `stat` counts hundredths of a second, and
+    // each of hundreds of children may use less than that in a round.
     let running = children_of(process).into_iter().filter_map(|child| {
         let text = std::fs::read_to_string(format!("/proc/{child}/schedstat")).ok()?;
         text.split_whitespace().next()?.parse::<u64>().ok()

@@ -1,4 +1,7 @@
-/** Builds the commands and queries of the module `budget`, and parses their responses. This module does no I/O. */
+/**
+ * Builds the commands and queries for budgets (agents of the module `budget`), and parses their responses. This file
+ * does no I/O.
+ */
 
 import { HoldEnded, LimitReached } from "./errors.js";
 import { write } from "./json.js";
@@ -15,7 +18,8 @@ export type Units = Readonly<Record<string, number>>;
  * The definition of a limit.
  *
  * - `{ units: 5 }` is a plain limit, such as credits or seats.
- * - `{ units: 60, every_ms: 60_000 }` is a rate. With `window: "fixed"`, its units return all at the same time.
+ * - `{ units: 60, every_ms: 60_000 }` is a rate. With `window: "fixed"`, all used units become available again at the
+ *   same time.
  * - `{ units: 1_000_000, resets: "monthly" }` is an allowance for a calendar period.
  */
 export interface Limit {
@@ -61,13 +65,13 @@ export interface TakeOptions extends OwnKey {
 /** The options of `Budget.reserve` and `Budget.withHold`, in addition to those of every call. */
 export interface ReserveOptions extends Pick<TakeOptions, "limits"> {
   /**
-   * How long the hold lasts, in milliseconds: 1 millisecond to 366 days. Defaults to 120,000. The time runs from the
-   * moment when the cluster ran the command, which is before you get the reply.
+   * How long the hold lasts, in milliseconds: 1 millisecond to 366 days. Defaults to 120,000. This time starts when the
+   * cluster runs the command, so it starts before you get the reply.
    */
   readonly duration?: number | undefined;
   /**
-   * The name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If you reserve an open hold again
-   * with the same units, the hold is renewed.
+   * The name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If a hold with this name is still
+   * open and has the same units, the call renews it.
    */
   readonly hold?: string | undefined;
   /** Whether the units are returned or charged if the hold is still open after `duration`. Defaults to "return". */
@@ -105,7 +109,10 @@ export function holdName({ hold }: ReserveOptions): string {
   return hold ?? requests.randomName(16);
 }
 
-/** Refuses an idempotency key for `reserve` and `extend`. The types catch a key only in an object literal. */
+/**
+ * Throws if the options of `reserve` or `extend` have an idempotency key. The type checker finds such a key only if the
+ * options are an object literal.
+ */
 export function checkNoKey(options: object): void {
   const { key, keep }: OwnKey = options;
   if (key === undefined && keep === undefined) return;
@@ -160,7 +167,10 @@ export function usage(path: string): Request<Record<string, Usage>> {
   });
 }
 
-/** Builds the request for one page of open holds. Its result also has the `after` of the next page, if any. */
+/**
+ * Builds the request for one page of open holds. Its result is the page, and the value to pass as `after` for the next
+ * page, if there is one.
+ */
 export function holds(path: string, after: string | undefined): Request<[OpenHold[], string | undefined]> {
   return converted(requests.query(path, { holds: { after } }), (answer) => {
     const [kind, { holds: page, next }] = variant(answer);
@@ -180,7 +190,10 @@ function command(path: string, body: unknown, success: string, own: OwnKey): Req
   });
 }
 
-/** Refuses a `Map` and `undefined` values. JSON would silently drop their units, so that nothing would be charged. */
+/**
+ * Throws if `units` is a `Map` or has an `undefined` value. JSON would silently drop such units, so that nothing would
+ * be charged.
+ */
 function checkedUnits(units: Units): Units {
   const type = requests.typeOf(units);
   if (type !== "Object") throw new TypeError(`the units have type ${type}, but must be an object such as { calls: 1 }`);

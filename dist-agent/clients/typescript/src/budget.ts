@@ -8,14 +8,14 @@ import { end, type OwnKey, type Request } from "./requests.js";
 
 /**
  * The maximum timeout of the request that cleans up after a callback. The time is short, because this request delays
- * the callback's error. It is long enough to move on from one node that hangs.
+ * the callback's error. The time is still long enough to try another node if one node hangs.
  */
 const CLEANUP_TIMEOUT = 5_000;
 
 /**
  * A handle to one budget: a set of named limits, such as credits, rates and seats.
  *
- * `set`, `add`, `drop`, `take` and `charge` return the units that are left, by the name of the limit. With an unknown
+ * `set`, `add`, `drop`, `take` and `charge` return a map from limit names to the units that are left. With an unknown
  * limit, a call rejects with `Refused`.
  */
 export class Budget {
@@ -54,10 +54,12 @@ export class Budget {
 
   /**
    * Reserves units from all named limits, or rejects with `LimitReached` and reserves nothing. After `UnknownOutcome`,
-   * the error's `retry` returns the hold. If the reply took more than one attempt, and `duration` has passed since the
-   * call began, the call or its `retry` rejects with `HoldEnded` instead.
+   * the error's `retry` returns the hold. If the client needed more than one attempt, and `duration` has passed since
+   * the call began, the hold may already have ended. The call or its `retry` then rejects with `HoldEnded` instead of
+   * returning the hold.
    *
-   * There is no `key`, because a repeat with that key would report success even after the hold has ended.
+   * This method accepts no idempotency `key`, because a repeated call with the same key would report success even after
+   * the hold has ended.
    */
   reserve(units: Units, options: CallOptions & ReserveOptions = {}): Promise<Hold> {
     requests.checkNoKey(options);
@@ -73,8 +75,8 @@ export class Budget {
    * await budget.withHold({ tokens: 900 }, {}, async (hold) => hold.settle({ tokens: await callTheModel() }));
    * ```
    *
-   * `options` apply only to `reserve`. If `reserve` fails, the callback does not run. After its `UnknownOutcome`, the
-   * error's `retry` returns the hold, and you can call `use` on it.
+   * `options` apply only to `reserve`. If `reserve` fails, the callback does not run. If it fails with
+   * `UnknownOutcome`, the error's `retry` returns the hold, and you can call `use` on that hold.
    */
   async withHold<T>(
     units: Units,
@@ -116,7 +118,7 @@ export class Budget {
   }
 }
 
-/** A handle to reserved units. */
+/** A handle to a hold: units that are reserved in a budget. */
 export class Hold {
   /** The name of the hold. Another process can pass it to `Budget.hold`. */
   readonly name: string;
@@ -144,16 +146,19 @@ export class Hold {
   /**
    * Closes the hold, charges the units that you have really used, and returns the units that are left.
    *
-   * Limits that `units` does not name are charged as reserved. The units are charged even if they exceed a limit, or if
-   * the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another `settle` could charge twice. After
-   * `NotHappened`, call `settle` again.
+   * If `units` omits a limit of the hold, that limit is charged the reserved amount. The units are charged even if they
+   * exceed a limit, or if the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another `settle`
+   * could charge twice. After `NotHappened`, call `settle` again.
    */
   settle(units?: Units, options: CallOptions & OwnKey = {}): Promise<Units> {
     this.#isClosed = true;
     return this.#close(requests.settle(this.#path, this.name, units, options), options);
   }
 
-  /** Closes the hold without a charge, and returns the units that are left. The hold may have ended. */
+  /**
+   * Closes the hold without a charge, and returns the units that are left. You can call this even if the hold has
+   * already ended.
+   */
   release(options: CallOptions & OwnKey = {}): Promise<Units> {
     this.#isClosed = true;
     return this.#close(requests.release(this.#path, this.name, options), options);
@@ -164,7 +169,7 @@ export class Hold {
    * new end in milliseconds since 1970.
    *
    * Rejects with `HoldEnded` if the hold is no longer open. The call or its `retry` also rejects with `HoldEnded` if
-   * the reply took more than one attempt, and `duration` has passed since the call began.
+   * the hold may have ended: the client needed more than one attempt, and `duration` has passed since the call began.
    */
   extend(duration: number, options: CallOptions = {}): Promise<number> {
     requests.checkNoKey(options);
@@ -175,13 +180,14 @@ export class Hold {
    * Runs the callback, closes the hold, and returns the callback's result. When the callback ends, the first matching
    * rule applies:
    *
-   * - If you have called `settle` or `release`, your call stands, even if it failed. If it was aborted or its outcome
-   *   is unknown, it is sent once more with the same idempotency key, so that it still takes effect only once.
+   * - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
+   *   failed. If your call was aborted or its outcome is unknown, it is sent once more with the same idempotency key,
+   *   so that it still takes effect only once.
    * - If the callback threw an error, the hold is released.
    * - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
    *
-   * The first two rules take at most 5 seconds, and throw no error of their own. If their request fails, the hold stays
-   * open until its time ends.
+   * In the first two cases, the cleanup takes at most 5 seconds, and throws no error of its own. If the cleanup request
+   * fails, the hold stays open until it expires.
    */
   async use<T>(callback: (hold: Hold) => T | Promise<T>): Promise<T> {
     try {
@@ -207,10 +213,11 @@ export class Hold {
 
   /**
    * Releases a hold that is not closed. If the request that closed the hold has no known outcome, sends it again with
-   * the same idempotency key. A release would lose real use in this case, and a new `settle` could charge twice.
+   * the same idempotency key. In this case, a release would leave used units uncharged, and a new `settle` could charge
+   * twice.
    *
-   * If that request has certainly failed, nothing is sent. The caller has got an error that reports that nothing was
-   * charged, and may act on it.
+   * If that request has certainly failed, nothing is sent. An error has already informed the caller that nothing was
+   * charged, and the caller may rely on this.
    */
   async #cleanUp(): Promise<void> {
     const options = { timeout: Math.min(this.#client.timeoutOf({}), CLEANUP_TIMEOUT) };

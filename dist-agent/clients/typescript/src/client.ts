@@ -18,7 +18,7 @@ const KEPT_OWN_KEY = 24 * 3_600_000;
 
 /**
  * The client stops retrying this long before the idempotency key expires, because the nodes' clocks may be ahead. If
- * the key is kept for less than twice this margin, the client stops after half of the key's time.
+ * the key is kept for less than twice this margin, the client stops halfway through the key's lifetime.
  */
 const KEPT_MARGIN = 60_000;
 
@@ -58,8 +58,9 @@ export interface Sending<T> {
   /** Whether the outcome of the request is known. */
   isFinished: boolean;
   /**
-   * The successful response, if there was one. A later `retry` uses it, because the nodes may have forgotten a closed
-   * serial. This matters when a hold has already repeated the request.
+   * The successful response, if there was one. A later `retry` uses this response and sends nothing, because the nodes
+   * may forget a generated idempotency key once its request has finished. This matters if the cleanup of a budget's
+   * hold has sent the request again before the caller calls `retry`.
    */
   answer?: NodeAnswer;
   /** The number of attempts so far, including those of `retry`. */
@@ -72,8 +73,9 @@ function ageOf({ wallStart, monotonicStart }: Sending<unknown>): number {
 }
 
 /**
- * Parses a successful response. Throws `HoldEnded` if the response may be a replay for a hold whose time is over. That
- * time began at the earliest when the first attempt was sent.
+ * Parses a successful response. Throws `HoldEnded` if the response may be the stored reply to an earlier attempt, and
+ * the hold may have expired since then. The hold's duration is counted from the first attempt, which is its earliest
+ * possible start.
  */
 function resultOf<T>(sending: Sending<T>, answer: NodeAnswer): T {
   const found = sending.request.read(answer);

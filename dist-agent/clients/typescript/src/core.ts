@@ -258,7 +258,8 @@ export class Call {
 
   /**
    * Returns the error to report at the deadline. If the last error has no retry delay, but an earlier delay has not
-   * ended yet, returns the earlier error. Otherwise, one unreachable node could hide a delay of hours.
+   * ended yet, returns the earlier error. Without this, the error from one unreachable node could hide that another
+   * node has asked for a delay of hours.
    */
   #withDelay(now: number, last: Problem): Problem {
     if (last.retryAfter || this.#delay === undefined) return last;

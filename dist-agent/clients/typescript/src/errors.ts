@@ -76,9 +76,9 @@ export class UnknownOutcome extends DistAgentError {
    * Sends the request again with the same idempotency key, so that it still runs only once. Resolves to the result that
    * the original call would have returned.
    *
-   * You can retry until 4 minutes after the original call's deadline. If you passed a `key`, you can retry until a
-   * minute before `keep` (by default a day) has passed, and at least for half of `keep`. After that, `retry` rejects
-   * with a `TypeError`, because the nodes may have forgotten the idempotency key.
+   * You can retry until 4 minutes after the original call's deadline. If you passed a `key`, you can retry for the
+   * `keep` time (by default a day) minus one minute, or for half of the `keep` time if that is longer. After that,
+   * `retry` rejects with a `TypeError`, because the nodes may have forgotten the idempotency key.
    */
   readonly retry: (options?: CallOptions) => Promise<unknown>;
   /** How long to wait before you call `retry`, in milliseconds, or `undefined` if the node specified no delay. */
@@ -129,10 +129,11 @@ export class LimitReached extends DistAgentError {
 }
 
 /**
- * The hold is no longer open, or its time may be over. You can still settle it.
+ * A budget's hold is no longer open, or may have expired. You can still settle it.
  *
- * The second case occurs if the reply to `reserve` or `extend` took more than one attempt, and `duration` has passed
- * since the call began. If the hold is still open, it ends automatically, and its `atEnd` applies.
+ * The hold may have expired if `reserve` or `extend` needed more than one attempt, and `duration` has passed since the
+ * call began. If the hold is still open, it ends automatically, and its units are returned or charged as `atEnd`
+ * specifies.
  */
 export class HoldEnded extends DistAgentError {
   override readonly name = "HoldEnded";

@@ -32,7 +32,7 @@ export interface OwnKey {
   /** A key such as `"order-4711"`. The write runs only once, even if another process sends it with the same key. */
   readonly key?: string | undefined;
   /**
-   * How long the nodes remember `key`, in milliseconds: 1 minute to 24 hours, which is the default. An agent remembers
+   * How long the nodes remember `key`, in milliseconds: 1 minute to 24 hours. Defaults to 24 hours. An agent remembers
    * only a limited number of keys, so choose a short time for a busy agent.
    */
   readonly keep?: number | undefined;
@@ -67,8 +67,8 @@ export interface Conditions {
 /** The expiry of a key in a keyspace. */
 export interface Expiry {
   /**
-   * Delete the key after this many milliseconds: 1 second to 3,650 days. If the node is too old for this, it stores
-   * the value without expiry, and the write fails with `ExpiryIgnored`.
+   * Delete the key after this many milliseconds: 1 second to 3,650 days. If the node is too old to support expiry, it
+   * stores the value without expiry, and the write fails with `ExpiryIgnored`.
    */
   readonly expires?: number | undefined;
 }
@@ -106,8 +106,9 @@ export function keyspacePath(keyspace: string): string {
 export function command<T>(path: string, body: unknown, own: OwnKey = {}): Request<T> {
   const read = member("reply") as Request<T>["read"];
   const content = json(body);
-  // With a generated key, ask the agent to remember a refusal, too. Otherwise, a delayed attempt could run after the
-  // client has reported the refusal of a later attempt. The caller's own key must stay usable after a refusal.
+  // If the client generates the idempotency key, ask the agent to remember a refusal like any other reply. Without
+  // this, a delayed attempt could run after the client has reported that a later attempt was refused. If the caller
+  // supplies the key, omit the header, because the caller must be able to use the key again after a refusal.
   const headers = { ...content.headers, ...(own.key === undefined ? { "Idempotency-Refusals": "keep" } : {}) };
   return { method: "POST", path: `${path}/command`, read, changes: true, ...checkedKey(own), ...content, headers };
 }
@@ -245,13 +246,16 @@ function readEvent<Answer>(data: string): [Seen<Answer>, string] {
   }
 }
 
-/** Returns this many random bytes in hexadecimal. */
+/** Returns `length` random bytes in hexadecimal. */
 export function randomName(length: number): string {
   const bytes = crypto.getRandomValues(new Uint8Array(length));
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** Rounds the option `name` to whole milliseconds. `allowed` describes the range from `least` to `most`. */
+/**
+ * Rounds the option `name` to whole milliseconds. Its value must be from `least` to `most`, and `allowed` describes
+ * this range in the error message.
+ */
 export function milliseconds(name: string, time: number, least: number, most: number, allowed: string): number {
   if (time >= least && time <= most) return Math.round(time);
   throw new TypeError(`\`${name}\` is ${time} milliseconds, but must be ${allowed}`);
@@ -319,7 +323,8 @@ function newEtag(answer: NodeAnswer): string {
 
 function expiringEtag(answer: NodeAnswer): string {
   const found = newEtag(answer);
-  // A node that supports expiry repeats the header. An older node ignores it, and stores the value permanently.
+  // A node that supports expiry repeats the header `X-Expires-In-Ms` in its response. An older node ignores the header,
+  // and stores the value permanently.
   if (!answer.confirmsExpiry) throw new ExpiryIgnored(found);
   return found;
 }

@@ -43,7 +43,7 @@ pub fn hot(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     compare(options, tls, 1, HOT)
 }
 
-/// Measures many budgets, of which each operation uses a random one.
+/// Measures many budgets. Each operation picks one of them at random.
 pub fn many(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     compare(options, tls, MANY_BUDGETS, MANY)
 }
@@ -73,7 +73,7 @@ pub fn large(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     Ok([take, reserve].concat())
 }
 
-/// A side that has a separate client process.
+/// A side (one of the compared systems) that has a separate client process.
 struct Remote {
     label: String,
     cluster: Cluster,
@@ -98,8 +98,8 @@ impl Remote {
     }
 }
 
-/// Measures all sides in turns. The databases are compared with our HTTP interface, because these sides all have a
-/// separate client process.
+/// Measures all sides, which take turns in each round. The databases are compared with our HTTP interface rather than
+/// the library, because both the databases and HTTP have a separate client process.
 fn compare(options: &Options, tls: &Path, budgets: u64, names: [Names; 5]) -> Result<Vec<Row>> {
     let [library_names, http_names, database_names @ ..] = names;
     let mut databases = start_databases(tls, budgets, database_names)?;
@@ -169,8 +169,8 @@ fn check_library(nodes: &mut AgentNodes, budgets: Range<u64>) -> Result<()> {
     check("the library", &stored, &nodes.command_all("budgets acknowledged")?)
 }
 
-/// Returns an error unless a side has stored exactly the units that it has acknowledged. The arguments are the answers
-/// of the side's processes.
+/// Returns an error unless a side has stored exactly the units that it has acknowledged. `stored` and `acknowledged`
+/// are the counts that the side's processes have reported.
 fn check(label: &str, stored: &[Value], acknowledged: &[Value]) -> Result<()> {
     let sum = |answers: &[Value]| answers.iter().map(|answer| number(answer, "units")).sum::<Result<f64>>();
     let (stored, acknowledged) = (sum(stored)?, sum(acknowledged)?);

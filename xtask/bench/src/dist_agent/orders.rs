@@ -16,8 +16,8 @@ use crate::row::{Rounds, Row};
 
 pub const NAMES: [&str; 3] = ["orders", "orders-cpu", "orders-key-bytes"];
 
-/// The number of oldest orders that are sent a third time at the end. An immediate repeat cannot show that the agent
-/// still remembers old keys.
+/// How many of the oldest orders are sent a third time at the end. This checks that the agent still remembers old keys,
+/// which the immediate second send cannot show.
 const LATE_REPEATS: u64 = 1_000;
 
 /// Sends `options.agents` orders, and compares the last tenth of them with the first tenth.

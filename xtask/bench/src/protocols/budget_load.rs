@@ -1,5 +1,5 @@
-//! The load on budgets, which is the same for every system that stores them. Budgets are numbered, and `FROM TO` is a
-//! range of them.
+//! The budget workload, which is the same for every system that stores budgets. In the commands below, `FROM TO` is a
+//! range of budget numbers.
 //!
 //! ```text
 //!   "create FROM TO"                --> {}: creates the budgets
@@ -68,8 +68,9 @@ impl Tally {
 
     /// Runs a `work` command with a client that calls [`Self::acknowledge`], and returns the results.
     ///
-    /// The results count all commands that end during the measurement. The load generator alone would leave out those
-    /// that began during the warm-up: one per caller, which is a large share for a slow system.
+    /// The results count all commands that end during the measurement. The load generator's own count leaves out the
+    /// commands that began during the warm-up. Each caller has one such command, and on a slow system these are a large
+    /// share of all commands.
     pub async fn measure<C: Client>(&self, client: &C, work: &[&str]) -> Result<Json> {
         let work = parse(&work.join(" "))?;
         let (first, last) = (Cell::new(0), Cell::new(0));

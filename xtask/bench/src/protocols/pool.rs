@@ -20,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Pool(Arc<[Mutex<Connection>]>);
 
 impl Pool {
-    /// Opens `--connections` connections with `open`, one after the other. Retries while the database is starting.
+    /// Opens as many connections as `--connections` specifies, by calling `open` for one after the other. Retries while
+    /// the database is starting.
     pub async fn open<F>(options: &PeerOptions, open: impl Fn(SocketAddr) -> F) -> Result<Pool>
     where
         F: Future<Output = Result<Connection>>,
@@ -38,7 +39,8 @@ impl Pool {
         Ok(Pool(connections.into()))
     }
 
-    /// Waits for a caller's connection. Callers that share a connection get it in the order of their arrival.
+    /// Waits until the connection that is assigned to `caller` is free. Callers that share a connection get it in the
+    /// order of their arrival.
     pub async fn connection(&self, caller: u64) -> MutexGuard<'_, Connection> {
         self.0[caller as usize % self.0.len()].lock().await
     }

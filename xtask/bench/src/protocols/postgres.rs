@@ -32,7 +32,8 @@ const READY_FOR_QUERY: u8 = b'Z';
 #[derive(Clone)]
 pub struct Postgres(Pool);
 
-/// Waits until PostgreSQL serves, creates the table, and prepares the update on each connection.
+/// Waits until PostgreSQL accepts connections. Then creates the table, and prepares the `UPDATE` statement on each
+/// connection.
 pub async fn connect(options: &PeerOptions) -> Result<Postgres> {
     Ok(Postgres(Pool::open(options, open).await?))
 }

@@ -19,11 +19,11 @@ const TAKE: &str = "
 #[derive(Clone)]
 pub struct Redis {
     pool: Pool,
-    /// The hash under which Redis has stored the script [`TAKE`].
+    /// The SHA-1 digest under which Redis has stored the script [`TAKE`].
     script: Arc<str>,
 }
 
-/// Waits until Redis serves, and loads the script.
+/// Waits until Redis accepts commands, and loads the script.
 pub async fn connect(options: &PeerOptions) -> Result<Redis> {
     let pool = Pool::open(options, open).await?;
     let mut connection = pool.connection(0).await;

@@ -179,8 +179,9 @@ class AsyncAgent:
 
         If a node or a connection fails, the client retries, and the command still runs only once. To detect duplicates
         across processes, too, pass your own idempotency key as `key`, such as `"order-4711"`. The command then runs
-        only once even if another process sends it with the same key within `keep` seconds: 1 minute to 24 hours, which
-        is the default. An agent remembers only a limited number of keys, so choose a short time for a busy agent.
+        only once even if another process sends it with the same key within `keep` seconds. `keep` ranges from 1 minute
+        to 24 hours, and defaults to 24 hours. An agent remembers only a limited number of keys, so choose a short time
+        for a busy agent.
         """
         return await self._client._run(requests.command(self._path, command, key, keep), timeout)
 
@@ -231,8 +232,8 @@ class AsyncKeyspace:
         - `if_match="*"`: write only if the key exists.
         - `if_none_match="*"`: write only if the key does not exist.
 
-        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days. If the node is too old
-        for this, it stores the value without expiry, and the call raises `ExpiryIgnored`.
+        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days. If the node is too old to
+        support expiry, it stores the value without expiry, and the call raises `ExpiryIgnored`.
         """
         conditions = {"If-Match": if_match, "If-None-Match": if_none_match}
         return await self._client._run(requests.put(self._path, key, value, conditions, expires), timeout)

@@ -20,7 +20,8 @@ class Budget:
     """A handle to one budget: a set of named limits, such as credits, rates and seats.
 
     Each write except `reserve` and `extend` accepts `key` and `keep`, like `Agent.command`. `set`, `add`, `drop`,
-    `take` and `charge` return the units that are left, by the name of the limit. An unknown limit raises `Refused`.
+    `take` and `charge` return a map from limit names to the units that are left. If you name an unknown limit, the call
+    raises `Refused`.
     """
 
     def __init__(self, client: Client, path: str) -> None:
@@ -58,8 +59,8 @@ class Budget:
         keep: float | None = None,
         timeout: float | None = None,
     ) -> dict[str, int]:
-        """Takes units from all named limits, or raises `LimitReached` and takes nothing. First creates those of
-        `limits` that do not exist yet."""
+        """Takes units from all named limits, or raises `LimitReached` and takes nothing. If a limit in `limits` does
+        not exist yet, it is created first."""
         return self._client._run(requests.take(self._path, units, limits, key, keep), timeout)
 
     def charge(
@@ -85,17 +86,19 @@ class Budget:
             hold.settle({"tokens": call_the_model()})
         ```
 
-        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days. The time runs from the moment when the
-          cluster ran the command, which is before you get the reply.
-        - `hold`: the name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If you reserve an
-          open hold again with the same units, the hold is renewed.
+        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days. This time starts when the cluster runs the
+          command, so it starts before you get the reply.
+        - `hold`: the name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If a hold with this
+          name is still open and has the same units, the call renews it.
         - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
         - `limits`: limits to create first, unless they exist.
 
-        After `UnknownOutcome`, the error's `retry` returns the hold. If the reply took more than one attempt, and
-        `seconds` have passed since the call began, the call or its `retry` raises `HoldEnded` instead.
+        After `UnknownOutcome`, the error's `retry` returns the hold. If the client needed more than one attempt, and
+        `seconds` have passed since the call began, the hold may already have ended. The call or its `retry` then raises
+        `HoldEnded` instead of returning the hold.
 
-        There is no `key`, because a repeat with that key would report success even after the hold has ended.
+        This method accepts no idempotency `key`, because a repeated call with the same key would report success even
+        after the hold has ended.
         """
         handle = self.hold(requests.hold_name(hold))
         request = requests.reserve(self._path, handle.name, units, seconds, at_end, limits)
@@ -125,15 +128,17 @@ class Budget:
 
 
 class Hold(BaseHold["Client"]):
-    """A handle to reserved units. When you leave a `with` block on the hold, the first matching rule applies:
+    """A handle to a hold: units that are reserved in a budget. When you leave a `with` block on the hold, the first
+    matching rule applies:
 
-    - If you have called `settle` or `release`, your call stands, even if it failed. If it was interrupted or its
-      outcome is unknown, it is sent once more with the same idempotency key, so that it still takes effect only once.
+    - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
+      failed. If your call was interrupted or its outcome is unknown, it is sent once more with the same idempotency
+      key, so that it still takes effect only once.
     - If the block raised an exception, the hold is released.
     - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
 
-    The first two rules take at most 5 seconds, and raise no error of their own. If their request fails, the hold stays
-    open until its time ends.
+    In the first two cases, the cleanup takes at most 5 seconds, and raises no error of its own. If the cleanup request
+    fails, the hold stays open until it expires.
     """
 
     def settle(
@@ -146,24 +151,25 @@ class Hold(BaseHold["Client"]):
     ) -> dict[str, int]:
         """Closes the hold, charges the units that you have really used, and returns the units that are left.
 
-        Limits that `units` does not name are charged as reserved. The units are charged even if they exceed a limit, or
-        if the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another `settle` could charge twice.
-        After `NotHappened`, call `settle` again.
+        If `units` omits a limit of the hold, that limit is charged the reserved amount. The units are charged even if
+        they exceed a limit, or if the hold has ended. So after `UnknownOutcome`, call the error's `retry`: another
+        `settle` could charge twice. After `NotHappened`, call `settle` again.
         """
         return self._client._run_again(self._prepare_settle(units, key, keep, timeout), timeout)
 
     def release(
         self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
     ) -> dict[str, int]:
-        """Closes the hold without a charge, and returns the units that are left. The hold may have ended."""
+        """Closes the hold without a charge, and returns the units that are left. You can call this even if the hold has
+        already ended."""
         return self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
 
     def extend(self, seconds: float, *, timeout: float | None = None) -> int:
         """Makes the hold last for `seconds` from the moment when the cluster runs the command, and returns its new end
         in milliseconds since 1970.
 
-        Raises `HoldEnded` if the hold is no longer open. The call or its `retry` also raises `HoldEnded` if the reply
-        took more than one attempt, and `seconds` have passed since the call began.
+        Raises `HoldEnded` if the hold is no longer open. The call or its `retry` also raises `HoldEnded` if the hold
+        may have ended: the client needed more than one attempt, and `seconds` have passed since the call began.
         """
         return self._client._run(requests.extend(self._path, self.name, seconds), timeout)
 

@@ -1,4 +1,5 @@
-"""Builds the commands and queries of the module `budget`, and parses their responses. This module does no I/O."""
+"""Builds the commands and queries for budgets (agents of the module `budget`), and parses their responses. This file
+does no I/O."""
 
 from __future__ import annotations
 
@@ -18,14 +19,15 @@ Units = Mapping[str, int]
 """A number of units for each named limit."""
 
 AtEnd = Literal["return", "charge"]
-"""Whether the units of a hold are returned or charged if its time ends before it is settled or released."""
+"""Whether the units of a hold are returned or charged if the hold expires before it is settled or released."""
 
 
 class Limit(TypedDict):
     """The definition of a limit.
 
     - `{"units": 5}` is a plain limit, such as credits or seats.
-    - `{"units": 60, "every_ms": 60_000}` is a rate. With `"window": "fixed"`, its units return all at the same time.
+    - `{"units": 60, "every_ms": 60_000}` is a rate. With `"window": "fixed"`, all used units become available again at
+      the same time.
     - `{"units": 1_000_000, "resets": "monthly"}` is an allowance for a calendar period.
     """
 
@@ -149,7 +151,8 @@ def usage(path: str) -> Request[dict[str, Usage]]:
 
 
 def holds(path: str, after: str | None) -> Request[tuple[list[OpenHold], str | None]]:
-    """Builds the request for one page of open holds. Its result also has the `after` of the next page, if any."""
+    """Builds the request for one page of open holds. Its result is the page, and the value to pass as `after` for the
+    next page, if there is one."""
 
     def read(answer: Any) -> tuple[list[OpenHold], str | None]:
         match answer:

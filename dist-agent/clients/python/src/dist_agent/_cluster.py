@@ -32,7 +32,7 @@ KEPT_OWN_KEY = 24 * 3600.0
 
 KEPT_MARGIN = 60.0
 """The client stops retrying this many seconds before the idempotency key expires, because the nodes' clocks may be
-ahead. If the key is kept for less than twice this margin, the client stops after half of the key's time."""
+ahead. If the key is kept for less than twice this margin, the client stops halfway through the key's lifetime."""
 
 # The errors that can occur only before the request is sent.
 _UNSENT = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout)
@@ -114,8 +114,9 @@ class Sending(Generic[T]):
     is_finished: bool = False
     """Whether the outcome of the request is known."""
     answer: Answer | None = None
-    """The successful response, if there was one. A later `retry` uses it, because the nodes may have forgotten a closed
-    serial. This matters when a hold has already repeated the request."""
+    """The successful response, if there was one. A later `retry` uses this response and sends nothing, because the
+    nodes may forget a generated idempotency key once its request has finished. This matters if the cleanup of a
+    budget's hold has sent the request again before the caller calls `retry`."""
     attempts: int = 0
     """The number of attempts so far, including those of `retry`."""
 
@@ -124,8 +125,9 @@ class Sending(Generic[T]):
         return max(time.time() - self.wall_start, time.monotonic() - self.monotonic_start)
 
     def read(self, answer: Answer) -> T:
-        """Parses a successful response. Raises `HoldEnded` if the response may be a replay for a hold whose time is
-        over. That time began at the earliest when the first attempt was sent."""
+        """Parses a successful response. Raises `HoldEnded` if the response may be the stored reply to an earlier
+        attempt, and the hold may have expired since then. The hold's duration is counted from the first attempt, which
+        is its earliest possible start."""
         found, hold = self.request.read(answer), self.request.hold
         if hold is not None and self.attempts > 1 and self.age() >= hold.seconds:
             raise HoldEnded(hold.name)

@@ -271,7 +271,8 @@ class Call:
 
     def _with_delay(self, now: float, last: Problem) -> Problem:
         """Returns the error to report at the deadline. If the last error has no retry delay, but an earlier delay has
-        not ended yet, returns the earlier error. Otherwise, one unreachable node could hide a delay of hours."""
+        not ended yet, returns the earlier error. Without this, the error from one unreachable node could hide that
+        another node has asked for a delay of hours."""
         if last.retry_after or self._delay is None:
             return last
         earlier, end = self._delay

@@ -81,9 +81,9 @@ class UnknownOutcome(DistAgentError):
         Returns the result that the original call would have returned. With an `AsyncClient`, await the result.
         `timeout` is in seconds, and defaults to the client's timeout.
 
-        You can retry until 4 minutes after the original call's deadline. If you passed a `key`, you can retry until a
-        minute before `keep` (by default a day) has passed, and at least for half of `keep`. After that, this method
-        raises `ValueError`, because the nodes may have forgotten the idempotency key.
+        You can retry until 4 minutes after the original call's deadline. If you passed a `key`, you can retry for the
+        `keep` time (by default a day) minus one minute, or for half of the `keep` time if that is longer. After that,
+        this method raises `ValueError`, because the nodes may have forgotten the idempotency key.
         """
         return self._retry(timeout)
 
@@ -119,10 +119,11 @@ class LimitReached(DistAgentError):
 
 
 class HoldEnded(DistAgentError):
-    """The hold is no longer open, or its time may be over. You can still settle it.
+    """A budget's hold is no longer open, or may have expired. You can still settle it.
 
-    The second case occurs if the reply to `reserve` or `extend` took more than one attempt, and `seconds` have passed
-    since the call began. If the hold is still open, it ends automatically, and its `at_end` applies.
+    The hold may have expired if `reserve` or `extend` needed more than one attempt, and `seconds` have passed since the
+    call began. If the hold is still open, it ends automatically, and its units are returned or charged as `at_end`
+    specifies.
     """
 
     hold: str

@@ -12,12 +12,13 @@ from ._requests import Request
 C = TypeVar("C", bound=Cluster[Any])
 
 CLEANUP_TIMEOUT = 5.0
-"""The maximum timeout of the request that cleans up after a block, in seconds. The time is short, because this request
-delays the caller's exception or cancellation. It is long enough to move on from one node that hangs."""
+"""The maximum timeout of the request that cleans up after a `with` block, in seconds. The time is short, because this
+request delays the caller's exception or cancellation. The time is still long enough to try another node if one node
+hangs."""
 
 
 class BaseHold(Generic[C]):
-    """The base class of both holds. It records how the hold was *closed*, that is, settled or released."""
+    """The base class of `Hold` and `AsyncHold`. It records how the hold was *closed*, that is, settled or released."""
 
     name: str
     """The name of the hold. Another process can pass it to `Budget.hold`."""
@@ -52,14 +53,14 @@ class BaseHold(Generic[C]):
         return self._closing
 
     def _cleanup(self) -> tuple[Sending[dict[str, int]], float] | None:
-        """Returns the request to send when the caller leaves the block, if any, and its timeout.
+        """Returns the request to send when the caller leaves the `with` block, if any, and its timeout.
 
         A hold that is not closed is released. If the request that closed the hold has no known outcome, it is sent
-        again with the same idempotency key, so that it takes effect once. A release would lose real use in this case,
-        and a new `settle` could charge twice.
+        again with the same idempotency key, so that it takes effect once. In this case, a release would leave used
+        units uncharged, and a new `settle` could charge twice.
 
-        If that request has certainly failed, nothing is sent. The caller has got an error that reports that nothing was
-        charged, and may act on it.
+        If that request has certainly failed, nothing is sent. An error has already informed the caller that nothing was
+        charged, and the caller may rely on this.
         """
         timeout = min(self._client._timeout, CLEANUP_TIMEOUT)
         if not self._is_closed:

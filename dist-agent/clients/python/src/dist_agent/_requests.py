@@ -91,8 +91,9 @@ def keyspace_path(keyspace: str) -> str:
 
 def command(path: str, command: Any, key: str | None, keep: float | None = None) -> Request[Any]:
     """Builds the request that sends a command to an agent."""
-    # With a generated key, ask the agent to remember a refusal, too. Otherwise, a delayed attempt could run after the
-    # client has reported the refusal of a later attempt. The caller's own key must stay usable after a refusal.
+    # If the client generates the idempotency key, ask the agent to remember a refusal like any other reply. Without
+    # this, a delayed attempt could run after the client has reported that a later attempt was refused. If the caller
+    # supplies the key, omit the header, because the caller must be able to use the key again after a refusal.
     headers = _JSON | ({"Idempotency-Refusals": "keep"} if key is None else {})
     request = Request("POST", f"{path}/command", _member("reply"), _json(command), headers, changes=True)
     return _with_key(request, key, keep)
@@ -209,7 +210,8 @@ def _no_stream(answer: Answer) -> None:
 
 
 def milliseconds(name: str, seconds: float, least: float, most: float, allowed: str) -> int:
-    """Converts the argument `name` to whole milliseconds. `allowed` describes the range from `least` to `most`."""
+    """Converts the argument `name` to whole milliseconds. Its value must be from `least` to `most`, and `allowed`
+    describes this range in the error message."""
     if not least <= seconds <= most:
         raise ValueError(f"`{name}` is {seconds!r} seconds, but must be {allowed}")
     return round(seconds * 1000)
@@ -291,7 +293,8 @@ def _new_etag(answer: Answer) -> str:
 
 def _expiring_etag(answer: Answer) -> str:
     etag = _new_etag(answer)
-    # A node that supports expiry repeats the header. An older node ignores it, and stores the value permanently.
+    # A node that supports expiry repeats the header `X-Expires-In-Ms` in its response. An older node ignores the
+    # header, and stores the value permanently.
     if not answer.confirms_expiry:
         raise ExpiryIgnored(etag)
     return etag

@@ -92,7 +92,8 @@ fn hold_name(tally: &Tally) -> String {
     format!("req-{:012x}", tally.random() >> 16)
 }
 
-/// Reserves 2 units in one operation, and settles the hold with 1 unit in the caller's next operation.
+/// A workload in which each caller alternates between two operations. The first reserves 2 units, and the second
+/// settles that hold with 1 unit.
 #[derive(Clone)]
 struct Pairs {
     agents: Agents,
