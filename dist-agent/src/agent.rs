@@ -61,8 +61,9 @@ pub trait Agent: Wire {
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
     /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
     const QUERY_VERSION: u32 = 1;
-    /// The version of the cluster's data formats (*forms*) that the module needs. Its commands are refused until an
-    /// upgrade has released these formats. Only built-in modules set this.
+    /// The version of the cluster's data formats (*forms*) that the module needs. The module's commands are refused
+    /// until an upgrade has *released* these formats, which lets the cluster write them. Only built-in modules set
+    /// this.
     #[doc(hidden)]
     const FORMS: u32 = Forms::FIRST;
     /// The type of commands, which can change an agent.
@@ -113,7 +114,7 @@ pub trait Agent: Wire {
         self.handle_query(id, query)
     }
 
-    /// Returns the reason if `reply` means that the command was not valid. The command then changes nothing, and its
+    /// If `reply` means that the command was invalid, returns the reason. The command then changes nothing, and its
     /// caller gets [`AgentError::Malformed`](crate::AgentError::Malformed) instead of the reply.
     #[doc(hidden)]
     fn invalid_command(reply: &Self::Reply) -> Option<&str> {
@@ -121,7 +122,8 @@ pub trait Agent: Wire {
         None
     }
 
-    /// Whether a command runs even while a node has reached its limit for data. Such a command must add little data.
+    /// Whether a command runs even while a node of the cluster is at its data limit. Such a command must add little
+    /// data.
     #[doc(hidden)]
     fn runs_when_full(command: &Self::Command) -> bool {
         let _ = command;
@@ -266,11 +268,15 @@ impl<S, R> Outcome<S, R> {
     }
 
     /// Keeps the state, and does not count the command as run. Its idempotency key is not remembered, so the caller can
-    /// send the same request again later. Use this for a "not now", such as a limit that is reached.
+    /// send the same request again later. Use this if the command may succeed later, for instance because a limit is
+    /// reached only for now.
     ///
-    /// A refusal cannot have effects or set the timer. It counts as [`Outcome::keep`] if the command is never sent again
-    /// under its key: if it comes from another agent, or has the HTTP header `Idempotency-Refusals: keep`. It also counts
-    /// as `keep` while the cluster can be rolled back to a release of dist-agent without refusals.
+    /// A refusal cannot have effects or set the timer.
+    ///
+    /// Some commands are never sent again with the same key after a refusal: those from other agents, and those with
+    /// the HTTP header `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the
+    /// key is remembered. It also acts like `keep` while the cluster can be rolled back to a release of dist-agent that
+    /// has no `refuse`.
     pub fn refuse(reply: R) -> Self {
         Self { next: StateChange::Refuse, reply, on_tick: OnTick::Keep, effects: Vec::new() }
     }

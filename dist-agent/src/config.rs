@@ -99,8 +99,8 @@ impl AgentsConfig {
         Ok(self)
     }
 
-    /// Limits the data in this node's replicas, at least 1 MiB. By default, there is no limit. A third of the memory
-    /// that the node may use is a good value.
+    /// Limits the size of the data in this node's replicas. The limit must be at least 1 MiB. By default, there is no
+    /// limit. A third of the memory that the node may use is a good value.
     ///
     /// A node that reaches its limit is *full* until its data is below 90 % of the limit. While any reachable node is
     /// full, commands to agents fail with [`AgentError::Overloaded`](crate::AgentError::Overloaded) in the whole

@@ -33,8 +33,8 @@ pub(crate) const SEND_AGAIN: &str = "then send it again";
 pub(crate) const REPLY_GONE: &str =
     "the request ran, and its reply is too large to send or is no longer kept: read the state to see the result";
 
-/// The retry delay that is suggested if an agent has no room for another idempotency key, and the time until it has room
-/// is not known.
+/// The retry delay that is suggested if an agent has no room for another idempotency key. It is used only if the real
+/// waiting time is unknown.
 pub(crate) const UNKNOWN_ROOM_WAIT: Duration = Duration::from_secs(60);
 
 /// The error of a request to an agent, or of a request that reads or changes quotas.
@@ -237,7 +237,8 @@ impl IdempotencyKey {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
 
-    /// Whether `key` remembers a request under this idempotency key. Returns `false` if its shard does not answer.
+    /// Whether the shard remembers a request with this idempotency key. `key` is the request's target: an agent or a
+    /// value in `keyspace`. Returns `false` if the shard does not answer.
     pub(crate) fn is_remembered<K: KeyedValue>(
         &self,
         keyspace: &Keyspace<K>,
@@ -248,8 +249,9 @@ impl IdempotencyKey {
         async move { wait.await == Ok(None) }
     }
 
-    /// Returns the error for a request that `key` has refused because it has no room for this idempotency key. Asks the
-    /// key's shard when it will have room.
+    /// Returns the error for a request that was refused because its target had no room for this idempotency key. `key`
+    /// is that target: an agent or a value in `keyspace`. To get the retry delay, this method asks the shard how long
+    /// it will take until there is room.
     pub(crate) fn no_room<K: KeyedValue>(
         &self,
         keyspace: &Keyspace<K>,

@@ -127,8 +127,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer and budget. If your
-    /// program has its own module named `budget`, that module is used instead.
+    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer and budget. If
+    /// your program has its own module named `budget`, that module is used instead.
     pub fn built_in_modules(mut self) -> Self {
         self.has_built_in_modules = true;
         self.agent::<modules::Counter>()

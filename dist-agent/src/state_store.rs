@@ -223,7 +223,8 @@ impl Agent for WorkerState {
     type Query = ();
     type Answer = Self;
 
-    /// Without its commands, a worker could not start after a crash, and would lose its state when it moves.
+    /// These commands run even while a node is at its data limit. Otherwise a worker could not start after a crash, and
+    /// would lose its state when it moves.
     fn runs_when_full(_: &Self::Command) -> bool {
         true
     }

@@ -211,7 +211,8 @@ impl<'a> Request<'a> {
             head = head.header("Idempotency-Key", key);
             if !is_reusable {
                 head = head.header("Idempotency-Keep-Ms", (deadline + KEPT_AFTER_CALL).as_millis().to_string());
-                // This key is never sent again after a refusal, so a delayed attempt must not run after one.
+                // If the agent refuses the command, this client never sends the key again. Make the agent remember the
+                // refusal, so that a delayed attempt cannot run afterwards.
                 head = head.header("Idempotency-Refusals", "keep");
             }
         }

@@ -129,7 +129,7 @@ rafted_value::messages! {
         pub(crate) tick_millis: u64,
         /// The slot that the agent takes if it is created.
         pub(crate) grant: Option<SlotGrant>,
-        /// Set if another agent sent this command as an effect, or to [`Origin::FINAL`].
+        /// Set if another agent sent this command as an effect. A caller's command has `None` or [`Origin::FINAL`].
         pub(crate) origin: Option<Origin>,
         pub(crate) command: Vec<u8>,
     }
@@ -259,8 +259,9 @@ rafted_value::messages! {
 }
 
 impl Origin {
-    /// Marks a caller's command that is never sent again after a refusal. The agent remembers a refusal of such a
-    /// command, as it does for an effect. In all other respects, the command is an ordinary one.
+    /// Marks a command that its caller will not send again if the handler refuses it. The agent then remembers the
+    /// refusal under the command's idempotency key, as it does for an effect. In all other respects, the command is an
+    /// ordinary one.
     pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };
 }
 

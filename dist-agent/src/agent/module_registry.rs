@@ -343,7 +343,7 @@ pub(crate) trait Module: Send + Sync {
     fn query_version(&self) -> u32;
     /// The version of the cluster's data formats that the module needs.
     fn forms(&self) -> u32;
-    /// Whether a command in the newest format runs even while a node has reached its limit for data.
+    /// Whether a command in the newest format runs even while a node of the cluster is at its data limit.
     fn runs_when_full(&self, command: &[u8]) -> bool;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;

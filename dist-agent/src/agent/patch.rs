@@ -54,7 +54,8 @@ pub(super) fn apply(old: &[u8], patch: &[u8], max_bytes: usize) -> Option<Vec<u8
     Some(new)
 }
 
-/// Returns the length of the common prefix. Compares whole blocks first, which is many times faster than single bytes.
+/// Returns the length of the common prefix. Compares whole blocks first, which is many times faster than comparing
+/// single bytes.
 fn common_prefix(old: &[u8], new: &[u8]) -> usize {
     const BLOCK_BYTES: usize = 64;
     let blocks = old.as_chunks::<BLOCK_BYTES>().0.iter().zip(new.as_chunks::<BLOCK_BYTES>().0);

@@ -116,8 +116,10 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
-    // A refusal counts as `Keep` in two cases. A command with an origin is never sent again on purpose, so a delayed copy of
-    // it must not run later. And replicas with an earlier release of dist-agent remember every command.
+    // In two cases, a refusal is treated as `Keep`, so that the command's idempotency key is remembered. The first is a
+    // command with an `origin`: its sender takes a refusal as final, so a delayed copy must not run later. The second
+    // is a log entry in an older format: replicas that run an earlier release of dist-agent remember every command, and
+    // all replicas must agree.
     if handled.next == StateChange::Refuse {
         if command.origin.is_none() && written_version(context) >= REFUSES_SINCE {
             return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });

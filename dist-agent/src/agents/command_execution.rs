@@ -142,7 +142,7 @@ impl<'a> CommandExecution<'a> {
     async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
         let published = self.agents.nodes.published();
         if !published.writes_forms(self.module.forms()) || published.check_room().is_err() {
-            // Box the future, because every command would otherwise have to carry its size.
+            // Box this rarely needed future. Otherwise it would enlarge the future of every command.
             Box::pin(self.check_cluster()).await?;
             self.timeout = self.left();
         }
@@ -196,16 +196,18 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    /// Refuses the command if its module needs data formats that are not released yet, or if a node is full.
+    /// Refuses the command if its module needs data formats that the cluster does not write yet, or if a node is *full*
+    /// (at its data limit).
     async fn check_cluster(&self) -> Result<(), AgentError> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
         let Err(full) = nodes.published().check_room() else { return Ok(()) };
-        // An effect always runs. If its retries were refused for a day, its target would forget that it has run.
+        // An effect (a command from another agent) always runs. If its retries were refused for a day, the target agent
+        // would forget that the effect has already run, and could run it twice.
         if self.effect.is_some() || self.module.runs_when_full(&self.command) {
             return Ok(());
         }
-        // Let a retry pass, so that it gets the reply of the attempt that has run.
+        // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.
         match &self.key {
             Some(key) if key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await => Ok(()),
             _ => Err(full),

@@ -5,8 +5,8 @@
 //!   has room --- data at 100 % of the limit ---> full --- data below 90 % of the limit ---> has room
 //! ```
 //!
-//! The limit applies to the data, not to the memory of the process. A process keeps the memory of deleted keys for
-//! later ones, so deleting keys would never end a refusal that depends on the process's memory.
+//! The limit applies to the data, not to the memory of the process. A process keeps the memory of deleted keys, and
+//! reuses it for new keys. With a limit on that memory, a node would stay full even after keys were deleted.
 
 use std::fmt;
 use std::time::Duration;
@@ -29,14 +29,14 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 /// switching between refusing and accepting writes all the time.
 const ROOM_PERCENT: u64 = 90;
 
-/// How long a node waits for the cluster to store a change of its attribute. After that, the node measures again, and
-/// the change is sent in the background.
+/// How long a node waits for the cluster to store a change of its attribute. After this timeout, the node continues to
+/// measure, while the change is still sent in the background.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The retry delay that is suggested to callers while a node is full.
 const FULL_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A node that has reached its limit for data. Its text form explains the problem and the remedies.
+/// A node that has reached its limit for data. Its `Display` output explains the problem and the remedies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FullNode {
     pub(crate) name: String,

@@ -1,8 +1,9 @@
 //! Ends one agent from the outside, without running its code.
 //!
 //! A *quota* is a tenant. Its *incarnation* is a number that increases when the quota is deleted and created again. The
-//! agents of a deleted quota stay in their shards for up to a minute, but count as absent. The command `Drop` has the
-//! same reply for such a leftover as for a real agent. So a query first checks whether the agent exists.
+//! agents of a deleted quota stay in their shards for up to a minute, but count as absent. An agent is ended with the
+//! command `Drop`, whose reply does not show whether it removed a real agent or such a leftover. So a query first
+//! checks whether the agent exists.
 
 use std::time::Duration;
 
@@ -24,8 +25,9 @@ const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
 const NEVER: Precondition = Precondition::VersionIs(0);
 
 impl Agents {
-    /// Deletes an agent, together with its timeout, its waiting effects and its dead letters. An agent that has ended
-    /// itself counts as existing while it has waiting effects, so that these effects can be dropped, too.
+    /// Deletes an agent, together with its timeout, its waiting effects (outgoing messages) and its dead letters
+    /// (effects that have failed permanently). If an agent has ended itself but still has waiting effects, it counts as
+    /// existing, so that this method can drop these effects.
     pub(crate) async fn end(
         &self,
         id: &AgentId,
@@ -73,15 +75,16 @@ impl Agents {
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
                 return Err(AgentError::NotHappened { reason });
             }
-            // The agent belongs to an older incarnation, or it has only waiting effects. Its cell shows which.
+            // Either the agent belongs to an older incarnation, or it has only waiting effects. To find out which, read
+            // its *cell*: everything that is stored for the agent.
             Ok(AgentAnswer::NotFound { .. }) => ask(AgentQuery::Cell).await,
             answer => answer,
         };
         match answer {
             Ok(AgentAnswer::Answer(_)) => Ok(true),
             Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
-            // `Failed` means that the cell is too large to be sent. Such a cell has a state, so the first query has
-            // shown that it belongs to another incarnation.
+            // `Failed` means that the cell is too large to be sent. Such a cell has a state. The first query still
+            // found no agent, so the cell belongs to another incarnation.
             Ok(AgentAnswer::Failed(_)) | Err(KvError::KeyNotFound { .. }) => Ok(false),
             Ok(_) => Err(unexpected_answer()),
             Err(error) => Err(error.into()),

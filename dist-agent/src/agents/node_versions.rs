@@ -7,7 +7,8 @@
 //! attributes to avoid such commands. So a replica stops for this reason only if its node is started with a program
 //! that is too old.
 //!
-//! The attributes also show which data formats the cluster writes, and whether a node is full (`data_limit.rs`).
+//! The attributes also show whether a node is full (`data_limit.rs`), and which data formats the cluster writes. The
+//! formats have a version number, called `forms`. A cluster *releases* new formats when it begins to write them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,8 +51,8 @@ const CACHE_LIFETIME: Duration = Duration::from_millis(250);
 /// How long a node waits for the cluster's latest state, before it uses the state that it has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A process that is not a node cannot ask for the cluster's latest state. It waits this long instead, which is enough
-/// for a change to reach it.
+/// A process that is not a node cannot ask for the cluster's latest state. Instead, it waits this long, which is enough
+/// for a recent change to arrive.
 const CLIENT_LAG: Duration = Duration::from_millis(100);
 
 /// The pause between two checks whether a new cluster has released its data formats.
@@ -85,7 +86,7 @@ pub(crate) struct ClusterModules {
     pub(crate) tick_interval: Option<Duration>,
     /// Whether upgrades are on hold.
     is_held: bool,
-    /// The number of the data formats that the cluster writes.
+    /// The version of the data formats that the cluster writes.
     forms: u32,
     /// Whether the cluster is new, and is about to switch to the newest data formats.
     awaits_first_release: bool,
@@ -150,9 +151,10 @@ impl Agents {
 }
 
 impl Nodes {
-    /// Refuses a request that needs the data formats `forms`, unless the cluster writes them. `feature` names what
-    /// needs them, such as "a key that expires". Unlike [`ClusterModules::check_forms`], this method does not refuse
-    /// because of a stale cache. In a new cluster, it waits up to `timeout` until the formats are released.
+    /// Refuses a request that needs the data formats `forms`, unless the cluster writes them. `feature` is the name of
+    /// the feature that needs them, such as "a key that expires". Unlike [`ClusterModules::check_forms`], this method
+    /// refreshes the cached attributes before it refuses. In a new cluster, it waits up to `timeout` until the formats
+    /// are released.
     pub(crate) async fn require_forms(&self, forms: u32, feature: &str, timeout: Duration) -> Result<(), AgentError> {
         if self.published().writes_forms(forms) {
             return Ok(());
@@ -223,7 +225,7 @@ impl ClusterModules {
     /// If this process is a node, `own` contains the node's name, and the values of its `MODULES_ATTRIBUTE` and
     /// `STATES_ATTRIBUTE`. These values are passed separately because `nodes` may not contain them yet.
     fn new(nodes: Vec<NodeInfo>, own: Option<(&str, &str, &str)>) -> Self {
-        // Dead nodes count for the data formats, because a release is final.
+        // Read the data formats from all nodes, even dead ones, because a release of formats cannot be undone.
         let (forms, awaits_first_release) = (released_forms(&nodes), awaits_first_release(&nodes));
         let nodes: Vec<NodeInfo> = nodes.into_iter().filter(|node| node.state != NodeState::Dead).collect();
         let tick = nodes.iter().find_map(|node| node.attributes.get(TICK_ATTRIBUTE)?.parse().ok());
@@ -248,8 +250,9 @@ impl ClusterModules {
         self.forms >= forms
     }
 
-    /// Returns an error unless the cluster writes the data formats `forms`. `feature` names what needs them. The
-    /// attributes may be stale, so call [`Nodes::require_forms`] to refuse a request.
+    /// Returns an error unless the cluster writes the data formats `forms`. `feature` is the name of the feature that
+    /// needs them. This check uses cached attributes, which may be stale. To decide whether to refuse a request, call
+    /// [`Nodes::require_forms`] instead.
     pub(crate) fn check_forms(&self, forms: u32, feature: &str) -> Result<(), AgentError> {
         if self.writes_forms(forms) {
             return Ok(());

@@ -52,9 +52,10 @@ impl<A: Agent> AgentHandle<A> {
         AgentQueryRequest { handle: self.clone(), query, rate: None, timeout: DEFAULT_TIMEOUT }
     }
 
-    /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects and its dead
-    /// letters. Effects that a node has already picked up for delivery may still arrive. A later command creates the agent
-    /// again. Await the returned request to send it. You can set a [`timeout`](AgentEndRequest::timeout) on it first.
+    /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects (outgoing messages)
+    /// and its dead letters (effects that have failed permanently). Effects that a node has already picked up for
+    /// delivery may still arrive. A later command creates the agent again. Await the returned request to send it. You
+    /// can set a [`timeout`](AgentEndRequest::timeout) on it first.
     ///
     /// Returns [`AgentError::AgentNotFound`] if the agent has neither a state nor waiting effects.
     pub fn end(&self) -> AgentEndRequest<A> {
@@ -176,8 +177,8 @@ impl<A: Agent> AgentEndRequest<A> {
         self
     }
 
-    /// Sets an idempotency key. If the request is sent again, it returns its first result. It does not end an agent
-    /// that was created in the meantime.
+    /// Sets an idempotency key. If the request is sent again, it returns its first result. Such a retry does not end an
+    /// agent that was created in the meantime.
     pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
         self.key = Some(key);
         self

@@ -40,8 +40,8 @@ pub(crate) enum Block {
     },
     /// Keys of a keyspace, with their values.
     Keys { keyspace: String, keys: Vec<(String, Vec<u8>)> },
-    /// Like `Keys`, for keys of which at least one expires. Older programs cannot read this kind of block, so a backup
-    /// without keys that expire never has it.
+    /// Like `Keys`, but with expiry times. Older programs cannot read this kind of block, so it is used only if at
+    /// least one of its keys expires.
     ExpiringKeys { keyspace: String, keys: Vec<SavedKey> },
     /// Pairs of an agent's stored key and its encoded `AgentCell` (everything that is stored for the agent). `version`
     /// is the version of that encoding, which is independent of the backup format's version.
@@ -53,7 +53,7 @@ pub(crate) enum Block {
 /// A key, its value, and the time at which it expires, in ms since 1970. A key that does not expire has no time.
 pub(crate) type SavedKey = (String, Vec<u8>, Option<u64>);
 
-/// The number that a file has in place of the time, if a key does not expire.
+/// The number that is written in place of the expiry time if a key does not expire.
 const NO_EXPIRY: u64 = u64::MAX;
 
 /// The error for bytes that are not a valid backup.
@@ -98,7 +98,8 @@ pub(crate) fn block_bytes(head: [u8; BLOCK_HEAD_BYTES]) -> Result<usize, FormatE
 }
 
 impl Block {
-    /// Returns the block for these keys. It has the older kind `Keys` unless a key expires.
+    /// Returns the block for these keys. If any key expires, the block is `ExpiringKeys`. Otherwise it has the older
+    /// kind `Keys`.
     pub(crate) fn of_keys(keyspace: String, keys: Vec<SavedKey>) -> Self {
         if keys.iter().any(|(_, _, expires_at)| expires_at.is_some()) {
             return Self::ExpiringKeys { keyspace, keys };

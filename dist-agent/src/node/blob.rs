@@ -1,7 +1,7 @@
 //! The value type of the key-value maps (keyspaces) that are served over HTTP: plain bytes, which may expire.
 //!
 //! The time at which a key expires is part of its value. So it survives elections, restarts and moves between shards.
-//! It is a *log time*: a time on the clock that the shard's log entries carry, which is the same on all replicas.
+//! It is a *log time*: it is measured by the timestamps of the shard's log entries, which are the same on all replicas.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,12 +9,13 @@ use std::time::Duration;
 use raft_kv::{KeyedValue, OlderForm, OlderForms, Outcome};
 use rafted_value::{Context, LogTime};
 
-/// The times after which a key may expire: 1 s to 10 years. The minimum is the interval in which shards look for
+/// The allowed lifetimes of a key that expires: 1 s to 10 years. The minimum is the interval at which shards check for
 /// expired keys.
 pub(crate) const LIFETIMES: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(10 * 365 * 24 * 3_600);
 
-/// The HTTP header that makes a key expire. Older nodes ignore it, so a node that obeys it repeats it in its answer.
+/// The HTTP header that makes a key expire. Older nodes ignore it. Newer nodes repeat it in their answer, so that the
+/// client can see that the key will expire.
 pub(crate) const EXPIRES_HEADER: &str = "x-expires-in-ms";
 
 /// The first set of data formats in which keys can expire.

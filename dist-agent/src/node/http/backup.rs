@@ -167,11 +167,12 @@ async fn scan_keys(
     options: &Options,
 ) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
     let (keyspace, nodes) = (serving.kv.keyspace::<Blob>(keyspace), serving.agents.nodes());
-    // Before the release of the data formats for keys that expire, the shard's leader may run an older program, which
-    // does not know the query for deadlines.
+    // If the cluster does not write the data formats for expiring keys yet, scan without expiry times (*deadlines*).
+    // The shard's leader may still run an older program, which does not know the query for them.
     if !nodes.published().writes_forms(EXPIRY_FORMS) {
         let scan = keyspace.scan((), from.clone()).timeout(options.timeout()).await?;
-        // Check again, because the formats may have been released a moment ago. Then some of these keys may expire.
+        // Check again, because the cluster may have switched to these formats a moment ago. In that case, some of the
+        // scanned keys may have an expiry time.
         if !nodes.latest(options.timeout() / 2).await.writes_forms(EXPIRY_FORMS) {
             return Ok((scan.keys.into_iter().map(|(key, value)| (key, value, None)).collect(), scan.next));
         }
@@ -293,7 +294,7 @@ fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
 
 /// Counts the items of a block that can be restored, and lists those that cannot. Only agents and keys that expire are
 /// checked, because all other items can be restored whichever program the nodes run. `has_forms` is an error if the
-/// cluster cannot store keys that expire yet.
+/// cluster cannot yet store keys that expire.
 fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
     let mut counts = RestoreCounts::default();
     match block {

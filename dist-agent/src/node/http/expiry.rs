@@ -1,5 +1,5 @@
-//! The parts of requests that concern keys that expire: the header of a write, and the check that the cluster already
-//! writes the data formats for such keys.
+//! HTTP support for keys that expire. This module reads the expiry header of a write, and checks that the cluster
+//! already writes the data formats for such keys.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(super) fn lifetime_millis(headers: &HeaderMap) -> Result<Option<u64>, ApiErr
     })
 }
 
-/// Refuses the request if the cluster cannot store keys that expire yet.
+/// Refuses the request if the cluster cannot yet store keys that expire.
 pub(super) async fn require_forms(serving: &Serving, options: &Options) -> Result<(), ApiError> {
     Ok(serving.agents.nodes().require_forms(EXPIRY_FORMS, "a key that expires", options.timeout()).await?)
 }

@@ -54,7 +54,7 @@ pub(super) async fn put(
     let lifetime = expiry::lifetime_millis(&headers)?;
     let bytes = options.body(body).await?.into();
     if let Err(full) = serving.agents.nodes().published().check_room() {
-        // Let a retry pass, so that it gets the result of the attempt that has run.
+        // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's result.
         match &options.idempotency {
             Some(name) if name.is_remembered(&keyspace, &key, options.timeout()).await => {}
             _ => return Err(full.into()),

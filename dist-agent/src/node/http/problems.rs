@@ -35,9 +35,9 @@ const LOW_DISK_PERCENT: u64 = 15;
 /// The percentage of free disk space below which the problem is critical.
 const CRITICAL_DISK_PERCENT: u64 = 5;
 
-/// The percentage of its memory limit from which a node's memory use is reported as a warning.
+/// A node that uses at least this percentage of its memory limit is reported with a warning.
 const HIGH_MEMORY_PERCENT: u64 = 80;
-/// The percentage of its memory limit from which a node's memory use is critical.
+/// If a node uses at least this percentage of its memory limit, the problem is critical.
 const CRITICAL_MEMORY_PERCENT: u64 = 90;
 
 /// A disk is reported as slow if the p99 latency of log syncs exceeds this many milliseconds.

@@ -1,9 +1,10 @@
-//! Finds out how much memory this process may use. The limit is the smallest of the machine's memory, the limit of the
-//! process's cgroup, and the limits of the cgroups above it.
+//! Finds out how much memory this process may use. The limit is the smallest of these values: the machine's memory, the
+//! limit of the process's cgroup (Linux control group), and the limits of the cgroups above it.
 //!
-//! `/proc/self/cgroup` has the path of the process's cgroup in each hierarchy. `/proc/self/mountinfo` shows where each
-//! hierarchy is mounted, and which of its cgroups is at the mount point. In a container, that is usually the
-//! container's own cgroup. A machine may mount hierarchies of both cgroup versions, so both are read.
+//! `/proc/self/cgroup` has the path of the process's cgroup in each *hierarchy* (tree of cgroups).
+//! `/proc/self/mountinfo` shows where each hierarchy is mounted, and which of its cgroups is at the mount point. In a
+//! container, that is usually the container's own cgroup. A machine may mount hierarchies of both cgroup versions, so
+//! both are read.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -29,7 +30,7 @@ struct Mount {
     point: PathBuf,
 }
 
-/// `system` is the directory that contains `proc` and the mount points.
+/// Returns the memory limit. `system` is the root directory, which contains `proc` and the mount points.
 fn limit_in(system: &Path) -> Option<u64> {
     let text = |file: &str| read(&system.join(file));
     let machine = field(&text("proc/meminfo"), "MemTotal:").map(|kibibytes| kibibytes.saturating_mul(1_024));
@@ -52,8 +53,8 @@ impl Mount {
         Some(Self { version, top: paths.next()?, point: paths.next()? })
     }
 
-    /// Returns the smallest limit from the process's cgroup up to the mount point. `cgroups` is the content of
-    /// `/proc/self/cgroup`.
+    /// Returns the smallest limit among the process's cgroup and its ancestors, up to the mount point. `cgroups` is the
+    /// content of `/proc/self/cgroup`.
     fn limit(&self, system: &Path, cgroups: &str) -> Option<u64> {
         let own = cgroups.lines().find_map(|line| self.version.cgroup_in(line))?;
         let below = match own.strip_prefix(&self.top) {
@@ -72,7 +73,8 @@ impl Mount {
 }
 
 impl Version {
-    /// Returns the path in a line of `/proc/self/cgroup`, if the line is about this version's hierarchy for memory.
+    /// Returns the cgroup's path from a line of `/proc/self/cgroup`. Returns `None` unless the line describes the
+    /// hierarchy that limits memory in this cgroup version.
     fn cgroup_in(self, line: &str) -> Option<&Path> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         let is_it = if self == Self::One { names_memory(controllers) } else { controllers.is_empty() };
