@@ -1,7 +1,7 @@
 //! A single token bucket: pure arithmetic on the times that the caller passes in.
 //!
-//! A [`Meter`] counts the tokens, with nanoseconds as its time. So fractions of a token are not lost, and the waiting
-//! time is exact.
+//! A [`Meter`] counts the tokens, and measures time in nanoseconds. So fractions of a token are not lost, and the
+//! waiting time is exact.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -83,8 +83,9 @@ impl Rate {
 pub struct Bucket {
     /// The rate that was last passed to `new` or `take`. Tokens accrue at this rate from `updated` on.
     rate: Rate,
-    /// The tokens that are missing from a full bucket. These are the [parts](Meter::parts) of a meter whose time 0 is
-    /// `updated`. A whole meter would be larger, and a limiter may have a million buckets.
+    /// The tokens that are missing from a full bucket. The two numbers are the used tokens, and the fraction of the
+    /// next token that has come back ([`Meter::parts`]), both as of `updated`. Storing a whole meter would take more
+    /// memory, and a limiter may have a million buckets.
     missing: (u64, u64),
     /// When `missing` was last brought up to date. This time never decreases.
     updated: Instant,
@@ -145,7 +146,8 @@ impl Bucket {
         self.updated
     }
 
-    /// Returns a meter that has the tokens for the time since `updated`. The meter's time 0 is `now`.
+    /// Returns the bucket as a meter, including the tokens that have accrued since `updated`. The meter counts its time
+    /// from `now`.
     #[inline]
     fn meter_at(&self, now: Instant) -> Meter {
         let mut meter = Meter::from_parts(self.missing);

@@ -23,7 +23,7 @@ pub enum Period {
 }
 
 impl Period {
-    /// Returns the time at which the period that contains `time` ends, and the next period begins. Both times are
+    /// Returns the end of the period that contains `time`, which is also the start of the next period. Both times are
     /// milliseconds since 1970.
     #[must_use]
     pub fn end(self, time: u64) -> u64 {

@@ -1,11 +1,11 @@
-//! The arithmetic of one limit: how many units are left, and when more will be. A [`Rule`] defines the limit, and a
-//! [`Meter`] counts its use.
+//! The arithmetic of one limit: how many units are left, and when more will be available. A [`Rule`] defines the limit,
+//! and a [`Meter`] counts its use.
 //!
 //! ```text
 //!   left = rule.units + added - used
 //! ```
 //!
-//! Time is a plain number that the caller passes in. Any unit works, except that [`Refill::Calendar`] needs
+//! Time is a plain number that the caller passes in. Any unit of time works, except that [`Refill::Calendar`] needs
 //! milliseconds since 1970. The result does not depend on how often a meter is advanced, because no fraction is lost.
 
 use std::num::NonZeroU64;
@@ -54,9 +54,10 @@ pub struct Meter {
     /// With a steady refill, the part of the next unit that has come back, in multiples of `1 / every`.
     fraction: u64,
     added: u64,
-    /// The added units that are in use. They count in both `used` and `added`, until a refill removes them from both.
+    /// The number of added units that have been used. They count in both `used` and `added`, until a refill removes
+    /// them from both.
     spent: u64,
-    /// The latest time that was passed to `advance`. While a window is open, the time at which it began.
+    /// The latest time that was passed to `advance`. While a window is open, this is the start of the window instead.
     since: u64,
 }
 
@@ -67,7 +68,8 @@ impl Meter {
         self.used
     }
 
-    /// The number of units that [`Meter::add`] has added. Each refill subtracts those that have been used.
+    /// The number of units that [`Meter::add`] has added. At each refill, the added units that have been used are
+    /// subtracted from this number.
     #[must_use]
     pub fn added(&self) -> u64 {
         self.added
@@ -79,7 +81,7 @@ impl Meter {
         i128::from(rule.units) + i128::from(self.added) - i128::from(self.used)
     }
 
-    /// Brings back the units that are due at `now`. An earlier time than in the previous call changes nothing.
+    /// Brings back the units that are due at `now`. If `now` is earlier than in the previous call, nothing changes.
     #[inline]
     pub fn advance(&mut self, rule: Rule, now: u64) {
         let now = now.max(self.since);
@@ -112,14 +114,16 @@ impl Meter {
         self.spend_added(rule, units);
     }
 
-    /// Adds units on top of the limit. They are spent after the limit's own units, and a refill does not remove them.
+    /// Adds units on top of the limit. They are spent after the limit's own units. Until they are spent, a refill does
+    /// not remove them.
     pub fn add(&mut self, rule: Rule, units: u64) {
         self.added = self.added.saturating_add(units);
         self.spend_added(rule, units);
     }
 
-    /// Takes back up to `units` of a charge that was made at the time `charged_at`, and returns how many. Takes back
-    /// nothing if a refill may have brought these units back already. `rule` must have been in force since then.
+    /// Refunds up to `units` of a charge that was made at the time `charged_at`, and returns the number refunded. If a
+    /// refill may have brought these units back already, refunds nothing. `rule` must have been in force since
+    /// `charged_at`.
     pub fn refund(&mut self, rule: Rule, units: u64, charged_at: u64) -> u64 {
         let is_counted = match rule.refill {
             Refill::Never => true,
@@ -148,8 +152,9 @@ impl Meter {
         }
     }
 
-    /// Returns the earliest time at which `units` are left if nothing more is charged; `None` if that never happens. If
-    /// the units are left already, the result is not later than the time that was last passed to [`Meter::advance`].
+    /// Returns the earliest time at which `units` are available, assuming that nothing more is charged. Returns `None`
+    /// if that never happens. If the units are available already, the result is not later than the time that was last
+    /// passed to [`Meter::advance`].
     #[must_use]
     #[inline]
     pub fn available_at(&self, rule: Rule, units: u64) -> Option<u64> {
@@ -165,7 +170,7 @@ impl Meter {
         Some(self.since.saturating_add(u64::try_from(wait).unwrap_or(u64::MAX)))
     }
 
-    /// Returns the time at which all units come back at once: the end of the open window, or of the calendar's period.
+    /// Returns the time at which all units come back at once: the end of the open window, or of the calendar period.
     #[must_use]
     #[inline]
     pub fn resets_at(&self, rule: Rule) -> Option<u64> {
@@ -186,17 +191,17 @@ impl Meter {
         (self.used, self.fraction)
     }
 
-    /// Returns the use above the limit that added units have not paid for.
+    /// Returns the number of used units that exceed the limit and are not covered by added units.
     fn excess(&self, rule: Rule) -> u64 {
         (self.used - self.spent).saturating_sub(rule.units)
     }
 
-    /// Pays for up to `most` units of the excess with added units.
+    /// Spends up to `most` added units to cover the use that exceeds the limit.
     fn spend_added(&mut self, rule: Rule, most: u64) {
         self.spent += self.excess(rule).min(most).min(self.added - self.spent);
     }
 
-    /// Prepares a refill, which must not bring added units back.
+    /// Removes the spent added units from `used` and `added`, so that a refill does not bring them back.
     fn remove_spent(&mut self) {
         (self.used, self.added, self.spent) = (self.used - self.spent, self.added - self.spent, 0);
         if self.used == 0 {

@@ -10,11 +10,11 @@
 //! ```
 //!
 //! A *named* request carries a client name and a serial number. The shard uses them to recognize retries, so the
-//! request runs only once (`named_requests.rs`). The keys are stored in *cells*, each of which covers a part of the hash
-//! range (`cells.rs`). A *move* copies a range from a source shard to a target shard in several passes, called *rounds*
-//! (`ownership.rs`). For the last round, the source *freezes* the range: it stops serving it. *Log time* is the clock
-//! that the group's log entries carry, so it is the same on all replicas. Commands and queries report their cost as a
-//! number, called their *load*.
+//! request runs only once (`named_requests.rs`). The keys are stored in *cells*, each of which covers a part of the
+//! hash range (`cells.rs`). A *move* copies a range from a source shard to a target shard in several passes, called
+//! *rounds* (`ownership.rs`). For the last round, the source *freezes* the range: it stops serving it. *Log time* is
+//! the clock that the group's log entries carry, so it is the same on all replicas. Commands and queries report their
+//! cost as a number, called their *load*.
 //!
 //! The user's code gets the current value by reference. The next value is stored only after the code has returned, so
 //! code that panics changes nothing.
@@ -344,7 +344,7 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.next_deadline(self.ownership.served()?)
     }
 
-    /// Whether the shard needs a tick to remove expired records of named requests.
+    /// Whether the shard needs a `Tick` command to remove expired records of named requests.
     pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
         let earlier = LogTime::from_millis(now.as_millis().saturating_sub(CLEANED_AFTER.as_millis() as u64));
         has_receipts(context) && self.cells.has_expired_requests(earlier)
@@ -453,7 +453,7 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 
-    /// Like [`Self::mark_changed`], but for one receipt of the key.
+    /// Like [`Self::mark_changed`], but for one receipt of the key (`receipts.rs`).
     fn mark_receipt_changed(&mut self, hash: KeyHash, key: &str, receipt: Option<NameHash>) {
         if let Some(name) = receipt
             && self.ownership.tracked_range().is_some_and(|range| range.contains(hash))
@@ -561,7 +561,8 @@ impl<K: KeyedValue> Shard<K> {
 
 /// The version of the shard's own format, as opposed to that of the user's values. Raise it when the stored format or
 /// the behaviour of the shard's commands changes. Version 5 lets a client set how long a key remembers its named
-/// requests. Version 6 adds receipts, and lets ticks remove expired records of named requests.
+/// requests. Version 6 adds *receipts*, which are compact records of requests without a serial number. It also lets
+/// `Tick` commands remove expired records of named requests.
 const FORMAT: u32 = 6;
 
 /// The first `FORMAT` with receipts (`receipts.rs`).
@@ -581,7 +582,8 @@ const SWEPT_AT_ONCE: u64 = 32;
 /// at most one such record, so expired records do not pile up.
 const FORGOTTEN_PER_COMMAND: usize = 4;
 
-/// A shard without commands gets a tick to clean up, once a record of a named request has been expired for this long.
+/// If a record of a named request has been expired for this long, the shard gets a `Tick` command that removes it. This
+/// cleans up shards that get no other commands.
 const CLEANED_AFTER: Duration = Duration::from_secs(60);
 
 /// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below

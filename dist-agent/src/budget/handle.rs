@@ -24,7 +24,7 @@ pub struct BudgetHandle {
 }
 
 /// A handle to a hold: units that are reserved under a name. Dropping the handle sends nothing, so the hold then stays
-/// open until its time ends. Clones are cheap.
+/// open until it times out. Clones are cheap.
 #[derive(Debug, Clone)]
 pub struct Hold {
     budget: BudgetHandle,
@@ -49,10 +49,10 @@ pub enum BudgetError {
     #[error("the limit {limit:?} is reached: {}", remedy(*retry_after))]
     #[non_exhaustive]
     LimitReached {
-        /// The limit that needs the longest wait.
+        /// The limit that was reached. If several were reached, this is the one with the longest wait.
         limit: String,
-        /// The time after which the request fits, unless other callers take the units first. `None` if waiting does not
-        /// help.
+        /// How long to wait until the request is admitted, unless other callers take the units first. `None` if waiting
+        /// does not help.
         retry_after: Option<Duration>,
     },
     /// The hold was not extended, because it is not open.
@@ -62,7 +62,8 @@ pub enum BudgetError {
         /// The name of the hold.
         hold: String,
     },
-    /// The request failed. An unknown limit, or more units than a limit can ever have, is [`AgentError::Malformed`].
+    /// The request failed. The error is [`AgentError::Malformed`] if the request names an unknown limit, or asks for
+    /// more units than a limit can ever have.
     #[error(transparent)]
     Agent(#[from] AgentError),
 }
@@ -87,7 +88,8 @@ enum Kind<T> {
 }
 
 impl Agents {
-    /// Returns a handle to the [budget](crate::budget) with this quota and key. The nodes need the module [`Budget`].
+    /// Returns a handle to the [budget](crate::budget) with this quota and key. The module [`Budget`] must be
+    /// registered on the nodes.
     pub fn budget(&self, quota: &str, key: &str) -> Result<BudgetHandle, IdError> {
         Ok(BudgetHandle { agent: self.agent(quota, key)? })
     }
@@ -126,22 +128,22 @@ impl BudgetHandle {
         Hold { budget: self.clone(), name: name.into(), is_closed: Arc::default() }
     }
 
-    /// Counts units as used that were not reserved, even if fewer are left.
+    /// Counts units as used, without a hold. This succeeds even if a limit has too few units left.
     pub fn charge(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
         self.command(BudgetCommand::Settle(Settle::new(None, units)), left)
     }
 
-    /// Adds units on top of limits. They are spent after a limit's own units, and do not expire.
+    /// Adds extra units to the named limits. The extra units are spent after a limit's own units, and do not expire.
     pub fn add(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
         self.command(BudgetCommand::Add(by_name(units)), left)
     }
 
-    /// Removes limits. The budget ends with its last limit.
+    /// Removes limits. Removing the last limit deletes the budget.
     pub fn drop_limits(&self, names: impl IntoIterator<Item = impl Into<String>>) -> BudgetRequest<()> {
         self.command(BudgetCommand::Drop(names.into_iter().map(Into::into).collect()), |reply| left(reply).map(drop))
     }
 
-    /// Reads the use of each limit.
+    /// Reads how many units of each limit are used, held and left.
     pub fn usage(&self) -> BudgetRequest<BTreeMap<String, Usage>> {
         let read = |answer| if let BudgetAnswer::Usage(usage) = answer { Some(usage) } else { None };
         self.request(Kind::Query(BudgetQuery::Usage, read))
@@ -182,20 +184,20 @@ impl Hold {
 
     /// Runs `work`, and then ends the hold unless `work` has settled or released it. If `work` fails, nothing is
     /// charged. If it succeeds, the reserved units are charged. If it panics or is cancelled, the hold stays open until
-    /// its time ends.
+    /// it times out.
     pub async fn run<T, E: From<BudgetError>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let result = work.await;
         match &result {
             _ if self.is_closed.load(Ordering::Relaxed) => {}
             Ok(_) => drop(self.settle(Units::new()).await?),
-            // Return the error of `work` even if the release fails. The hold then ends when its time ends.
+            // Return the error of `work` even if the release fails. The hold then stays open until it times out.
             Err(_) => drop(self.release().await),
         }
         result
     }
 
-    /// Charges the units that were really used, and ends the hold. The hold's other limits are charged as reserved. The
-    /// units count even if the hold's time has ended, or if they exceed a limit.
+    /// Charges the units that were really used, and ends the hold. If `units` omits a limit of the hold, that limit is
+    /// charged the reserved amount. The units count even if the hold has timed out, or if they exceed a limit.
     pub fn settle(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
         self.is_closed.store(true, Ordering::Relaxed);
         self.budget.command(BudgetCommand::Settle(Settle::new(Some(&self.name), units)), left)
@@ -207,7 +209,7 @@ impl Hold {
         self.budget.command(BudgetCommand::Release { hold: self.name.to_string() }, left)
     }
 
-    /// Makes the hold end after `time` from now, and returns that end. If the hold is no longer open, returns
+    /// Sets the hold to time out `time` from now, and returns the new deadline. If the hold is no longer open, returns
     /// [`BudgetError::HoldEnded`].
     pub fn extend(&self, time: Duration) -> BudgetRequest<LogTime> {
         let command = BudgetCommand::Extend { hold: self.name.to_string(), for_ms: millis(time) };
@@ -225,7 +227,8 @@ impl<T> BudgetRequest<T> {
         self
     }
 
-    /// Sets an idempotency key, so that a command runs only once even if it is sent again. A refusal is not remembered.
+    /// Sets an idempotency key, so that a command runs only once even if it is sent again. If a limit refuses the
+    /// command, you can retry with the same key, because the refusal is not remembered.
     pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
         self.key = Some(key);
         self
@@ -278,7 +281,7 @@ impl BudgetRequest<Hold> {
         self.with_limits(limits)
     }
 
-    /// Sets the fate of the units if the hold's time ends. The default is [`AtEnd::Return`].
+    /// Sets whether the units are returned or charged if the hold times out. The default is [`AtEnd::Return`].
     pub fn at_end(mut self, at_end: AtEnd) -> Self {
         if let Kind::Command(BudgetCommand::Reserve(reserve), _) = &mut self.kind {
             reserve.at_end = at_end;

@@ -1,14 +1,15 @@
 //! The holds of a budget, stored as one array of bytes. Each command decodes and encodes the agent's whole state. A
 //! list of structs would need several allocations for each hold, while an array is only copied. New holds are appended,
-//! and a hold that ends changes in place. So the difference between two states, which goes into the log, is short.
+//! and a hold that ends changes in place. This keeps log entries short, because the log stores the difference between
+//! the old state and the new state.
 //!
 //! ```text
 //!   record:  stage (1) | time (8) | time of the charge (8) | length of name (1) | number of shares (1) | name | shares
 //!   share:   position of the limit in the budget (2) | units (8)
 //! ```
 //!
-//! A record stays for a while after its hold has ended. With it, a late or repeated `settle` corrects the hold's charge
-//! instead of adding a second one.
+//! Each hold is one *record*. A *share* is the hold's units of one limit. A record stays for a while after its hold has
+//! ended, so that a late or repeated `settle` corrects the hold's charge instead of adding a second one.
 
 use std::ops::Range;
 
@@ -17,10 +18,10 @@ use super::messages::AtEnd;
 const HEAD_BYTES: usize = 19;
 const SHARE_BYTES: usize = 10;
 
-/// The number of settled or released holds that a budget remembers at least.
+/// A budget remembers at least this many settled or released holds.
 pub(super) const KEPT_SETTLED: usize = 16;
 
-/// The number of timed-out holds that a budget remembers at least, for up to [`KEPT_MILLIS`].
+/// A budget remembers at least this many timed-out holds, for up to [`KEPT_MILLIS`].
 pub(super) const KEPT_TIMED_OUT: usize = 1_000;
 
 /// How long an ended hold is remembered, unless later holds displace it.
@@ -48,7 +49,7 @@ pub(super) enum Stage {
     Settled,
 }
 
-/// The stages, in the order of the numbers by which they are stored.
+/// All stages. A record stores its stage as an index into this array.
 const STAGES: [Stage; 5] = [
     Stage::Open(AtEnd::Return),
     Stage::Open(AtEnd::Charge),
@@ -65,7 +66,7 @@ pub(super) type Share = (usize, u64);
 pub(super) struct Record<'a> {
     start: usize,
     pub(super) stage: Stage,
-    /// When the hold ends, has timed out, or was last settled.
+    /// The deadline of an open or timed-out hold. For a settled hold, the time at which it was last settled.
     pub(super) time: u64,
     charged_at: u64,
     pub(super) name: &'a [u8],
@@ -75,10 +76,10 @@ pub(super) struct Record<'a> {
 /// A copy of one hold, which can be changed and stored again.
 #[derive(Debug, Clone)]
 pub(super) struct StoredHold {
-    /// The bytes of the record that this hold replaces.
+    /// The position in the array of the record that this copy replaces.
     place: Range<usize>,
     pub(super) stage: Stage,
-    /// When the hold ends, has timed out, or was last settled.
+    /// The deadline of an open or timed-out hold. For a settled hold, the time at which it was last settled.
     pub(super) time: u64,
     /// When the hold was first charged.
     pub(super) charged_at: u64,
@@ -154,14 +155,16 @@ impl Holds {
         StoredHold { place: end..end, stage, time, charged_at: time, name: name.into(), shares: Vec::new() }
     }
 
-    /// Stores a hold in its place. If this changes the length of the record, all other copies become invalid.
+    /// Writes a hold into the array, replacing its old record if it has one. If this changes the length of the record,
+    /// every other [`StoredHold`] becomes invalid.
     pub(super) fn store(&mut self, hold: &StoredHold) {
         let mut bytes = Vec::new();
         hold.write(&mut bytes);
         self.records.splice(hold.place.clone(), bytes);
     }
 
-    /// Removes the shares of the limits at `positions`, which are sorted. Each later limit moves up to close the gaps.
+    /// Removes the shares of the limits at `positions`, which are sorted. Renumbers the limits in the remaining shares
+    /// to close the gaps.
     pub(super) fn remove_limits(&mut self, positions: &[usize]) {
         let mut records = Vec::with_capacity(self.records.len());
         for record in self.iter() {

@@ -20,10 +20,10 @@ pub const MAX_NAME_BYTES: usize = 128;
 /// The maximum number of units in a limit or command. JavaScript represents all integers up to this one exactly.
 pub const MAX_UNITS: u64 = (1 << 53) - 1;
 
-/// The maximum time of a hold, a rate or a window.
+/// The maximum duration of a hold, and the maximum [`Limit::every_ms`] of a rate or window.
 pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
-/// The number of names that the error for an unknown limit lists.
+/// The error for an unknown limit lists at most this many of the existing limits.
 pub(super) const MAX_LISTED_NAMES: usize = 10;
 
 /// Why a command is not valid.

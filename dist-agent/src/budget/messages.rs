@@ -28,7 +28,7 @@ crate::messages! {
         /// How the units come back within `every_ms`. `None` means that they come back at a constant rate.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub window: Option<Window>,
-        /// The period of the calendar after which all units come back.
+        /// The calendar period after which all units come back.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub resets: Option<Resets>,
     }
@@ -57,7 +57,7 @@ crate::messages! {
         Yearly,
     }
 
-    /// The fate of a hold's units if its time ends before it is settled or released.
+    /// Whether a hold's units are returned or charged if the hold times out before it is settled or released.
     #[derive(Copy, Eq, Default)]
     #[non_exhaustive]
     pub enum AtEnd {
@@ -91,9 +91,10 @@ crate::messages! {
             /// The name of the hold.
             hold: String,
         },
-        /// Adds units on top of limits. They are spent after a limit's own units, and do not expire.
+        /// Adds extra units to the named limits. The extra units are spent after a limit's own units, and do not
+        /// expire.
         Add(Units),
-        /// Removes limits. The agent ends with its last limit.
+        /// Removes limits. Removing the last limit deletes the budget.
         Drop(Vec<String>),
     }
 
@@ -117,7 +118,7 @@ crate::messages! {
         pub units: Units,
         /// The time from now until the hold ends.
         pub for_ms: u64,
-        /// The fate of the units if that time ends.
+        /// Whether the units are returned or charged if the hold times out.
         #[cfg_attr(feature = "node", serde(default))]
         pub at_end: AtEnd,
         /// Limits to create first, unless they exist.
@@ -130,7 +131,8 @@ crate::messages! {
     pub struct Settle {
         /// The name of the hold, if the units were reserved.
         pub hold: Option<String>,
-        /// The units that were really used. The hold's other limits are charged as reserved.
+        /// The units that were really used. If a limit of the hold is omitted here, that limit is charged the reserved
+        /// amount.
         #[cfg_attr(feature = "node", serde(default))]
         pub units: Units,
     }
@@ -138,7 +140,7 @@ crate::messages! {
     /// The reply to a [`BudgetCommand`]. `left` covers the limits that the command or its hold names.
     #[non_exhaustive]
     pub enum BudgetReply {
-        /// The limits were set, added to or dropped.
+        /// The command `Set`, `Add` or `Drop` has succeeded.
         Changed {
             /// The units that are left.
             left: Left,
@@ -155,10 +157,10 @@ crate::messages! {
         },
         /// A limit has too few units, so nothing was taken or reserved.
         Refused {
-            /// The limit that needs the longest wait.
+            /// The limit that was reached. If several were reached, this is the one with the longest wait.
             limit: String,
-            /// The time after which the command fits, unless other callers take the units first. `None` if waiting does
-            /// not help.
+            /// How long to wait until the command is admitted, unless other callers take the units first. `None` if
+            /// waiting does not help.
             retry_after_ms: Option<u64>,
         },
         /// The units were charged.
@@ -166,9 +168,9 @@ crate::messages! {
             /// The units that are left.
             left: Left,
         },
-        /// The hold has a new end.
+        /// The hold has a new deadline.
         Extended {
-            /// The end of the hold.
+            /// The time at which the hold times out.
             ends_at_ms: u64,
         },
         /// The hold was not extended, because it is not open.
@@ -181,8 +183,8 @@ crate::messages! {
             /// The units that are left.
             left: Left,
         },
-        /// The command is not valid. Callers get [`AgentError::Malformed`](crate::AgentError::Malformed) instead of this
-        /// reply.
+        /// The command is not valid. Callers get [`AgentError::Malformed`](crate::AgentError::Malformed) instead of
+        /// this reply.
         #[doc(hidden)]
         Invalid(String),
     }
@@ -190,7 +192,7 @@ crate::messages! {
     /// A query of a budget.
     #[non_exhaustive]
     pub enum BudgetQuery {
-        /// Reads all limits with their use.
+        /// Reads how many units of each limit are used, held and left.
         Usage,
         /// Reads a page of the open holds.
         Holds {
@@ -222,7 +224,7 @@ crate::messages! {
         pub added: u64,
         /// `limit.units + added - used - held`.
         pub left: i64,
-        /// The end of the open window, or of the calendar's period.
+        /// The end of the open window, or of the calendar period.
         pub resets_at_ms: Option<u64>,
     }
 
@@ -242,9 +244,9 @@ crate::messages! {
         pub hold: String,
         /// The units that it holds.
         pub units: Units,
-        /// The end of the hold.
+        /// The time at which the hold times out.
         pub ends_at_ms: u64,
-        /// The fate of the units at that time.
+        /// Whether the units are returned or charged if the hold times out.
         pub at_end: AtEnd,
     }
 }
@@ -255,18 +257,18 @@ impl Limit {
         Self { units, every_ms: None, window: None, resets: None }
     }
 
-    /// A token bucket of `units`, which fills at a constant rate within the time `every`. A full bucket lets up to
-    /// `2 * units` pass in the first such time.
+    /// A token bucket of `units`, which refills at a constant rate and takes the time `every` to fill. If the bucket
+    /// starts full, it admits up to `2 * units` in the first interval of that length.
     pub fn rate(units: u64, every: Duration) -> Self {
         Self { every_ms: Some(millis(every)), ..Self::total(units) }
     }
 
-    /// A limit of `units` for each window of this length. A window begins with the first use after the previous one.
+    /// A limit of `units` for each window of this length. After a window has ended, the next use begins a new window.
     pub fn fixed_window(units: u64, length: Duration) -> Self {
         Self { window: Some(Window::Fixed), ..Self::rate(units, length) }
     }
 
-    /// A limit of `units` for each period of the calendar.
+    /// A limit of `units` for each calendar period.
     pub const fn resetting(units: u64, resets: Resets) -> Self {
         Self { resets: Some(resets), ..Self::total(units) }
     }
@@ -306,7 +308,7 @@ impl TryFrom<super::json::Members> for Take {
 }
 
 impl Reserve {
-    /// Holds these units for `time`, and returns them if that time ends.
+    /// Holds these units for `time`. If the hold times out, the units are free again.
     pub fn new(hold: &str, units: impl IntoIterator<Item = (impl Into<String>, u64)>, time: Duration) -> Self {
         let (hold, units, for_ms) = (hold.to_owned(), by_name(units), millis(time));
         Self { hold, units, for_ms, at_end: AtEnd::Return, limits: Limits::new() }

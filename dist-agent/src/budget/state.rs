@@ -1,7 +1,8 @@
 //! The state of a budget, and its rules. Time is log time, the cluster's clock.
 //!
-//! A budget needs no timer. Each command and query first ends the holds whose time has passed, each at its own time and
-//! in that order. So the result does not depend on when commands arrive, and a refusal has nothing to store.
+//! A budget needs no timer. Each command and query first ends the holds that have timed out. It handles them in the
+//! order of their deadlines, as if each had ended exactly at its deadline. So the result does not depend on when
+//! commands arrive, and a refused command does not need to store the ended holds.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -36,14 +37,16 @@ rafted_value::messages! {
         name: String,
         limit: Limit,
         meter: Meter,
-        /// When `set` last changed how units come back. The meter cannot tell whether an earlier charge still counts.
+        /// When `set` last changed how units come back. Charges from before this time are not refunded, because the
+        /// meter cannot determine whether they still count.
         changed_at: u64,
     }
 }
 
 impl Agent for Budget {
     const MODULE: &'static str = "budget";
-    /// Earlier releases of dist-agent do not have this module, so they could not replay its commands after a rollback.
+    /// The module needs version 3 of the cluster's data formats. Earlier releases of dist-agent do not have this
+    /// module, so they could not replay its commands after a rollback.
     const FORMS: u32 = 3;
     type Command = BudgetCommand;
     type Reply = BudgetReply;
@@ -86,7 +89,8 @@ impl Agent for Budget {
         }
     }
 
-    /// Real use must count, and holds must be able to end, even if nothing new is admitted.
+    /// A node that has reached its limit for data admits nothing new. But units that were really used must still be
+    /// charged, and holds must be able to end.
     fn runs_when_full(command: &BudgetCommand) -> bool {
         use BudgetCommand::{Drop, Extend, Release, Settle};
         matches!(command, Settle(_) | Extend { .. } | Release { .. } | Drop(_))
@@ -126,8 +130,9 @@ impl Account {
         self.at(now).charge(rule, units);
     }
 
-    /// Changes a charge that was made at the time `charged_at` from `before` to `units`. Returns the units that stay
-    /// charged, which are more than `units` if the difference may have come back already.
+    /// Corrects an earlier charge from `before` to `units`. The charge was made at the time `charged_at`. Returns the
+    /// units that stay charged. If a refill may have brought the difference back already, the difference is not
+    /// refunded, and the result is more than `units`.
     fn correct(&mut self, (before, charged_at): (u64, u64), units: u64, now: u64) -> u64 {
         self.charge(units.saturating_sub(before), now);
         let too_many = if charged_at >= self.changed_at { before.saturating_sub(units) } else { 0 };
@@ -136,7 +141,7 @@ impl Account {
 }
 
 impl Books {
-    /// Ends the holds whose time has passed, and adds up the others.
+    /// Ends the holds that have timed out, and sums the units of the open holds.
     fn at(mut budget: Budget, now: u64) -> Self {
         let (mut held, mut open_holds, mut due) = (vec![0_u64; budget.limits.len()], 0, Vec::new());
         for record in budget.holds.iter() {
@@ -260,7 +265,7 @@ impl Books {
         Ok(BudgetReply::Released { left })
     }
 
-    /// Ends a hold, and makes its total charge equal to `total`, which has units for each of the hold's limits.
+    /// Ends a hold, and corrects its charge to `total`. That map must have an entry for each of the hold's limits.
     fn close(&mut self, mut hold: StoredHold, total: BTreeMap<usize, u64>) -> Result<Left, Invalid> {
         let charged: BTreeMap<usize, u64> = match hold.stage {
             Stage::TimedOut(AtEnd::Charge) | Stage::Settled => hold.shares.iter().copied().collect(),
@@ -316,7 +321,7 @@ impl Books {
         Ok(())
     }
 
-    /// Creates the limits that a request brings along, and returns the shares that it asks for.
+    /// Creates those of a request's `limits` that do not exist. Returns the requested `units` as [`Share`]s.
     fn requested(&mut self, units: &Units, limits: &Limits) -> Result<Vec<Share>, Invalid> {
         self.create(limits)?;
         if units.is_empty() { Err(Invalid::NoLimit) } else { self.shares(units) }
@@ -344,7 +349,7 @@ impl Books {
         })
     }
 
-    /// Returns the refusal of a request for `shares`, or `None` if all of them fit.
+    /// Returns the refusal of a request for `shares`, or `None` if all limits have enough units left.
     fn refusal(&mut self, shares: &[Share]) -> Result<Option<BudgetReply>, Invalid> {
         // The limit with the longest wait. `u64::MAX` stands for an endless wait.
         let mut longest: Option<(usize, u64)> = None;
@@ -369,8 +374,9 @@ impl Books {
         }))
     }
 
-    /// Returns the time at which a limit has `asked` units left if no other command comes; `None` if it never has.
-    /// Without commands, the units that are left only increase. So all limits of a request fit at the latest such time.
+    /// Returns the time at which a limit will have `asked` units left, assuming that no other command arrives. Returns
+    /// `None` if that never happens. Without commands, the units that are left only increase. So a request for several
+    /// limits can be admitted at the latest of their times.
     fn fits_at(&self, position: usize, asked: u64) -> Option<u64> {
         let mut ends = BinaryHeap::new();
         for record in self.budget.holds.iter() {

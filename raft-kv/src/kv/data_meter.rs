@@ -16,8 +16,9 @@ use crate::types::registry::KeyedTypes;
 /// How long a measurement waits for replicas that are running a command.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Measures the data of one node again and again. A replica cannot be read while it runs a command, which may take
-/// long. So the meter remembers the last size of each replica, and uses that size if the replica is busy.
+/// Measures the memory for one node's data, and is reused for each measurement. A replica cannot be read while it runs
+/// a command, which may take long. So the meter remembers the last size of each replica, and uses that size if the
+/// replica is busy.
 #[derive(Debug, Clone, Default)]
 pub struct DataMeter {
     being_read: BeingRead,

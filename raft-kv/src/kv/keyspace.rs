@@ -144,9 +144,10 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
-    /// Returns the time until a key can remember the request with this `client` and `serial`, unless other requests
-    /// take the room first. Returns `None` if the key already remembers the request. Fails if the shard's leader runs a
-    /// program that does not read forms 3.
+    /// A key remembers a limited number of requests. Returns how long to wait until the key has room for the request
+    /// with this `client` and `serial`, assuming that no other request takes the room first. Returns `None` if the key
+    /// already remembers the request. Fails if the shard's leader runs a program that cannot read version 3 of the data
+    /// formats.
     #[doc(hidden)]
     pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Option<Duration>> {
         let (keyspace, key) = (self.clone(), key.to_owned());

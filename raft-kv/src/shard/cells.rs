@@ -2,7 +2,8 @@
 //! first hash of the next cell. When a hash range moves to another shard, it is added or removed as a sequence of whole
 //! cells, instead of key by key. Each cell's counters show where the shard is large or busy. A client can number its
 //! requests, so that each runs only once (`idempotency.rs`). For each key, the cell records which of these requests
-//! have run. These records are called the key's *clients*. A request without a number gets a *receipt* instead.
+//! have run. These records are called the key's *clients*. A request with a name but no number gets a compact record
+//! instead, called a *receipt* (`receipts.rs`). Both kinds of requests are called *named requests*.
 //!
 //! A cell that has grown too large is divided at its median hash, and an empty cell is removed. Both changes depend
 //! only on the commands in the log, so every replica has the same cells. Within a cell, keys are sorted by name, so a
@@ -128,7 +129,7 @@ impl<K: KeyedValue> Cells<K> {
         });
     }
 
-    /// Returns the time until a key that has refused `once` for lack of room can remember that request.
+    /// Returns how long to wait until a full key has room to remember the request `once`, which it has refused.
     pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
         self.cell(KeyHash::of(key)).map_or(Duration::ZERO, |cell| cell.requests.time_until_room(key, once, rules, now))
     }
@@ -159,7 +160,7 @@ impl<K: KeyedValue> Cells<K> {
         self.cell(KeyHash::of(key))?.requests.receipts.find(key, name)
     }
 
-    /// Returns the pages of receipts in the range, in order. If `from` is given, begins with the page that has this
+    /// Returns the pages of receipts in the range, in order. If `from` is given, begins with the page that covers this
     /// position.
     pub(crate) fn receipt_pages<'a>(
         &'a self,
@@ -194,12 +195,12 @@ impl<K: KeyedValue> Cells<K> {
         self.change(hash, |cell| cell.requests.clients.forget(key, client))
     }
 
-    /// Whether a record of a named request had expired at the time `now`, and is still stored.
+    /// Whether any stored record of a named request has expired by the time `now`.
     pub(crate) fn has_expired_requests(&self, now: LogTime) -> bool {
         self.idle.get_min().is_some_and(|(since, _)| has_expired(*since, now))
     }
 
-    /// Forgets expired records of named requests. Handles at most `limit` keys, and as many pages of receipts.
+    /// Forgets expired records of named requests. Handles at most `limit` keys, and at most `limit` pages of receipts.
     pub(crate) fn forget_idle(&mut self, now: LogTime, limit: usize) {
         for _ in 0..limit {
             let Some(&(since, lower)) = self.idle.get_min() else { return };

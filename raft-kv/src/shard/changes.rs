@@ -1,12 +1,13 @@
-//! The changes that a move still has to copy to its target.
+//! The changes that still have to be copied while a hash range moves to another shard.
 
 use imbl::OrdSet;
 
 use super::archive::Key;
 use super::receipts::NameHash;
 
-/// A set of keys and receipts that have changed while their range was being copied. A receipt (`receipts.rs`) is noted
-/// apart from its key, so that one more request does not make the move copy all receipts of the key again.
+/// A set of keys and receipts that have changed while their range was being copied. A *receipt* is the record of one
+/// request that has run on a key (`receipts.rs`). Receipts are tracked separately from their key. Otherwise each new
+/// request would make the move copy all receipts of the key again.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Changes {
     pub(super) keys: OrdSet<Key>,

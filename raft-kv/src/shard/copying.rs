@@ -3,8 +3,9 @@
 //! A chunk holds complete keys, or a fragment of one large key. For each key, the chunk has the value and the
 //! *clients*, which are the key's idempotency records. If a key has no value or no clients, the chunk says so. The
 //! target then removes the value or the clients that it received earlier for that key. The source always exports a
-//! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next.
-//! A key may have millions of receipts (`receipts.rs`), so these follow in chunks of their own.
+//! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next. A
+//! *receipt* is the idempotency record of a request without a serial number (`receipts.rs`). A key may have millions of
+//! receipts, so they are sent after the keys, in separate chunks.
 //!
 //! The user's value type has a version. A chunk encodes its values in the version that the source uses for its
 //! snapshots. During an upgrade, the source keeps using the old version until it has run a command of the new version.
@@ -33,7 +34,7 @@ const MAX_KEYS_PER_CHUNK: usize = 512;
 const MAX_SIZE_PER_CHUNK: u64 = 256 << 10;
 /// The maximum encoded size of a chunk's keys. A single key that is larger is sent in fragments.
 pub(super) const MAX_BYTES_PER_CHUNK: usize = 512 << 10;
-/// The target size of a chunk of receipts. It is small, because the target inserts the receipts one by one.
+/// The approximate size of a chunk of receipts. It is small, because the target shard inserts the receipts one by one.
 const MAX_RECEIPT_BYTES_PER_CHUNK: u64 = 128 << 10;
 
 /// The bytes received so far of a key that is too large for one chunk.
@@ -167,7 +168,8 @@ impl<K: KeyedValue> Shard<K> {
         Ok(ChunkContent { keys: bytes, fragment: None, to })
     }
 
-    /// Encodes the next receipts. The first round copies whole pages, and later rounds copy single receipts.
+    /// Encodes the next receipts. The first round copies whole pages of receipts, and later rounds copy single
+    /// receipts.
     fn export_receipts(
         &self,
         range: HashRange,

@@ -20,8 +20,8 @@
 //!
 //! For each client, a key keeps a *window*: the records of the 64 highest serials that have run. So serials can have
 //! gaps, and up to 64 requests can be in flight at the same time, in any order. A request can also be named by a
-//! free-form text instead of a client and a serial. It then gets a compact receipt (`receipts.rs`). In formats without
-//! receipts, it counts as a separate client with a single serial.
+//! free-form text instead of a client and a serial. It then gets a compact record, called a *receipt* (`receipts.rs`).
+//! In older data formats, which have no receipts, the request counts as a separate client with a single serial.
 //!
 //! Each client chooses a retention time. The key forgets a client that has been idle for that long, measured in *log
 //! time* (the group's replicated clock). No record is evicted early to make room for another client, because the
@@ -47,7 +47,8 @@ use super::message::{Once, Refused};
 /// the client's requests.
 pub const WINDOW: usize = 64;
 
-/// The maximum number of clients with serial numbers that a key remembers. The key remembers up to [`WINDOW`] requests of each client.
+/// The maximum number of clients with serial numbers that a key remembers. The key remembers up to [`WINDOW`] requests
+/// of each client.
 pub const MAX_CLIENTS_PER_KEY: usize = 10_000;
 
 /// The maximum number of clients per key in the first published version of this crate (`Retention::FirstRelease`).
@@ -68,8 +69,9 @@ pub const TEXT: char = '=';
 pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
-/// is dropped. Requests without a serial number have a separate limit of this size, with two exceptions: their replies
-/// of up to 256 bytes are always kept, and so is at least 128 bytes per request of their larger replies.
+/// is dropped. The replies to requests without a serial number have a separate limit of the same size, with two
+/// exceptions. A reply of up to 256 bytes is always kept. For larger replies, the limit grows if necessary, so that it
+/// is at least 128 bytes times the number of requests.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
 /// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for a shorter time.
@@ -83,7 +85,7 @@ pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
 const FEW_CLIENTS: usize = 8;
 
-/// The memory that a key with clients, a client and a record need in addition to names and replies, in bytes.
+/// The memory overhead in bytes, not counting names and replies: per key that has clients, per client, and per record.
 const KEY_OVERHEAD_BYTES: u64 = 160;
 const CLIENT_OVERHEAD_BYTES: u64 = 80;
 const RECORD_OVERHEAD_BYTES: u64 = 80;
@@ -244,8 +246,8 @@ impl Clients {
         self.by_key.get(key).and_then(|known| known.find(client)).is_some_and(|client| !client.is_idle(now))
     }
 
-    /// Looks at the clients of a key that count towards the same limit as `name`. Returns the time since which the one
-    /// that expires next has been idle.
+    /// Returns the time since which the next client to expire has been idle. Considers only those clients of the key
+    /// that count towards the same limit as the client `name`.
     pub(crate) fn next_idle_since(&self, key: &str, name: &str, now: LogTime) -> Option<LogTime> {
         self.by_key.get(key)?.counted_with(name, now).map(|client| client.used).min()
     }

@@ -271,8 +271,8 @@ rafted_value::messages! {
             /// An encoded query for each key; without one, only the keys are returned.
             query: Option<Vec<u8>>,
         },
-        /// Like [`ShardQuery::Scan`], but also returns the deadline of each key. Only programs that read forms 3 know
-        /// this query.
+        /// Like [`ShardQuery::Scan`], but also returns the deadline of each key. Only programs that can read version 3
+        /// of the data formats support this query.
         ScanWithDeadlines {
             /// The hash range.
             range: HashRange,
@@ -283,8 +283,8 @@ rafted_value::messages! {
             /// An encoded query for each key.
             query: Option<Vec<u8>>,
         },
-        /// Asks whether a key remembers a named request, or when it has room for it. Only programs that read forms 3 know
-        /// this query.
+        /// Asks whether a key remembers a named request. If it does not, asks when the key will have room to remember
+        /// it. Only programs that can read version 3 of the data formats support this query.
         Room {
             /// The key.
             key: String,
@@ -338,7 +338,8 @@ rafted_value::messages! {
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
         /// The answer to [`ShardQuery::Room`].
         Room {
-            /// The time from the shard's last command until the key has room; `None` if the key remembers the request.
+            /// How long to wait until the key has room to remember the request, counted from the shard's last command.
+            /// `None` if the key already remembers the request.
             wait_ms: Option<u64>,
         },
     }

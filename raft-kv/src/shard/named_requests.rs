@@ -1,8 +1,11 @@
-//! Decides where a key remembers a named request, so that the request runs only once. A client that numbers its
-//! requests gets a window of serials (`idempotency.rs`). A request without a number gets a receipt (`receipts.rs`).
+//! A key remembers each request that has a name, so that the request runs only once. This module decides where the
+//! record is stored. A client can give its requests numbers, called *serials*. It then gets a *window*, which holds the
+//! records of its latest requests (`idempotency.rs`). A request without a number gets a compact record of its own,
+//! called a *receipt* (`receipts.rs`).
 //!
-//! A request without a number has the serial 0. So its name may also be that of a client which starts to count at 0. At
-//! such a client's second request, the receipt becomes the first record of the client's window.
+//! A request without a number is sent with the serial 0. So it looks like the first request of a client that counts
+//! from 0, and both get a receipt. When such a client sends its second request, the receipt becomes the first record of
+//! the client's window.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ pub(crate) struct NamedRequests {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
     pub(crate) retention: Retention,
-    /// The maximum number of a key's receipts. It is 0 if the request's log entry has a format without receipts.
+    /// The maximum number of receipts per key. It is 0 if the request's log entry has a format without receipts.
     pub(crate) max_receipts: usize,
 }
 
@@ -82,7 +85,7 @@ impl NamedRequests {
         None
     }
 
-    /// Returns the time until a key that has refused `once` for lack of room can remember that request.
+    /// Returns how long to wait until a full key has room to remember the request `once`, which it has refused.
     pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
         match rules.gives_receipt(once) {
             true => self.receipts_full_for(key, rules, now),
@@ -98,7 +101,7 @@ impl NamedRequests {
         self.receipts.forget_expired(now);
     }
 
-    /// Returns the time of the record that expires first.
+    /// Returns the timestamp of the record that expires first. A record expires a day after its timestamp.
     pub(crate) fn idle_since(&self) -> Option<LogTime> {
         match self.receipts.idle_since() {
             None => self.clients.idle_since(),
@@ -122,7 +125,7 @@ impl NamedRequests {
     }
 }
 
-/// Returns the time from `now` until a record with the time `since` has expired.
+/// Returns the time from `now` until a record with the timestamp `since` has expired.
 fn until(since: LogTime, now: LogTime) -> Duration {
     Duration::from_millis(since.saturating_add(KEPT_FOR).as_millis().saturating_add(1).saturating_sub(now.as_millis()))
 }

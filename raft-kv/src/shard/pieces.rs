@@ -65,7 +65,7 @@ enum Piece<K: Archive> {
     },
     /// The new owners of ranges that have moved from this shard.
     Redirects(Vec<Destination>),
-    /// Pages of receipts, each with its key and its lower bound.
+    /// Pages of receipts (`receipts.rs`), each with its key and the lowest name hash that the page covers.
     Receipts(CellId, Vec<(Key, NameHash, Vec<u8>)>),
     /// Like `ChangedKeys`, but for receipts.
     ChangedReceipts {

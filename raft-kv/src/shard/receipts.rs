@@ -5,9 +5,9 @@
 //!   receipt:  hash of the name (16) | fingerprint (8) | version (8) | time (6) | kind and length (2) | reply
 //! ```
 //!
-//! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each
-//! page covers a range of the names' hashes, which ends where the next page begins. A request reads and rewrites only one page,
-//! so its cost does not depend on the number of receipts. Snapshots and moves also work page by page.
+//! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each page
+//! covers a range of name hashes. The range ends where that of the next page begins. A request reads and rewrites only
+//! one page, so its cost does not depend on the number of receipts. Snapshots and moves also work page by page.
 
 use std::sync::Arc;
 
@@ -29,7 +29,8 @@ const MAX_PAGE_RECEIPTS: usize = 64;
 /// A reply of up to this size is kept as long as its receipt.
 const SMALL_REPLY_BYTES: usize = 256;
 
-/// A page keeps larger replies up to its share of [`MAX_KEPT_BYTES_PER_KEY`], but at least up to this total size.
+/// Each page may use a share of [`MAX_KEPT_BYTES_PER_KEY`] for replies that are larger than [`SMALL_REPLY_BYTES`]. This
+/// is the minimum size of that share.
 const MIN_PAGE_REPLY_BYTES: u64 = 2 * MAX_KEPT_REPLY_BYTES as u64;
 
 /// The memory that a page needs in addition to its receipts: its entries in the maps, and its allocation.
@@ -37,7 +38,7 @@ const PAGE_OVERHEAD_BYTES: u64 = 250;
 
 const HEAD_BYTES: usize = 40;
 
-/// In the last two bytes of a receipt's head, the bits that hold the length of the reply. The other bits hold its kind.
+/// The bits of a receipt's field "kind and length" that hold the length of the reply. The other bits hold its kind.
 const LENGTH_MASK: u16 = (1 << 13) - 1;
 const HAS_VERSION: u16 = 1 << 13;
 const IS_GONE: u16 = 1 << 14;
@@ -55,7 +56,7 @@ pub(crate) fn hash_name(name: &str) -> NameHash {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Receipts {
     pages: OrdMap<PageId, Page>,
-    /// For each page, the time of the receipt that expires first.
+    /// For each page, the timestamp of the receipt that expires first.
     idle: OrdSet<(LogTime, PageId)>,
     /// The number of receipts of each key that has any.
     counts: OrdMap<Key, usize>,
@@ -128,7 +129,8 @@ impl<'a> Receipt<'a> {
         self.word(2)
     }
 
-    /// The receipt expires a day after this time. If the caller has asked for a shorter time, this time is backdated.
+    /// Returns the timestamp. The receipt expires a day after it. If the caller has asked for a shorter retention, the
+    /// timestamp is backdated.
     pub(super) fn time(self) -> LogTime {
         LogTime::from_millis(self.word(4) & ((1 << 48) - 1))
     }
@@ -204,12 +206,12 @@ impl Receipts {
         self.replace(key, name, None, LogTime::default());
     }
 
-    /// Returns the time of the receipt that expires first.
+    /// Returns the timestamp of the receipt that expires first.
     pub(crate) fn idle_since(&self) -> Option<LogTime> {
         self.idle.get_min().map(|(since, _)| *since)
     }
 
-    /// Returns the time of a key's receipt that expires first.
+    /// Like [`Receipts::idle_since`], but considers only the receipts of one key.
     pub(crate) fn idle_since_of(&self, key: &str) -> Option<LogTime> {
         self.idle.iter().find(|(_, id)| id.key.as_str() == key).map(|(since, _)| *since)
     }
@@ -222,7 +224,7 @@ impl Receipts {
         self.write(id, &live, u64::MAX);
     }
 
-    /// Returns the pages in order. If `from` is given, begins with the page that has this position.
+    /// Returns the pages in order. If `from` is given, begins with the page that covers this position.
     pub(super) fn pages(&self, from: Option<&PageId>) -> impl Iterator<Item = (&PageId, &Arc<[u8]>)> + use<'_> {
         use std::ops::Bound::{Included, Unbounded};
         let first = from.map(|from| self.page_of(from).map_or(from, |(id, _)| id).clone());
@@ -293,7 +295,8 @@ impl Receipts {
         self.write(id, &receipts, allowed);
     }
 
-    /// Returns the total size of the large replies that a page may keep. It is proportional to the page's range of hashes.
+    /// Returns the total size of the large replies that a page may keep. It is proportional to the width of the page's
+    /// range of hashes.
     fn allowed_reply_bytes(&self, id: &PageId) -> u64 {
         let next = self.pages.get_next(&PageId { lower: id.lower.saturating_add(1), ..id.clone() });
         let upper = next.filter(|(next, _)| next.key == id.key).map_or(NameHash::MAX, |(next, _)| next.lower);
@@ -301,7 +304,8 @@ impl Receipts {
         ((share >> 64) as u64).max(MIN_PAGE_REPLY_BYTES)
     }
 
-    /// Replaces a page. Drops its oldest large replies until the others have at most `allowed_reply_bytes`.
+    /// Replaces a page. Drops its oldest large replies until the remaining large replies total at most
+    /// `allowed_reply_bytes`.
     fn write(&mut self, id: PageId, receipts: &[Receipt<'_>], allowed_reply_bytes: u64) {
         let mut reply_bytes: u64 = receipts.iter().map(|receipt| receipt.large_reply_bytes()).sum();
         let mut bytes = Vec::with_capacity(receipts.iter().map(|receipt| HEAD_BYTES + receipt.reply.len()).sum());
@@ -323,7 +327,8 @@ impl Page {
     }
 }
 
-/// Takes pages until they have about `max_bytes`. Returns each page with its key and its lower bound.
+/// Takes pages until their total size is about `max_bytes`. Returns each page with its key and the lowest name hash
+/// that it covers.
 pub(super) fn take_pages<'a>(
     pages: &mut impl Iterator<Item = (&'a PageId, &'a Arc<[u8]>)>,
     max_bytes: u64,

@@ -77,8 +77,9 @@ rafted_value::messages! {
         Sessions(Option<(u128, u64)>),
         /// At the end.
         End,
-        /// Within the receipts of named requests, which are copied between the keys and the session records. The field
-        /// has the key and the hash of the name at which the copy continues; `None` before the first receipt.
+        /// Within the receipts, which are the records of requests that have a name but no serial number. They are
+        /// copied after the keys and before the session records. The field identifies the next receipt to copy, by its
+        /// key and the hash of the request's name. It is `None` before the first receipt.
         Receipts(Option<(String, u128)>),
     }
 

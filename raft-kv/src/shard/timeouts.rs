@@ -12,7 +12,8 @@ use super::{Shard, clamp_limit, has_receipts};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 
-/// The maximum number of keys, and of pages of receipts, from which one tick removes expired records.
+/// One tick removes expired records of named requests from at most this many keys, and from at most this many pages of
+/// receipts (`receipts.rs`).
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 /// A key with its current value.
@@ -72,7 +73,7 @@ impl<K: KeyedValue> Shard<K> {
         ShardReply::Ticked(ticked)
     }
 
-    /// Removes expired records of named requests. Commands do this, too, but a shard may get no commands.
+    /// Removes expired records of named requests. Users' commands do this, too, but a shard may not get any.
     fn clean(&mut self, context: &Context<'_>) {
         if has_receipts(context) {
             self.cells.forget_idle(context.log_time(), FORGOTTEN_PER_TICK);

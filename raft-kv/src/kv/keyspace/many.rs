@@ -168,7 +168,7 @@ impl<K: KeyedValue> Keyspace<K> {
     }
 
     /// Like [`Keyspace::scan`], but also returns the [deadline](KeyedValue::deadline) of each value. Fails if the
-    /// shard's leader runs a program that does not read forms 3.
+    /// shard's leader runs a program that cannot read version 3 of the data formats.
     #[doc(hidden)]
     pub fn scan_with_deadlines(
         &self,

@@ -15,7 +15,7 @@ use crate::shard::{Shard, ShardAnswer, ShardQuery};
 /// useful: it confirms that the answering node is still the leader.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// The pause between two answers that change with the time alone.
+/// How long a watch pauses after an answer that changed only because time has passed, without a write.
 const DRIFT_PAUSE: Duration = Duration::from_millis(250);
 
 /// Watches one key: see [`Keyspace::watch`].
