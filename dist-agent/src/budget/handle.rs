@@ -29,7 +29,7 @@ pub struct BudgetHandle {
 pub struct Hold {
     budget: BudgetHandle,
     name: Arc<str>,
-    /// Whether this process has begun to settle or release the hold.
+    /// Whether this handle or a clone has begun to settle or release the hold.
     is_closed: Arc<AtomicBool>,
 }
 
@@ -269,14 +269,16 @@ impl<T> BudgetRequest<T> {
 }
 
 impl BudgetRequest<Taken> {
-    /// Creates these limits first, unless they exist. With this, a budget needs no `set` before its first use.
+    /// Creates those of these limits that do not exist, unless the request is refused. A budget then needs no `set`
+    /// before its first use.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
         self.with_limits(limits)
     }
 }
 
 impl BudgetRequest<Hold> {
-    /// Creates these limits first, unless they exist. With this, a budget needs no `set` before its first use.
+    /// Creates those of these limits that do not exist, unless the request is refused. A budget then needs no `set`
+    /// before its first use.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
         self.with_limits(limits)
     }

@@ -33,7 +33,7 @@ rafted_value::messages! {
     pub(super) struct Holds { records: Vec<u8> }
 }
 
-/// The stage of a hold.
+/// The stage of a hold. If the name of an ended hold is reserved again, its record starts again as `Open`.
 ///
 /// ```text
 ///   Open --- its time ends ---> TimedOut --- settle, release ---> Settled

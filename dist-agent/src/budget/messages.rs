@@ -105,7 +105,7 @@ crate::messages! {
     pub struct Take {
         /// The units to use.
         pub units: Units,
-        /// Limits to create first, unless they exist.
+        /// Limits to create if they do not exist. A refused command creates none.
         pub limits: Limits,
     }
 
@@ -121,7 +121,7 @@ crate::messages! {
         /// Whether the units are returned or charged if the hold times out.
         #[cfg_attr(feature = "node", serde(default))]
         pub at_end: AtEnd,
-        /// Limits to create first, unless they exist.
+        /// Limits to create if they do not exist. A refused command creates none.
         #[cfg_attr(feature = "node", serde(default))]
         pub limits: Limits,
     }

@@ -41,7 +41,7 @@ pub(crate) struct Cells<K> {
     cells: OrdMap<u32, Arc<Cell<K>>>,
     /// The earliest deadline of each cell.
     deadlines: OrdSet<(LogTime, u32)>,
-    /// For each cell, the time since which its longest-idle client has been idle.
+    /// For each cell, the time stored in the record of a named request that expires first.
     idle: OrdSet<(LogTime, u32)>,
     keys: u64,
     bytes: u64,
@@ -115,7 +115,7 @@ impl<K: KeyedValue> Cells<K> {
         }
     }
 
-    /// Finds out whether a numbered request has run. Changes nothing.
+    /// Finds out whether a named request has run. Changes nothing.
     pub(crate) fn check(&self, hash: KeyHash, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
         self.cell(hash).map_or(Verdict::Run, |cell| cell.requests.check(key, once, rules, now))
     }

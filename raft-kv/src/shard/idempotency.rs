@@ -85,12 +85,13 @@ pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
 const FEW_CLIENTS: usize = 8;
 
-/// The memory overhead in bytes, not counting names and replies: per key that has clients, per client, and per record.
+/// The estimated memory in bytes for a key that has clients, for a client with its name, and for a record. The key's own
+/// name and the replies are counted separately.
 const KEY_OVERHEAD_BYTES: u64 = 160;
 const CLIENT_OVERHEAD_BYTES: u64 = 80;
 const RECORD_OVERHEAD_BYTES: u64 = 80;
 
-/// How long a key remembers a request.
+/// How long a key remembers a request, and how many clients it remembers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
     /// The rules of this crate's first published version: a client is remembered for a day, and a key has at most

@@ -58,7 +58,7 @@ export interface OpenHold {
 
 /** The options of `Budget.take`, in addition to those of every call. */
 export interface TakeOptions extends OwnKey {
-  /** Limits to create first, unless they exist. */
+  /** Limits to create if they do not exist. A refused call creates none. */
   readonly limits?: Limits | undefined;
 }
 

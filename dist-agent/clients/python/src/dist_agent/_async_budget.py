@@ -95,7 +95,7 @@ class AsyncBudget:
         - `hold`: the name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If a hold with this
           name is still open and has the same units, the call renews it.
         - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
-        - `limits`: limits to create first, unless they exist.
+        - `limits`: limits to create if they do not exist. A refused call creates none.
 
         After `UnknownOutcome`, the error's `retry` returns the hold. If the client needed more than one attempt, and
         `seconds` have passed since the call began, the hold may already have ended. The call or its `retry` then raises
