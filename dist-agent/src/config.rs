@@ -104,9 +104,9 @@ impl AgentsConfig {
     ///
     /// A node that reaches its limit is *full* until its data is below 90 % of the limit. While any reachable node is
     /// full, commands to agents fail with [`AgentError::Overloaded`](crate::AgentError::Overloaded) in the whole
-    /// cluster. Queries, timeouts, effects, settling a budget's holds and [ending agents](crate::AgentHandle::end) still
-    /// work. The data in your own [keyspaces](crate::Agents::kv) counts towards the limit, but commands to them are not
-    /// refused.
+    /// cluster. Queries, timeouts, effects, settling a budget's holds and [ending agents](crate::AgentHandle::end)
+    /// still work. The data in your own [keyspaces](crate::Agents::kv) counts towards the limit, but commands to them
+    /// are not refused.
     pub fn with_max_data_bytes(mut self, bytes: u64) -> Result<Self, ConfigError> {
         if bytes < MIN_DATA_LIMIT_BYTES {
             let allowed = "at least 1 MiB; if you want no limit, omit the setting";

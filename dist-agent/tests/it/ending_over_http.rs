@@ -1,4 +1,4 @@
-//! Tests with real nodes that agents can be ended, that keys expire, and that a full node makes all nodes refuse writes.
+//! Tests with real nodes that agents can be ended, that keys expire, and that one full node stops all writes.
 
 use std::time::{Duration, Instant};
 

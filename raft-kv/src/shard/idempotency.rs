@@ -85,8 +85,8 @@ pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
 const FEW_CLIENTS: usize = 8;
 
-/// The estimated memory in bytes for a key that has clients, for a client with its name, and for a record. The key's own
-/// name and the replies are counted separately.
+/// The estimated memory in bytes for a key that has clients, for a client with its name, and for a record. The key's
+/// own name and the replies are counted separately.
 const KEY_OVERHEAD_BYTES: u64 = 160;
 const CLIENT_OVERHEAD_BYTES: u64 = 80;
 const RECORD_OVERHEAD_BYTES: u64 = 80;

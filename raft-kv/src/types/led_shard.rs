@@ -9,10 +9,10 @@ use rafted_value::{Context, LogTime};
 
 use crate::error::KvError;
 use crate::keyed_value::KeyedValue;
-use crate::shard::{Accounts, Shard, ShardCommand, ShardReply, Ticked};
+use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
 
-/// The maximum number of timeouts that run in one log entry. This limits how long other commands wait behind them.
-const MAX_TIMEOUTS_PER_ENTRY: u32 = 1_000;
+/// The number of new timeouts that run in one log entry. This limits how long other commands wait behind them.
+const TIMEOUTS_PER_ENTRY: u32 = 200;
 
 /// A shard that this node leads, or led a moment ago.
 #[derive(Clone)]
@@ -71,15 +71,21 @@ impl<K: KeyedValue> LedShard<K> {
         self.read(|shard, context| shard.accounts(context)).flatten()
     }
 
-    /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run. To avoid an endless
-    /// loop, this call remembers the keys whose timeouts it has run, and returns as soon as a tick runs no new key.
-    /// Keys that are still due wait for the next call.
+    /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run, and then takes a
+    /// place in each further tick. So the ticks grow by the number of such keys. To avoid an endless loop, this call
+    /// returns when a tick of the maximum size runs no new key. Keys that are still due wait for the next call.
     pub(crate) async fn run_timeouts(&self) {
-        let mut ran = HashSet::new();
+        let (mut ran, mut limit) = (HashSet::new(), TIMEOUTS_PER_ENTRY);
         loop {
-            match self.propose_tick(MAX_TIMEOUTS_PER_ENTRY).await {
-                Ok(ticked) if ticked.more && ticked.ran.iter().any(|key| !ran.contains(key)) => ran.extend(ticked.ran),
-                Ok(_) => return,
+            match self.propose_tick(limit).await {
+                Ok(ticked) => {
+                    // The cast is lossless, because a tick runs at most `limit` timeouts.
+                    let new = ticked.ran.into_iter().map(|key| ran.insert(key)).filter(|is_new| *is_new).count() as u32;
+                    if !ticked.more || (new == 0 && limit == MAX_KEYS_PER_REQUEST) {
+                        return;
+                    }
+                    limit = (TIMEOUTS_PER_ENTRY + limit.saturating_sub(new)).min(MAX_KEYS_PER_REQUEST);
+                }
                 Err(error) => {
                     tracing::debug!(group = self.group(), %error, "timeouts did not run, will retry at the next tick");
                     return;
