@@ -31,6 +31,7 @@ mod requests;
 mod backup;
 mod ending;
 mod command_execution;
+mod remembered_keys;
 pub(crate) mod node_versions;
 pub(crate) mod data_limit;
 mod watch;

@@ -41,8 +41,6 @@ mod state;
 mod holds;
 mod invalid;
 mod messages;
-#[cfg(feature = "node")]
-mod json;
 
 pub use self::handle::{BudgetError, BudgetHandle, BudgetRequest, Hold, Taken};
 pub use self::invalid::{MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_NAME_BYTES, MAX_TIME, MAX_UNITS};

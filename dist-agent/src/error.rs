@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use raft_kv::limits::{MAX_REQUEST_NAME_BYTES, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
-use raft_kv::request::CommandRequest;
-use raft_kv::{KeyedValue, Keyspace, KvError, TEXT, is_request_name};
+use raft_kv::request::{CommandRequest, Request};
+use raft_kv::{KeyedValue, Keyspace, TEXT, is_request_name};
 
 use crate::config::ConfigError;
 use crate::id::{AgentId, IdError};
@@ -237,33 +237,9 @@ impl IdempotencyKey {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
 
-    /// Whether the shard remembers a request with this idempotency key. `key` is the request's target: an agent or a
-    /// value in `keyspace`. Returns `false` if the shard does not answer.
-    pub(crate) fn is_remembered<K: KeyedValue>(
-        &self,
-        keyspace: &Keyspace<K>,
-        key: &str,
-        timeout: Duration,
-    ) -> impl Future<Output = bool> + use<K> {
-        let wait = keyspace.time_until_room(key, &self.name, self.serial).timeout(timeout);
-        async move { wait.await == Ok(None) }
-    }
-
-    /// Returns the error for a request that was refused because its target had no room for this idempotency key. `key`
-    /// is that target: an agent or a value in `keyspace`. To get the retry delay, this method asks the shard how long
-    /// it will take until there is room.
-    pub(crate) fn no_room<K: KeyedValue>(
-        &self,
-        keyspace: &Keyspace<K>,
-        key: &str,
-        timeout: Duration,
-    ) -> impl Future<Output = AgentError> + use<K> {
-        let wait = keyspace.time_until_room(key, &self.name, self.serial).timeout(timeout);
-        async move {
-            let retry_after =
-                wait.await.map_or(UNKNOWN_ROOM_WAIT, Option::unwrap_or_default).max(Duration::from_millis(1));
-            AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after }
-        }
+    /// Asks the shard of `key` when it has room for this idempotency key: see [`Keyspace::time_until_room`].
+    pub(crate) fn ask_for_room<K: KeyedValue>(&self, keyspace: &Keyspace<K>, key: &str) -> Request<Option<Duration>> {
+        keyspace.time_until_room(key, &self.name, self.serial)
     }
 }
 

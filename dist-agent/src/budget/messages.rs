@@ -1,5 +1,8 @@
 //! The commands, replies, queries and answers of a budget. Times are milliseconds, and points in time count from 1970.
 
+#[cfg(feature = "node")]
+mod take_json;
+
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -101,7 +104,7 @@ crate::messages! {
     /// The arguments of [`BudgetCommand::Take`].
     #[derive(Default)]
     #[non_exhaustive]
-    #[cfg_attr(feature = "node", serde(try_from = "super::json::Members"))]
+    #[cfg_attr(feature = "node", serde(try_from = "take_json::Members"))]
     pub struct Take {
         /// The units to use.
         pub units: Units,
@@ -295,15 +298,6 @@ impl Take {
     /// Takes these units.
     pub fn new(units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> Self {
         Self { units: by_name(units), limits: Limits::new() }
-    }
-}
-
-#[cfg(feature = "node")]
-impl TryFrom<super::json::Members> for Take {
-    type Error = String;
-
-    fn try_from(members: super::json::Members) -> Result<Self, String> {
-        super::json::units_and_limits(members).map(|(units, limits)| Self { units, limits })
     }
 }
 

@@ -72,7 +72,7 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
         (json!({"take": {"credits": 8}}), "never has more than 7"),
         (json!({"take": {"credits": 1.0}}), "expected a whole number of at least 0, without a decimal point"),
         (json!({"take": {"credits": 1, "limits": {}}}), "write {"),
-        (json!({"take": {"units": {"credits": 1}, "limit": {}}}), "unknown field `limit`"),
+        (json!({"take": {"units": {"credits": 1}, "limit": {}}}), "write {"),
         (json!({"set": {"a": {"units": 1, "resets": "often"}}}), "`monthly`"),
     ] {
         let message = send(0, &[], command).expect_error(400, "invalid_request").json()["message"].take();
