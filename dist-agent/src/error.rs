@@ -172,9 +172,9 @@ impl AgentError {
     }
 }
 
-/// A name for a request. A named request runs only once, even if it is sent several times. A key has one of two forms:
-/// a client name with a serial number (`web-1:17`), or any other text. A client name alone implies the serial number 0,
-/// so `order-4711` is the same key as `order-4711:0`.
+/// A name for a request. A named request runs only once, even if it is sent several times. A key has one of three
+/// forms: `CLIENT:SERIAL`, such as `web-1:17`; `CLIENT` alone, which means `CLIENT:0`; or any other text. `CLIENT` is 1
+/// to 64 ASCII letters, digits, `_` or `-`. So `order-4711` is the same key as `order-4711:0`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
     /// The name under which the receiver remembers the request. This is the client name if the key has the form
@@ -237,7 +237,8 @@ impl IdempotencyKey {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
 
-    /// Asks the shard of `key` when it has room for this idempotency key: see [`Keyspace::time_until_room`].
+    /// Builds the request that asks how long it takes until the stored key `key` has room to remember this idempotency
+    /// key. See [`Keyspace::time_until_room`].
     pub(crate) fn ask_for_room<K: KeyedValue>(&self, keyspace: &Keyspace<K>, key: &str) -> Request<Option<Duration>> {
         keyspace.time_until_room(key, &self.name, self.serial)
     }

@@ -290,9 +290,8 @@ fn create(path: &Path, content: &[u8], secret: bool) -> io::Result<()> {
     }
 }
 
-/// Syncs a directory, so that its new entries are durable. This matters for a new key file. If a power loss erased the
-/// key, certificates that depend on that key might already be in use. This function does nothing on systems other than
-/// Unix.
+/// Syncs a directory, so that its new entries are durable. This matters for a new key file. Otherwise, a power loss
+/// could erase a key whose certificates are already in use. This function does nothing on systems other than Unix.
 fn sync_dir(dir: Option<&Path>) -> io::Result<()> {
     let dir = dir.filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if cfg!(unix) { fs::File::open(dir)?.sync_all() } else { Ok(()) }

@@ -129,7 +129,8 @@ impl<K: KeyedValue> Cells<K> {
         });
     }
 
-    /// Returns how long to wait until a full key has room to remember the request `once`, which it has refused.
+    /// Returns the time until `key` has room for the record of this request. Call this after `check` has refused the
+    /// request with `TooManyClients`.
     pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
         self.cell(KeyHash::of(key)).map_or(Duration::ZERO, |cell| cell.requests.time_until_room(key, once, rules, now))
     }

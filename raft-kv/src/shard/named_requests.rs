@@ -1,7 +1,7 @@
-//! A key remembers each request that has a name, so that the request runs only once. This module decides where the
-//! record is stored. A client can give its requests numbers, called *serials*. It then gets a *window*, which holds the
-//! records of its latest requests (`idempotency.rs`). A request without a number gets a compact record of its own,
-//! called a *receipt* (`receipts.rs`).
+//! A request can have a name, which the manual calls its idempotency key. For each stored key, the shard records which
+//! named requests have run, so that none runs twice. This module decides where the record is stored. A client can give
+//! its requests numbers, called *serials*. It then gets a *window*, which holds the records of its latest requests
+//! (`idempotency.rs`). A request without a number gets a compact record of its own, called a *receipt* (`receipts.rs`).
 //!
 //! A request without a number is sent with the serial 0. So it looks like the first request of a client that counts
 //! from 0, and both get a receipt. When such a client sends its second request, the receipt becomes the first record of
@@ -85,7 +85,8 @@ impl NamedRequests {
         None
     }
 
-    /// Returns how long to wait until a full key has room to remember the request `once`, which it has refused.
+    /// Returns the time until `key` has room for the record of this request. Call this after `check` has refused the
+    /// request with `TooManyClients`.
     pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
         match rules.gives_receipt(once) {
             true => self.receipts_full_for(key, rules, now),
@@ -95,7 +96,8 @@ impl NamedRequests {
         }
     }
 
-    /// Removes some expired records, if there are any: the idle clients of one key, and the receipts of one page.
+    /// Removes a limited number of expired records: one key's expired windows, and the expired receipts in one array of
+    /// receipts.
     pub(crate) fn forget_idle(&mut self, now: LogTime) {
         self.clients.forget_idle(now, 1);
         self.receipts.forget_expired(now);

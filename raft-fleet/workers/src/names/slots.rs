@@ -163,8 +163,8 @@ impl View {
         self.members.iter().any(|member| member.process == process && member.serves)
     }
 
-    /// Whether any node is about to leave, which means that it is reachable but must not run workers. The workers of
-    /// such a node move immediately.
+    /// Whether any reachable node must not run workers, because it is about to leave or because the registry's settings
+    /// do not select it. The workers of such a node move immediately.
     pub(crate) fn has_leaving_node(&self) -> bool {
         self.members.iter().any(|member| member.is_reachable && !member.serves)
     }
