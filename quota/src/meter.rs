@@ -5,8 +5,9 @@
 //!   left = rule.units + added - used
 //! ```
 //!
-//! Time is a plain number that the caller passes in. Any unit of time works, except that [`Refill::Calendar`] needs
-//! milliseconds since 1970. The result does not depend on how often a meter is advanced, because no fraction is lost.
+//! Time is a plain number that the caller passes in. The number may count seconds or any other interval, but
+//! [`Refill::Calendar`] needs milliseconds since 1970. A meter keeps fractions of a unit, so the same number of units
+//! comes back however often you call `advance`.
 
 use std::num::NonZeroU64;
 
@@ -51,7 +52,7 @@ impl Rule {
 #[cfg_attr(feature = "rkyv", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
 pub struct Meter {
     used: u64,
-    /// With a steady refill, the part of the next unit that has come back, in multiples of `1 / every`.
+    /// The progress of a steady refill: so far, `fraction / every` of the next unit has come back.
     fraction: u64,
     added: u64,
     /// The number of added units that have been used. They count in both `used` and `added`, until a refill removes
@@ -170,7 +171,7 @@ impl Meter {
         Some(self.since.saturating_add(u64::try_from(wait).unwrap_or(u64::MAX)))
     }
 
-    /// Returns the time at which all units come back at once: the end of the open window, or of the calendar period.
+    /// Returns the time at which all units come back together: the end of the open window, or of the calendar period.
     #[must_use]
     #[inline]
     pub fn resets_at(&self, rule: Rule) -> Option<u64> {

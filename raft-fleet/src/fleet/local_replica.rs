@@ -10,7 +10,8 @@ use crate::replicas::Hosted;
 pub struct LocalReplica(Hosted);
 
 impl Fleet {
-    /// Returns the running replicas on this node, including those of hibernating groups.
+    /// Returns the running replicas on this node, including those of hibernating groups. A *hibernating* group is an
+    /// idle Raft group that sends no messages until it gets a request.
     #[doc(hidden)]
     pub fn local_replicas(&self) -> Vec<LocalReplica> {
         self.node().replicas.all().into_iter().map(LocalReplica).collect()
@@ -34,8 +35,8 @@ impl LocalReplica {
     }
 
     /// Calls `read` with the replica's value, which may lag behind the committed log. Returns `None` if the value is
-    /// not of type `V`. This does not wake a hibernating group. It blocks while the replica runs a command, so call it
-    /// only where blocking is allowed.
+    /// not of type `V`. This does not wake a hibernating group. This method blocks while the replica runs a command, so
+    /// call it only where blocking is allowed.
     pub fn read<V: Value, T>(&self, read: impl FnOnce(&V) -> T) -> Option<T> {
         self.0.replica.read_local(|value, _| read(value))
     }

@@ -1,7 +1,8 @@
-//! A request can have a name, which the manual calls its idempotency key. For each stored key, the shard records which
-//! named requests have run, so that none runs twice. This module decides where the record is stored. A client can give
-//! its requests numbers, called *serials*. It then gets a *window*, which holds the records of its latest requests
-//! (`idempotency.rs`). A request without a number gets a compact record of its own, called a *receipt* (`receipts.rs`).
+//! A request can have a name. The manual calls this name an idempotency key, but here *key* always means a key of the
+//! key-value store. For each key, the shard records which named requests have run, so that none runs twice. This module
+//! decides where the record is stored. A client can give its requests numbers, called *serials*. Such a client gets a
+//! *window*, which holds the records of its latest requests (`idempotency.rs`). A request without a number gets a
+//! compact record of its own, called a *receipt* (`receipts.rs`).
 //!
 //! A request without a number is sent with the serial 0. So it looks like the first request of a client that counts
 //! from 0, and both get a receipt. When such a client sends its second request, the receipt becomes the first record of
@@ -15,7 +16,8 @@ use super::idempotency::{Clients, KEPT_FOR, KeptReply, PROGRAM, Retention, Verdi
 use super::message::{Once, Refused};
 use super::receipts::{MAX_REQUEST_NAMES_PER_KEY, NameHash, Receipt, Receipts, hash_name};
 
-/// The named requests that have run on a cell's keys.
+/// The named requests that have run on the keys of one cell. A *cell* holds those keys of a shard whose hashes are in
+/// one range (`cells.rs`).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NamedRequests {
     pub(super) clients: Clients,
@@ -42,7 +44,7 @@ impl Rules {
 }
 
 impl NamedRequests {
-    /// Decides whether a request may run at log time `now`. Changes nothing.
+    /// Decides whether a request may run at `now`, a time on the shard's replicated clock. Changes nothing.
     pub(crate) fn check(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
         if once.serial == 0 && !self.clients.knows(key, &once.client, now) {
             match self.receipt(key, &once.client, now).map(|receipt| (receipt.fingerprint(), receipt.kept())) {
@@ -96,8 +98,8 @@ impl NamedRequests {
         }
     }
 
-    /// Removes a limited number of expired records: one key's expired windows, and the expired receipts in one array of
-    /// receipts.
+    /// Removes a limited number of expired records: the expired windows of one key, and the expired receipts of one
+    /// page. A *page* is a small array of one key's receipts.
     pub(crate) fn forget_idle(&mut self, now: LogTime) {
         self.clients.forget_idle(now, 1);
         self.receipts.forget_expired(now);

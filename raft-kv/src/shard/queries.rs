@@ -14,8 +14,8 @@ use super::{Shard, clamp_limit, has_receipts};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
-/// The size limit of a list or scan answer. Keys are added until the answer reaches this size, so the last key may
-/// exceed the limit.
+/// The size limit of a list or scan answer. Keys are added until the answer reaches this size, so the last key may make
+/// the answer larger than the limit.
 const ANSWER_BYTES: usize = 256 << 10;
 
 impl<K: KeyedValue> Shard<K> {
@@ -33,8 +33,9 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Room { key, once } => self.room(context, &key, &once),
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
-            // While an upgrade can still be rolled back, refuse to export values that the older program cannot read. A
-            // frozen range is exported anyway: no shard serves it, and a refusal would keep it unavailable for longer.
+            // While an upgrade can still be rolled back, refuse to export values that the older program cannot read.
+            // The exception is a *frozen* hash range, which no shard serves during the last step of its move to another
+            // shard. Such a range is exported, because a refusal would keep it unavailable for longer.
             ShardQuery::Export { .. } if context.keeps_log() && self.ownership.tracked_range().is_some() => {
                 ShardAnswer::Unreadable(
                     "an older program could not read these values; they can move once the upgrade is released".into(),
@@ -66,7 +67,8 @@ impl<K: KeyedValue> Shard<K> {
         ShardAnswer::Room { wait_ms: wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)) }
     }
 
-    /// Adds the deadline of each key to the answer of a scan.
+    /// Adds the deadline of each key to the answer of a scan. The *deadline* is the time at which the key's timeout is
+    /// due.
     fn with_deadlines(&self, answer: ShardAnswer<K::Answer>) -> ShardAnswer<K::Answer> {
         let ShardAnswer::Scanned(scanned) = answer else { return answer };
         let deadline = |key: &str| self.cells.record_of(key)?.value.deadline().map(LogTime::as_millis);
@@ -89,7 +91,8 @@ impl<K: KeyedValue> Shard<K> {
         ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version }
     }
 
-    /// Returns one page of the keys in `range`. The page stops at the end of the range that this shard serves.
+    /// Returns one page of the keys whose hashes are in `range`. If this shard serves only the first part of `range`,
+    /// the page stops at the end of that part.
     fn scan(
         &self,
         context: &Context<'_>,
@@ -111,7 +114,8 @@ impl<K: KeyedValue> Shard<K> {
         let (mut keys, mut bytes, mut next) = (Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
             let key = key.as_str();
-            // Skip keys without a value. `walk` also returns keys that only have idempotency records.
+            // Skip keys without a value. `walk` also returns keys that only have records of the requests that have run
+            // on them (`idempotency.rs`).
             if let Some(record) = self.cells.record_of(key) {
                 let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
                 let answer = query.map(|query| record.value.query_in(context, key, query));

@@ -1,13 +1,19 @@
-//! Remembers requests that have a name but no serial number, such as `order-4711`. One key may have millions of them,
-//! so each is stored as a *receipt*: 40 bytes and the reply, however long the name is.
+//! Remembers requests that have a name but no serial number, such as `order-4711`. One key of the key-value store may
+//! get millions of such requests, so each is stored as a compact record, called a *receipt*. A receipt takes 40 bytes
+//! plus the request's reply, however long the name is.
 //!
 //! ```text
 //!   receipt:  hash of the name (16) | fingerprint (8) | version (8) | time (6) | kind and length (2) | reply
 //! ```
 //!
+//! The numbers are sizes in bytes. The *fingerprint* is a hash of the request, to detect that a name was reused for a
+//! different request. The *version* is the key's version after the request. The *kind* says whether the reply was kept,
+//! whether the request's precondition failed, and whether the receipt has a version. The *length* is that of the reply.
+//!
 //! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each page
-//! covers a range of name hashes. The range ends where that of the next page begins. A request reads and rewrites only
-//! one page, so its cost does not depend on the number of receipts. Snapshots and moves also work page by page.
+//! covers a range of name hashes. A page's range ends where the next page's range begins. A request reads and rewrites
+//! only one page, so its cost does not depend on the number of receipts. Receipts are also written to snapshots, and
+//! moved to other shards, page by page.
 
 use std::sync::Arc;
 
@@ -26,7 +32,7 @@ pub const MAX_REQUEST_NAMES_PER_KEY: usize = 5_000_000;
 /// A page with more receipts than this is divided.
 const MAX_PAGE_RECEIPTS: usize = 64;
 
-/// A reply of up to this size is kept as long as its receipt.
+/// A reply of up to this size is kept until its receipt is removed.
 const SMALL_REPLY_BYTES: usize = 256;
 
 /// Each page may use a share of [`MAX_KEPT_BYTES_PER_KEY`] for replies that are larger than [`SMALL_REPLY_BYTES`]. This
@@ -52,7 +58,8 @@ pub(crate) fn hash_name(name: &str) -> NameHash {
     digest(&SHA256, name.as_bytes()).as_ref().first_chunk().map_or(0, |bytes| u128::from_le_bytes(*bytes))
 }
 
-/// The receipts of a cell's keys.
+/// The receipts of the keys of one cell. A *cell* holds those keys of a shard whose hashes are in one range
+/// (`cells.rs`).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Receipts {
     pages: OrdMap<PageId, Page>,
@@ -129,8 +136,8 @@ impl<'a> Receipt<'a> {
         self.word(2)
     }
 
-    /// Returns the timestamp. The receipt expires a day after it. If the caller has asked for a shorter retention, the
-    /// timestamp is backdated.
+    /// Returns the timestamp. The receipt expires a day after it. If the request's sender has asked for an earlier
+    /// expiry, the timestamp is backdated accordingly.
     pub(super) fn time(self) -> LogTime {
         LogTime::from_millis(self.word(4) & ((1 << 48) - 1))
     }
@@ -295,8 +302,8 @@ impl Receipts {
         self.write(id, &receipts, allowed);
     }
 
-    /// Returns the total size of the large replies that a page may keep. It is proportional to the width of the page's
-    /// range of hashes.
+    /// Returns how many bytes a page may use for replies that are larger than `SMALL_REPLY_BYTES`. This limit is
+    /// proportional to the width of the page's range of name hashes, but at least `MIN_PAGE_REPLY_BYTES`.
     fn allowed_reply_bytes(&self, id: &PageId) -> u64 {
         let next = self.pages.get_next(&PageId { lower: id.lower.saturating_add(1), ..id.clone() });
         let upper = next.filter(|(next, _)| next.key == id.key).map_or(NameHash::MAX, |(next, _)| next.lower);
