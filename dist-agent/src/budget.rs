@@ -1,8 +1,9 @@
 //! Exact limits for credits, rates and seats, shared by all processes of a cluster. The manual's page [Budgets] has the
 //! rules and three recipes.
 //!
-//! A [`Budget`] is an agent with many named limits. A command takes units from all limits that it names, or from none.
-//! A *hold* reserves units for a while, until the caller knows how many it has used.
+//! A [`Budget`] is an agent with many named limits. Each limit counts *units*, such as requests or tokens. A command
+//! can take units from several limits. If one of them has too few, the command takes nothing. A *hold* reserves units
+//! for a while, until the caller knows how many it has used.
 //!
 //! ```
 //! use std::time::Duration;

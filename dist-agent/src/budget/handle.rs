@@ -37,7 +37,7 @@ pub struct Hold {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Taken {
-    /// The units that the named limits have left.
+    /// The units that are left in each limit that the request took from.
     pub left: Left,
 }
 
@@ -51,8 +51,8 @@ pub enum BudgetError {
     LimitReached {
         /// The limit that was reached. If several were reached, this is the one with the longest wait.
         limit: String,
-        /// How long to wait until the request is admitted, unless other callers take the units first. `None` if waiting
-        /// does not help.
+        /// How long to wait before a retry. After this time the same request succeeds, unless other callers take the
+        /// units first. `None` if waiting does not help.
         retry_after: Option<Duration>,
     },
     /// The hold was not extended, because it is not open.
@@ -88,20 +88,20 @@ enum Kind<T> {
 }
 
 impl Agents {
-    /// Returns a handle to the [budget](crate::budget) with this quota and key. The module [`Budget`] must be
-    /// registered on the nodes.
+    /// Returns a handle to the [budget](crate::budget) with this `quota` (its tenant) and `key` (its name). The module
+    /// [`Budget`] must be registered on the nodes.
     pub fn budget(&self, quota: &str, key: &str) -> Result<BudgetHandle, IdError> {
         Ok(BudgetHandle { agent: self.agent(quota, key)? })
     }
 }
 
 impl BudgetHandle {
-    /// The budget as an ordinary agent, which you can watch or end.
+    /// The budget as an ordinary agent. Use this handle to watch the budget, or to delete it with `end`.
     pub fn agent(&self) -> &AgentHandle<Budget> {
         &self.agent
     }
 
-    /// Creates or changes limits. A changed limit keeps its used, held and added units.
+    /// Creates or changes limits. A changed limit keeps its used units, its held units, and its extra units from `add`.
     pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
         self.command(BudgetCommand::Set(by_name(limits)), left)
     }
@@ -197,7 +197,8 @@ impl Hold {
     }
 
     /// Charges the units that were really used, and ends the hold. If `units` omits a limit of the hold, that limit is
-    /// charged the reserved amount. The units count even if the hold has timed out, or if they exceed a limit.
+    /// charged the reserved amount. The units are charged even if the hold has timed out, and even if they exceed a
+    /// limit.
     pub fn settle(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
         self.is_closed.store(true, Ordering::Relaxed);
         self.budget.command(BudgetCommand::Settle(Settle::new(Some(&self.name), units)), left)
@@ -209,8 +210,8 @@ impl Hold {
         self.budget.command(BudgetCommand::Release { hold: self.name.to_string() }, left)
     }
 
-    /// Sets the hold to time out `time` from now, and returns the new deadline. If the hold is no longer open, returns
-    /// [`BudgetError::HoldEnded`].
+    /// Sets the hold's deadline to now plus `time`, and returns the new deadline. If the hold is no longer open,
+    /// returns [`BudgetError::HoldEnded`].
     pub fn extend(&self, time: Duration) -> BudgetRequest<LogTime> {
         let command = BudgetCommand::Extend { hold: self.name.to_string(), for_ms: millis(time) };
         self.budget.command(command, |reply| match reply {
@@ -269,21 +270,22 @@ impl<T> BudgetRequest<T> {
 }
 
 impl BudgetRequest<Taken> {
-    /// Creates those of these limits that do not exist, unless the request is refused. A budget then needs no `set`
-    /// before its first use.
+    /// Makes the request create each of `limits` that does not exist yet. A budget then needs no `set` before its first
+    /// use. A refused request creates no limits.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
         self.with_limits(limits)
     }
 }
 
 impl BudgetRequest<Hold> {
-    /// Creates those of these limits that do not exist, unless the request is refused. A budget then needs no `set`
-    /// before its first use.
+    /// Makes the request create each of `limits` that does not exist yet. A budget then needs no `set` before its first
+    /// use. A refused request creates no limits.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
         self.with_limits(limits)
     }
 
-    /// Sets whether the units are returned or charged if the hold times out. The default is [`AtEnd::Return`].
+    /// Sets what happens if the hold times out: its units are either free again, or charged. The default is
+    /// [`AtEnd::Return`].
     pub fn at_end(mut self, at_end: AtEnd) -> Self {
         if let Kind::Command(BudgetCommand::Reserve(reserve), _) = &mut self.kind {
             reserve.at_end = at_end;

@@ -1,15 +1,17 @@
-//! The holds of a budget, stored as one array of bytes. Each command decodes and encodes the agent's whole state. A
-//! list of structs would need several allocations for each hold, while an array is only copied. New holds are appended,
-//! and a hold that ends changes in place. This keeps log entries short, because the log stores the difference between
-//! the old state and the new state.
+//! The holds of a budget, stored as one array of bytes. A *hold* reserves units of the budget's limits until a
+//! deadline. Each command decodes and encodes the agent's whole state. With a list of structs, that would take several
+//! allocations for each hold. An array of bytes only needs to be copied. New holds are appended to the array. When a
+//! hold ends, its bytes are overwritten in place. This keeps the entries of the Raft log short, because the log stores
+//! the difference between the old state and the new state.
 //!
 //! ```text
 //!   record:  stage (1) | time (8) | time of the charge (8) | length of name (1) | number of shares (1) | name | shares
 //!   share:   position of the limit in the budget (2) | units (8)
 //! ```
 //!
-//! Each hold is one *record*. A *share* is the hold's units of one limit. A record stays for a while after its hold has
-//! ended, so that a late or repeated `settle` corrects the hold's charge instead of adding a second one.
+//! Each hold is one *record*. A *share* is the number of units that the hold has of one limit. The command `settle`
+//! ends a hold, and charges the units that were used. A record stays for a while after its hold has ended. A late or
+//! repeated `settle` then corrects the hold's charge instead of adding a second charge.
 
 use std::ops::Range;
 
@@ -24,7 +26,7 @@ pub(super) const KEPT_SETTLED: usize = 16;
 /// A budget remembers at least this many timed-out holds, for up to [`KEPT_MILLIS`].
 pub(super) const KEPT_TIMED_OUT: usize = 1_000;
 
-/// How long an ended hold is remembered, unless later holds displace it.
+/// How long an ended hold is remembered. It may be forgotten sooner if many other holds end after it.
 pub(super) const KEPT_MILLIS: u64 = 24 * 60 * 60 * 1_000;
 
 rafted_value::messages! {
@@ -43,7 +45,8 @@ rafted_value::messages! {
 pub(super) enum Stage {
     /// The shares are held.
     Open(AtEnd),
-    /// The shares are the units that were held. They were returned or charged.
+    /// The shares are the units that were held. At the deadline, these units were freed or charged, depending on the
+    /// `AtEnd`.
     TimedOut(AtEnd),
     /// The shares are the units that were charged.
     Settled,
@@ -76,7 +79,7 @@ pub(super) struct Record<'a> {
 /// A copy of one hold, which can be changed and stored again.
 #[derive(Debug, Clone)]
 pub(super) struct StoredHold {
-    /// The position in the array of the record that this copy replaces.
+    /// The range of the array that this copy replaces when it is stored.
     place: Range<usize>,
     pub(super) stage: Stage,
     /// The deadline of an open or timed-out hold. For a settled hold, the time at which it was last settled.
@@ -117,7 +120,8 @@ impl<'a> Record<'a> {
 }
 
 impl StoredHold {
-    /// The casts are lossless, because a budget limits the length of names, and the numbers of limits and shares.
+    /// The casts are lossless, because the length of a name, the number of limits and the number of shares each have a
+    /// small enough maximum.
     fn write(&self, bytes: &mut Vec<u8>) {
         bytes.push(STAGES.iter().position(|stage| *stage == self.stage).unwrap_or_default() as u8);
         bytes.extend(self.time.to_le_bytes());
@@ -163,8 +167,8 @@ impl Holds {
         self.records.splice(hold.place.clone(), bytes);
     }
 
-    /// Removes the shares of the limits at `positions`, which are sorted. Renumbers the limits in the remaining shares
-    /// to close the gaps.
+    /// Removes the shares of the limits at `positions`, which are sorted. The later limits of the budget move into the
+    /// gaps, so each remaining share gets the new position of its limit.
     pub(super) fn remove_limits(&mut self, positions: &[usize]) {
         let mut records = Vec::with_capacity(self.records.len());
         for record in self.iter() {
@@ -175,8 +179,9 @@ impl Holds {
         self.records = records;
     }
 
-    /// Forgets old holds that have ended. This moves most other records, and so puts the whole state into the log. To
-    /// do that rarely, the function waits until about twice as many holds have ended as must be remembered.
+    /// Forgets old holds that have ended. Removing their records moves most other records, so the log entry then
+    /// contains the whole state. To keep such entries rare, the function waits until the array has about twice as many
+    /// ended holds as the budget must remember.
     pub(super) fn forget_old(&mut self, now: u64) {
         let (mut open, mut timed_out, mut settled, mut has_stale) = (0, 0, 0, false);
         for record in self.iter() {

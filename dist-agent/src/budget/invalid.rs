@@ -1,5 +1,5 @@
-//! The bounds of a budget, and the reasons why a command is not valid. With these bounds, the largest budget stays
-//! below the size limit of an agent's state.
+//! The maximum sizes of a budget, and the reasons why a command is not valid. Even a budget that reaches all these
+//! sizes stays below the maximum size of an agent's state.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use super::messages::{Limit, millis};
 /// The maximum number of limits in a budget.
 pub const MAX_LIMITS: usize = 1_000;
 
-/// The maximum number of open holds in a budget.
+/// The maximum number of open holds in a budget. A hold is a reservation of units, and is open until it is settled, is
+/// released or times out.
 pub const MAX_HOLDS: usize = 10_000;
 
 /// The maximum number of limits that one hold covers.
@@ -20,7 +21,8 @@ pub const MAX_NAME_BYTES: usize = 128;
 /// The maximum number of units in a limit or command. JavaScript represents all integers up to this one exactly.
 pub const MAX_UNITS: u64 = (1 << 53) - 1;
 
-/// The maximum duration of a hold, and the maximum [`Limit::every_ms`] of a rate or window.
+/// The maximum duration of a hold. It is also the maximum of [`Limit::every_ms`], the time in which a rate refills or a
+/// window ends.
 pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
 /// The error for an unknown limit lists at most this many of the existing limits.

@@ -1,4 +1,5 @@
-//! The commands, replies, queries and answers of a budget. Times are milliseconds, and points in time count from 1970.
+//! The commands, replies, queries and answers of a budget. Durations are in milliseconds. Points in time are in
+//! milliseconds since 1970.
 
 #[cfg(feature = "node")]
 mod take_json;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use quota::{Period, Refill, Rule};
 
-/// Numbers of units, by the name of their limit.
+/// A map from the name of a limit to a number of its units, such as requests or tokens.
 pub type Units = BTreeMap<String, u64>;
 
 /// Limits by name.
@@ -25,7 +26,8 @@ crate::messages! {
     pub struct Limit {
         /// The number of units.
         pub units: u64,
-        /// The time in which all units come back.
+        /// The time that the limit needs to refill: if all its units are used, they are available again after this
+        /// time.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub every_ms: Option<u64>,
         /// How the units come back within `every_ms`. `None` means that they come back at a constant rate.
@@ -60,7 +62,8 @@ crate::messages! {
         Yearly,
     }
 
-    /// Whether a hold's units are returned or charged if the hold times out before it is settled or released.
+    /// The action to take if a hold times out before it is settled or released: its units are either returned to their
+    /// limits, or charged.
     #[derive(Copy, Eq, Default)]
     #[non_exhaustive]
     pub enum AtEnd {
@@ -74,13 +77,14 @@ crate::messages! {
     /// A command of a budget.
     #[non_exhaustive]
     pub enum BudgetCommand {
-        /// Creates or changes limits. A changed limit keeps its used, held and added units.
+        /// Creates or changes limits. A changed limit keeps its used units, its held units, and its extra units from
+        /// `Add`.
         Set(Limits),
         /// Uses units, if all named limits have enough.
         Take(Take),
-        /// Holds units for a while, if all named limits have enough.
+        /// Reserves units for a while, if all named limits have enough. The reservation is called a *hold*.
         Reserve(Reserve),
-        /// Counts units as used, even if fewer are left, and ends their hold.
+        /// Counts units as used, even if fewer are left. If the command names a hold, it also ends that hold.
         Settle(Settle),
         /// Makes an open hold end later or earlier.
         Extend {
@@ -115,7 +119,8 @@ crate::messages! {
     /// The arguments of [`BudgetCommand::Reserve`].
     #[non_exhaustive]
     pub struct Reserve {
-        /// The name of the hold. If this hold is open and has the same units, it is renewed.
+        /// The name of the hold. If this hold is open and has the same units, it is renewed: its deadline becomes
+        /// `for_ms` from now, unless the old deadline is later.
         pub hold: String,
         /// The units to hold.
         pub units: Units,
@@ -140,7 +145,8 @@ crate::messages! {
         pub units: Units,
     }
 
-    /// The reply to a [`BudgetCommand`]. `left` covers the limits that the command or its hold names.
+    /// The reply to a [`BudgetCommand`]. `left` has an entry for each limit that is named in the command, or in the
+    /// command's hold. After `Drop`, it is empty.
     #[non_exhaustive]
     pub enum BudgetReply {
         /// The command `Set`, `Add` or `Drop` has succeeded.
@@ -162,8 +168,8 @@ crate::messages! {
         Refused {
             /// The limit that was reached. If several were reached, this is the one with the longest wait.
             limit: String,
-            /// How long to wait until the command is admitted, unless other callers take the units first. `None` if
-            /// waiting does not help.
+            /// How long to wait before a retry. After this time the same command succeeds, unless other callers take
+            /// the units first. `None` if waiting does not help.
             retry_after_ms: Option<u64>,
         },
         /// The units were charged.
@@ -260,8 +266,8 @@ impl Limit {
         Self { units, every_ms: None, window: None, resets: None }
     }
 
-    /// A token bucket of `units`, which refills at a constant rate and takes the time `every` to fill. If the bucket
-    /// starts full, it admits up to `2 * units` in the first interval of that length.
+    /// A token bucket with room for `units`. It refills at a constant rate, and goes from empty to full in the time
+    /// `every`. If the bucket starts full, it admits up to `2 * units` in the first interval of length `every`.
     pub fn rate(units: u64, every: Duration) -> Self {
         Self { every_ms: Some(millis(every)), ..Self::total(units) }
     }

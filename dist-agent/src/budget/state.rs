@@ -1,8 +1,9 @@
-//! The state of a budget, and its rules. Time is log time, the cluster's clock.
+//! The state of a budget, and its rules. All times are in *log time*, which is the cluster's own clock.
 //!
-//! A budget needs no timer. Each command and query first ends the holds that have timed out. It handles them in the
-//! order of their deadlines, as if each had ended exactly at its deadline. So the result does not depend on when
-//! commands arrive, and a refused command does not need to store the ended holds.
+//! A budget needs no timer. Each command and query first ends the *holds* (reservations of units) that have timed out.
+//! It handles them in the order of their deadlines, as if each had ended exactly at its deadline. So the result does
+//! not depend on when commands arrive. A refused command does not need to store that these holds have ended, because
+//! the next command ends them in the same way.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -38,7 +39,7 @@ rafted_value::messages! {
         limit: Limit,
         meter: Meter,
         /// When `set` last changed how units come back. Charges from before this time are not refunded, because the
-        /// meter cannot determine whether they still count.
+        /// meter cannot determine whether their units have already come back.
         changed_at: u64,
     }
 }
@@ -89,8 +90,8 @@ impl Agent for Budget {
         }
     }
 
-    /// A node that has reached its limit for data admits nothing new. But units that were really used must still be
-    /// charged, and holds must be able to end.
+    /// While a node stores its maximum amount of data, the cluster refuses commands that add data. But units that were
+    /// really used must still be charged, and holds must be able to end.
     fn runs_when_full(command: &BudgetCommand) -> bool {
         use BudgetCommand::{Drop, Extend, Release, Settle};
         matches!(command, Settle(_) | Extend { .. } | Release { .. } | Drop(_))
@@ -101,7 +102,8 @@ impl Agent for Budget {
     }
 }
 
-/// Shows the use of each limit as it is stored. Holds may have ended since then, and units may have come back.
+/// Shows the use of each limit at the time when the budget was last stored. Holds may have ended since then, and units
+/// may have come back.
 #[cfg(feature = "node")]
 impl serde::Serialize for Budget {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -109,7 +111,7 @@ impl serde::Serialize for Budget {
     }
 }
 
-/// A budget at one point in time. After an error or a refusal, the caller discards it.
+/// A budget at one point in time. After an error or a refusal, the caller discards this value with all its changes.
 struct Books {
     budget: Budget,
     now: u64,
@@ -130,9 +132,10 @@ impl Account {
         self.at(now).charge(rule, units);
     }
 
-    /// Corrects an earlier charge from `before` to `units`. The charge was made at the time `charged_at`. Returns the
-    /// units that stay charged. If a refill may have brought the difference back already, the difference is not
-    /// refunded, and the result is more than `units`.
+    /// Changes the amount of an earlier charge: the old amount is `before`, and the new amount is `units`. The charge
+    /// was made at the time `charged_at`. Returns the units that stay charged. If the new amount is lower, the
+    /// difference is refunded, unless a refill may have brought it back already. Without the refund, the result is more
+    /// than `units`.
     fn correct(&mut self, (before, charged_at): (u64, u64), units: u64, now: u64) -> u64 {
         self.charge(units.saturating_sub(before), now);
         let too_many = if charged_at >= self.changed_at { before.saturating_sub(units) } else { 0 };
@@ -305,7 +308,7 @@ impl Books {
         Ok(BudgetReply::Changed { left: Left::new() })
     }
 
-    /// Creates those of `limits` that do not exist.
+    /// Creates each of `limits` that does not exist yet.
     fn create(&mut self, limits: &Limits) -> Result<(), Invalid> {
         for (name, &limit) in limits {
             check_limit(name, &limit)?;
@@ -321,7 +324,7 @@ impl Books {
         Ok(())
     }
 
-    /// Creates those of a request's `limits` that do not exist. Returns the requested `units` as [`Share`]s.
+    /// Creates each of a request's `limits` that does not exist yet. Returns the requested `units` as [`Share`]s.
     fn requested(&mut self, units: &Units, limits: &Limits) -> Result<Vec<Share>, Invalid> {
         self.create(limits)?;
         if units.is_empty() { Err(Invalid::NoLimit) } else { self.shares(units) }
@@ -359,7 +362,8 @@ impl Books {
             }
             let Account { name, limit, meter, .. } = &self.budget.limits[position];
             let most = limit.units.saturating_add(meter.added());
-            // A limit of 0 units is a balance that `add` fills, so no amount is too large for it.
+            // A limit of 0 units is a prepaid balance that `add` fills. A request for more than the balance is only
+            // refused, and is never invalid.
             if asked > most && limit.units > 0 {
                 return Err(Invalid::NeverEnough { limit: name.clone(), asked, most });
             }
@@ -375,8 +379,9 @@ impl Books {
     }
 
     /// Returns the time at which a limit will have `asked` units left, assuming that no other command arrives. Returns
-    /// `None` if that never happens. Without commands, the units that are left only increase. So a request for several
-    /// limits can be admitted at the latest of their times.
+    /// `None` if that never happens. While no command arrives, the number of units that are left never falls. So if a
+    /// request names several limits, it can be admitted at the maximum of the times that this function returns for
+    /// them.
     fn fits_at(&self, position: usize, asked: u64) -> Option<u64> {
         let mut ends = BinaryHeap::new();
         for record in self.budget.holds.iter() {

@@ -1,6 +1,6 @@
 //! Reads the JSON of the command `take`. Its short form is `{"requests": 1}`, and its long form is
-//! `{"units": {"requests": 1}, "limits": {…}}`. The short form has only numbers as values, so a limit may be called
-//! `units` or `limits`.
+//! `{"units": {"requests": 1}, "limits": {…}}`. The values are numbers in the short form, and objects in the long form.
+//! So the forms can be distinguished even if a limit is called `units` or `limits`.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::{Limits, Take, Units};
 
 const FORMS: &str = r#"write {"NAME": UNITS}, or {"units": {"NAME": UNITS}, "limits": {…}}"#;
 
-/// The members of either form.
+/// The members (name-value pairs) of the JSON object, in the short form or the long form.
 #[derive(Default)]
 pub(super) struct Members {
     numbers: Units,
