@@ -1,12 +1,13 @@
-//! The limit for the data of a node. A node that reaches its limit is *full*, and publishes this as one of its
-//! attributes. While a node is full, all processes refuse requests that may add data.
+//! The limit for the data of a node. A node that reaches its limit is *full*, and publishes this in an *attribute*: a
+//! named value that all nodes can read. While a node is full, all processes refuse requests that may add data.
 //!
 //! ```text
 //!   has room --- data at 100 % of the limit ---> full --- data below 90 % of the limit ---> has room
 //! ```
 //!
-//! The limit applies to the data, not to the memory of the process. A process keeps the memory of deleted keys, and
-//! reuses it for new keys. With a limit on that memory, a node would stay full even after keys were deleted.
+//! The limit applies to the data, not to the memory of the process. When data is deleted, the process keeps the freed
+//! memory and reuses it for new data. If the limit applied to the process's memory, a node would stay full even after
+//! data was deleted.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,14 +20,15 @@ use tokio::time::MissedTickBehavior;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 
-/// The attribute that a node has while it is full. Its value is `BYTES/MAX_BYTES`.
+/// The attribute that a node has while it is full. Its value is the size of the node's data and the node's limit, as
+/// `BYTES/MAX_BYTES`.
 const FULL_ATTRIBUTE: &str = "agents.full";
 
 /// How often a node with a limit measures its data.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A full node has room again when its data is below this percentage of its limit. The gap keeps the cluster from
-/// switching between refusing and accepting writes all the time.
+/// A full node has room again when its data is below this percentage of its limit. The gap between this percentage and
+/// 100 % keeps the cluster from switching between refusing and accepting writes all the time.
 const ROOM_PERCENT: u64 = 90;
 
 /// How long a node waits for the cluster to store a change of its attribute. After this timeout, the node continues to
@@ -89,8 +91,8 @@ async fn follow_data(kv: Kv, max_bytes: u64) {
 }
 
 /// Returns the size that a node with `bytes` of data should publish, or `None` if the node has room. `published` is the
-/// previous result. The size is updated only if it has changed by 1 % of the limit, because each update is a write that
-/// all nodes receive.
+/// previous result. The published size is updated only if `bytes` differs from it by at least 1 % of the limit, because
+/// each update is a write that all nodes receive.
 fn to_publish(published: Option<u64>, bytes: u64, max_bytes: u64) -> Option<u64> {
     match published {
         None => (bytes >= max_bytes).then_some(bytes),

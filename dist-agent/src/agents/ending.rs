@@ -1,9 +1,9 @@
-//! Ends one agent from the outside, without running its code.
+//! Ends (deletes) one agent at a caller's request, without running the agent's code.
 //!
 //! A *quota* is a tenant. Its *incarnation* is a number that increases when the quota is deleted and created again. The
-//! agents of a deleted quota stay in their shards for up to a minute, but count as absent. An agent is ended with the
-//! command `Drop`, whose reply does not show whether it removed a real agent or such a leftover. So a query first
-//! checks whether the agent exists.
+//! agents of a deleted quota stay in their shards for up to a minute, but count as absent. The command `Drop` ends an
+//! agent. Its reply is the same for an existing agent and for a leftover of a deleted quota. So a query first checks
+//! whether the agent exists.
 
 use std::time::Duration;
 
@@ -17,15 +17,16 @@ use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 
-/// The bytes from which the request's fingerprint is computed. They must never change, because a request may run before
-/// an upgrade and be retried after it.
+/// The input for the request's *fingerprint*: the hash by which a shard distinguishes a retry from a different request
+/// with the same idempotency key. These bytes must never change, because a request may run before an upgrade and be
+/// retried after it.
 const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
 
-/// A precondition that always fails, because the versions of keys begin at 1.
+/// A precondition that always fails, because the version of a stored value is at least 1.
 const NEVER: Precondition = Precondition::VersionIs(0);
 
 impl Agents {
-    /// Deletes an agent, together with its timeout, its waiting effects (outgoing messages) and its dead letters
+    /// Deletes an agent, together with its pending timer, its waiting effects (outgoing messages) and its dead letters
     /// (effects that have failed permanently). If an agent has ended itself but still has waiting effects, it counts as
     /// existing, so that this method can drop these effects.
     pub(crate) async fn end(
@@ -59,8 +60,8 @@ impl Agents {
                 self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
                 Ok(())
             }
-            // If the key still has a value, the quota was deleted during this request, and the value belongs to a new
-            // quota with the same name.
+            // If an agent is still stored under this id, the quota was deleted during this request. The stored agent
+            // belongs to a new quota with the same name.
             Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
             Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
         }
@@ -83,8 +84,8 @@ impl Agents {
         match answer {
             Ok(AgentAnswer::Answer(_)) => Ok(true),
             Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
-            // `Failed` means that the cell is too large to be sent. Such a cell has a state. The first query still
-            // found no agent, so the cell belongs to another incarnation.
+            // `Failed` means that the cell is too large to be sent. Only a cell that contains an agent's state can be
+            // so large. But `CheckExists` found no agent in this incarnation, so the cell belongs to another one.
             Ok(AgentAnswer::Failed(_)) | Err(KvError::KeyNotFound { .. }) => Ok(false),
             Ok(_) => Err(unexpected_answer()),
             Err(error) => Err(error.into()),

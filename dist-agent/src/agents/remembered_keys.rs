@@ -1,4 +1,5 @@
-//! Asks a shard about an idempotency key, without sending the request that has this key.
+//! Asks a shard whether it remembers an idempotency key, or when it will have room to remember that key. The request
+//! that carries the idempotency key is not sent.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use raft_kv::{KeyedValue, Keyspace, KvError};
 use crate::error::{AgentError, IdempotencyKey, UNKNOWN_ROOM_WAIT};
 
 impl IdempotencyKey {
-    /// Whether the shard remembers a request with this idempotency key. `key` is the request's target: an agent or a
-    /// value in `keyspace`. Returns `false` if the shard does not answer.
+    /// Whether the shard remembers a request with this idempotency key. The parameter `key` is a different key: it
+    /// names the request's target, an agent or a value in `keyspace`. Returns `false` if the shard does not answer.
     pub(crate) fn is_remembered<K: KeyedValue>(
         &self,
         keyspace: &Keyspace<K>,
@@ -19,9 +20,9 @@ impl IdempotencyKey {
         async move { wait.await == Ok(None) }
     }
 
-    /// Returns the error for a request that was refused because its target had no room for this idempotency key. `key`
-    /// is that target: an agent or a value in `keyspace`. To get the retry delay, this method asks the shard how long
-    /// it will take until there is room.
+    /// Returns the error for a request that was refused because its target had no room to remember this idempotency
+    /// key. The parameter `key` names that target, an agent or a value in `keyspace`. To get the retry delay, this
+    /// method asks the shard how long it will take until there is room.
     pub(crate) fn no_room<K: KeyedValue>(
         &self,
         keyspace: &Keyspace<K>,

@@ -1,5 +1,5 @@
-//! Finds PostgreSQL and Redis, and builds the command lines that start them. Each listens only on the given address,
-//! and syncs a write to its disk before it answers.
+//! Finds PostgreSQL and Redis, and builds the command lines that start them. Each server listens only on the given
+//! address, and syncs a write to its disk before it answers.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -13,15 +13,17 @@ pub type CommandLine = Vec<OsString>;
 
 /// The folder in which Debian installs PostgreSQL, with a subfolder for each major version.
 const DEBIAN_POSTGRES: &str = "/usr/lib/postgresql";
-/// A prefix that makes a command line run as the user `nobody`. Unlike `su`, `setpriv` keeps the process id.
+/// A prefix that makes a command line run as the user `nobody`. Unlike `su`, `setpriv` starts no child process, so the
+/// command keeps the process id of `setpriv`.
 const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 const NOBODY: &str = "65534:65534";
 /// The number of connections that PostgreSQL allows in addition to those of the client, for instance for health checks.
 const SPARE_CONNECTIONS: usize = 16;
 const REDIS: &str = "redis-server";
 
-/// Returns whether PostgreSQL can be started. `data` is a sample data folder, which PostgreSQL's user must be able to
-/// reach. Prints PostgreSQL's version, or the reason why it cannot be started.
+/// Returns whether PostgreSQL can be started. `data` is a folder in the same location as the real data folder. The
+/// system user that runs PostgreSQL must be able to reach it. Prints PostgreSQL's version, or the reason why it cannot
+/// be started.
 pub fn has_postgres(data: &Path) -> Result<bool> {
     let Some(programs) = postgres_folder() else {
         println!("PostgreSQL is not installed (Debian: postgresql), so the rows have no comparison with it");
@@ -79,7 +81,8 @@ pub fn redis(data: &Path, address: SocketAddr) -> CommandLine {
     server
 }
 
-/// Returns the folder with PostgreSQL's programs. Debian's newest version is preferred to the folders on the `PATH`.
+/// Returns the folder with PostgreSQL's programs. Searches Debian's folders first, beginning with the newest version,
+/// and then the folders on the `PATH`.
 fn postgres_folder() -> Option<PathBuf> {
     let entries = std::fs::read_dir(DEBIAN_POSTGRES).into_iter().flatten().flatten();
     let mut versions: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();

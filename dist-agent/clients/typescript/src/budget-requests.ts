@@ -1,6 +1,6 @@
 /**
- * Builds the commands and queries for budgets (agents of the module `budget`), and parses their responses. This file
- * does no I/O.
+ * Builds the commands and queries for budgets (agents of the type `budget`), and parses their responses. This file does
+ * no I/O.
  */
 
 import { HoldEnded, LimitReached } from "./errors.js";
@@ -18,8 +18,8 @@ export type Units = Readonly<Record<string, number>>;
  * The definition of a limit.
  *
  * - `{ units: 5 }` is a plain limit, such as credits or seats.
- * - `{ units: 60, every_ms: 60_000 }` is a rate. With `window: "fixed"`, all used units become available again at the
- *   same time.
+ * - `{ units: 60, every_ms: 60_000 }` is a rate. Used units become available again steadily, here one per second. With
+ *   `window: "fixed"`, they become available all together, when a window of `every_ms` ends.
  * - `{ units: 1_000_000, resets: "monthly" }` is an allowance for a calendar period.
  */
 export interface Limit {
@@ -42,11 +42,11 @@ export interface Usage {
   readonly added: number;
   /** The units that are available. The number is negative if more units were charged than the limit had. */
   readonly left: number;
-  /** When the limit resets, in milliseconds since 1970, or `null` if it has no such time. */
+  /** When the limit resets, in milliseconds since 1970, or `null` if no reset is scheduled. */
   readonly resets_at_ms: number | null;
 }
 
-/** A hold that has not been settled or released, and whose time has not ended. */
+/** A hold (a reservation of units) that has not yet been settled or released, and has not expired. */
 export interface OpenHold {
   /** The name of the hold. */
   readonly hold: string;
@@ -78,7 +78,10 @@ export interface ReserveOptions extends Pick<TakeOptions, "limits"> {
   readonly atEnd?: OpenHold["at_end"] | undefined;
 }
 
-/** Returns the same request with a converted result. `UnknownOutcome.retry` returns the converted result, too. */
+/**
+ * Returns a copy of the request that passes its result through `convert`. `UnknownOutcome.retry` returns the converted
+ * result, too.
+ */
 export function converted<T, U>(request: Request<T>, convert: (result: T) => U): Request<U> {
   return { ...request, read: (answer) => convert(request.read(answer)) };
 }
@@ -110,8 +113,8 @@ export function holdName({ hold }: ReserveOptions): string {
 }
 
 /**
- * Throws if the options of `reserve` or `extend` have an idempotency key. The type checker finds such a key only if the
- * options are an object literal.
+ * Throws if the options of `reserve` or `extend` have an idempotency key. This check is needed at run time, because
+ * TypeScript reports an extra property only in an object literal.
  */
 export function checkNoKey(options: object): void {
   const { key, keep }: OwnKey = options;
@@ -133,7 +136,7 @@ export function settle(path: string, hold: string, units: Units | undefined, own
   return command(path, { settle: content }, "settled", own);
 }
 
-/** Builds the request that charges units unconditionally. */
+/** Builds the request that charges units, even if this exceeds a limit. */
 export function charge(path: string, units: Units, own: OwnKey): Request<Units> {
   return command(path, { settle: { units: checkedUnits(units) } }, "settled", own);
 }
@@ -180,7 +183,9 @@ export function holds(path: string, after: string | undefined): Request<[OpenHol
   });
 }
 
-/** Builds a command whose successful reply is `{ [success]: { left } }`. Its result is `left`. */
+/**
+ * Builds a command whose successful reply is `{ [success]: { left } }`. The request's result is the value of `left`.
+ */
 function command(path: string, body: unknown, success: string, own: OwnKey): Request<Units> {
   return converted(requests.command(path, body, own), (reply) => {
     const [kind, { left, limit, retry_after_ms: delay }] = variant(reply);
@@ -208,7 +213,7 @@ function checkedDuration(duration: number): number {
   return requests.milliseconds("duration", duration, 1, 366 * requests.DAY, "1 millisecond to 366 days");
 }
 
-/** Returns the name and the content of the only member of a reply or answer. */
+/** Returns the name and the value of the only property in a command's reply or a query's answer. */
 function variant(value: unknown): [string, Record<string, unknown>] {
   const [only, ...others] = Object.entries(object(value));
   if (only === undefined || others.length > 0) throw unexpected(value);

@@ -7,16 +7,17 @@ import type { CallOptions } from "./errors.js";
 import { end, type OwnKey, type Request } from "./requests.js";
 
 /**
- * The maximum timeout of the request that cleans up after a callback. The time is short, because this request delays
- * the callback's error. The time is still long enough to try another node if one node hangs.
+ * The maximum timeout, in milliseconds, of the request that cleans up after the callback of `Hold.use`. The time is
+ * short, because this request delays the callback's error. The time is still long enough to try another node if one
+ * node hangs.
  */
 const CLEANUP_TIMEOUT = 5_000;
 
 /**
  * A handle to one budget: a set of named limits, such as credits, rates and seats.
  *
- * `set`, `add`, `drop`, `take` and `charge` return a map from limit names to the units that are left. With an unknown
- * limit, a call rejects with `Refused`.
+ * `set`, `add`, `drop`, `take` and `charge` return a map from limit names to the units that are left. If you name a
+ * limit that does not exist, the call rejects with `Refused`.
  */
 export class Budget {
   readonly #client: Client;
@@ -53,10 +54,12 @@ export class Budget {
   }
 
   /**
-   * Reserves units from all named limits, or rejects with `LimitReached` and reserves nothing. After `UnknownOutcome`,
-   * the error's `retry` returns the hold. If the client needed more than one attempt, and `duration` has passed since
-   * the call began, the hold may already have ended. The call or its `retry` then rejects with `HoldEnded` instead of
-   * returning the hold.
+   * Reserves units from all named limits, or rejects with `LimitReached` and reserves nothing. The reservation is
+   * called a *hold*.
+   *
+   * If the call rejects with `UnknownOutcome`, call the error's `retry` method to get the hold. If the client needed
+   * more than one attempt, and `duration` has passed since the call began, the hold may already have ended. The call or
+   * its `retry` then rejects with `HoldEnded` instead of returning the hold.
    *
    * This method accepts no idempotency `key`, because a repeated call with the same key would report success even after
    * the hold has ended.
@@ -75,7 +78,7 @@ export class Budget {
    * await budget.withHold({ tokens: 900 }, {}, async (hold) => hold.settle({ tokens: await callTheModel() }));
    * ```
    *
-   * `options` apply only to `reserve`. If `reserve` fails, the callback does not run. If it fails with
+   * `options` apply only to `reserve`. If `reserve` fails, the callback does not run. If `reserve` fails with
    * `UnknownOutcome`, the error's `retry` returns the hold, and you can call `use` on that hold.
    */
   async withHold<T>(
@@ -165,11 +168,12 @@ export class Hold {
   }
 
   /**
-   * Makes the hold last for `duration` milliseconds from the moment when the cluster runs the command, and returns its
-   * new end in milliseconds since 1970.
+   * Makes the hold last for `duration` milliseconds from the moment when the cluster runs the command. Returns the
+   * hold's new end time, in milliseconds since 1970.
    *
-   * Rejects with `HoldEnded` if the hold is no longer open. The call or its `retry` also rejects with `HoldEnded` if
-   * the hold may have ended: the client needed more than one attempt, and `duration` has passed since the call began.
+   * Rejects with `HoldEnded` if the hold is no longer open. If the client needed more than one attempt, and `duration`
+   * has passed since the call began, the hold may already have ended. The call then rejects with `HoldEnded`, too, and
+   * so does `UnknownOutcome.retry`.
    */
   extend(duration: number, options: CallOptions = {}): Promise<number> {
     requests.checkNoKey(options);
@@ -181,8 +185,8 @@ export class Hold {
    * rule applies:
    *
    * - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
-   *   failed. If your call was aborted or its outcome is unknown, it is sent once more with the same idempotency key,
-   *   so that it still takes effect only once.
+   *   failed. If your call was aborted or its outcome is unknown, the client sends that call once more. The client uses
+   *   the same idempotency key, so the call still takes effect only once.
    * - If the callback threw an error, the hold is released.
    * - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
    *
@@ -212,8 +216,10 @@ export class Hold {
   }
 
   /**
-   * Releases a hold that is not closed. If the request that closed the hold has no known outcome, sends it again with
-   * the same idempotency key. In this case, a release would leave used units uncharged, and a new `settle` could charge
+   * Releases the hold if neither `settle` nor `release` has been called.
+   *
+   * If the outcome of a `settle` or `release` is unknown, sends that request again with the same idempotency key. A
+   * different request would be wrong: a release would leave used units uncharged, and a new `settle` could charge
    * twice.
    *
    * If that request has certainly failed, nothing is sent. An error has already informed the caller that nothing was

@@ -1,5 +1,5 @@
-//! HTTP support for keys that expire. This module reads the expiry header of a write, and checks that the cluster
-//! already writes the data formats for such keys.
+//! HTTP support for keys that expire in a keyspace (a key-value store). This module reads the expiry header of a write
+//! request. It also checks that the cluster already uses data formats that can store an expiry time.
 
 use std::time::Duration;
 

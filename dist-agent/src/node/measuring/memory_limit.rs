@@ -3,8 +3,8 @@
 //!
 //! `/proc/self/cgroup` has the path of the process's cgroup in each *hierarchy* (tree of cgroups).
 //! `/proc/self/mountinfo` shows where each hierarchy is mounted, and which of its cgroups is at the mount point. In a
-//! container, that is usually the container's own cgroup. A machine may mount hierarchies of both cgroup versions, so
-//! both are read.
+//! container, the cgroup at the mount point is usually the container's own. A machine may mount hierarchies of both
+//! cgroup versions, 1 and 2, so this module reads both kinds.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -59,8 +59,8 @@ impl Mount {
         let own = cgroups.lines().find_map(|line| self.version.cgroup_in(line))?;
         let below = match own.strip_prefix(&self.top) {
             Ok(below) => below,
-            // The hierarchy was mounted outside the process's cgroup namespace, so the two paths are not comparable.
-            // The cgroup at the mount point is the process's own, or one above it.
+            // The hierarchy was mounted outside the process's cgroup namespace, so the paths `own` and `self.top` are
+            // not comparable. The cgroup at the mount point is the process's own, or one above it.
             Err(_) if own == Path::new("/") || self.top.starts_with("/..") => Path::new(""),
             Err(_) => return None,
         };
@@ -73,16 +73,16 @@ impl Mount {
 }
 
 impl Version {
-    /// Returns the cgroup's path from a line of `/proc/self/cgroup`. Returns `None` unless the line describes the
-    /// hierarchy that limits memory in this cgroup version.
+    /// Returns the cgroup's path from a line of `/proc/self/cgroup`. Each cgroup version has one hierarchy that can
+    /// limit memory. Returns `None` if the line describes another hierarchy or another version.
     fn cgroup_in(self, line: &str) -> Option<&Path> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         let is_it = if self == Self::One { names_memory(controllers) } else { controllers.is_empty() };
         is_it.then(|| Path::new(path))
     }
 
-    /// Returns the limit of a cgroup. If there is no limit, version 2 has the word `max`, and version 1 has a number
-    /// that exceeds the memory of any machine.
+    /// Returns the limit of a cgroup. If there is no limit, the limit file of version 2 contains the word `max`, so the
+    /// result is `None`. In version 1, the file then contains a number that exceeds the memory of any machine.
     fn limit_of(self, cgroup: &Path) -> Option<u64> {
         let number = |file: &str| read(&cgroup.join(file)).trim().parse().ok();
         match self {

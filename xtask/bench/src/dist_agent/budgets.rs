@@ -1,4 +1,5 @@
-//! Measures budgets. They are compared with PostgreSQL and Redis, and a large budget is compared with a small one.
+//! Measures budgets. Our budgets are compared with budgets that are stored in PostgreSQL and in Redis. Another
+//! benchmark compares a large budget with a small one.
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,9 +17,10 @@ use crate::protocols::Protocol;
 use crate::row::Row;
 use crate::side::{Measured, describe, undisturbed};
 
-/// The number of budgets in the rows [`MANY`].
+/// The number of budgets in the benchmark whose result rows are named in [`MANY`].
 const MANY_BUDGETS: u64 = 10_000;
-/// The number of connections to PostgreSQL if callers queue for them, as with a connection pooler.
+/// The number of connections to PostgreSQL in the pooled benchmark. There, callers wait for a shared connection, as
+/// with a connection pooler.
 const POOLED_CONNECTIONS: usize = 16;
 const REPLICATED: &str = "three copies on three logs";
 const SINGLE: &str = "one copy on one disk";
@@ -99,7 +101,8 @@ impl Remote {
 }
 
 /// Measures all sides, which take turns in each round. The databases are compared with our HTTP interface rather than
-/// the library, because both the databases and HTTP have a separate client process.
+/// the library. The reason is that the callers of a database run in a separate process, as do the callers of the HTTP
+/// interface.
 fn compare(options: &Options, tls: &Path, budgets: u64, names: [Names; 5]) -> Result<Vec<Row>> {
     let [library_names, http_names, database_names @ ..] = names;
     let mut databases = start_databases(tls, budgets, database_names)?;
@@ -169,8 +172,8 @@ fn check_library(nodes: &mut AgentNodes, budgets: Range<u64>) -> Result<()> {
     check("the library", &stored, &nodes.command_all("budgets acknowledged")?)
 }
 
-/// Returns an error unless a side has stored exactly the units that it has acknowledged. `stored` and `acknowledged`
-/// are the counts that the side's processes have reported.
+/// Checks that the number of used units that a side has stored equals the number that it has acknowledged to callers.
+/// `stored` and `acknowledged` are the counts that the side's processes have reported.
 fn check(label: &str, stored: &[Value], acknowledged: &[Value]) -> Result<()> {
     let sum = |answers: &[Value]| answers.iter().map(|answer| number(answer, "units")).sum::<Result<f64>>();
     let (stored, acknowledged) = (sum(stored)?, sum(acknowledged)?);

@@ -1,5 +1,5 @@
 //! Measures one agent that must remember many idempotency keys. An *order* is a command that adds 1 to a counter, and
-//! has its own key. Each order is sent twice, and must run once.
+//! has its own idempotency key. Each order is sent twice, and must run once.
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,17 +16,19 @@ use crate::row::{Rounds, Row};
 
 pub const NAMES: [&str; 3] = ["orders", "orders-cpu", "orders-key-bytes"];
 
-/// How many of the oldest orders are sent a third time at the end. This checks that the agent still remembers old keys,
-/// which the immediate second send cannot show.
+/// How many of the oldest orders are sent a third time at the end. This checks that the agent still remembers old
+/// idempotency keys. The second send cannot show that, because it immediately follows the first.
 const LATE_REPEATS: u64 = 1_000;
 
-/// Sends `options.agents` orders, and compares the last tenth of them with the first tenth.
+/// Sends the orders, and compares the throughput and CPU time of the last tenth with those of the first tenth. Here,
+/// `options.agents` is the number of orders.
 pub fn measure(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     let mut nodes = AgentNodes::start(Protocol::Agents, tls)?;
     let count = options.agents;
     let tenth = |index: u64| count * index / 10..count * (index + 1) / 10;
     let (first_rate, first_cpu) = send(&mut nodes, tenth(0))?;
-    // The memory of the first tenth is not counted, because buffers and caches also grow during that time.
+    // Measure the growth of memory only after the first tenth of the orders, because buffers and caches also grow
+    // during that tenth.
     nodes.wait_until_idle()?;
     let before = nodes.memory()?;
     for index in 1..9 {

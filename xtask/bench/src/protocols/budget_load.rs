@@ -1,5 +1,5 @@
-//! The budget workload, which is the same for every system that stores budgets. In the commands below, `FROM TO` is a
-//! range of budget numbers.
+//! The budget workload, which is the same for every system that stores budgets. The process reads the control commands
+//! below from its standard input. `FROM TO` is a range of budget numbers.
 //!
 //! ```text
 //!   "create FROM TO"                --> {}: creates the budgets
@@ -21,7 +21,7 @@ use super::shard::scattered;
 use super::{Client, Counter, input, parse};
 use crate::load::{Measured, closed_loops_until};
 
-/// The size of each budget. No benchmark can use it up, so every refusal is an error.
+/// The size of each budget. No benchmark can use this many units, so every refusal is an error.
 pub const UNITS: u64 = 1 << 50;
 /// The number of requests in flight for the commands `create` and `used`.
 const CONCURRENCY: usize = 64;
@@ -60,17 +60,18 @@ impl Tally {
         scattered(self.next_random.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Counts an acknowledged command that has used this many units.
+    /// Counts one operation that the system has acknowledged. `units` is the number of units that the operation used.
     pub fn acknowledge(&self, units: u64) {
         self.commands.add(1);
         self.units.add(units);
     }
 
-    /// Runs a `work` command with a client that calls [`Self::acknowledge`], and returns the results.
+    /// Runs one measurement, and returns the results. `work` holds the words `work KIND ...` of the control command.
+    /// `client` must call [`Self::acknowledge`] for each operation.
     ///
-    /// The results count all commands that end during the measurement. The load generator's own count leaves out the
-    /// commands that began during the warm-up. Each caller has one such command, and on a slow system these are a large
-    /// share of all commands.
+    /// The results count all operations that end during the measurement. This replaces the count of
+    /// `closed_loops_until`, which leaves out operations that began during the warm-up. Each caller has one such
+    /// operation. On a slow system, these are a large share of all operations.
     pub async fn measure<C: Client>(&self, client: &C, work: &[&str]) -> Result<Json> {
         let work = parse(&work.join(" "))?;
         let (first, last) = (Cell::new(0), Cell::new(0));
@@ -99,7 +100,7 @@ pub async fn run<B: Budgets>(system: B) -> Result<()> {
     Ok(())
 }
 
-/// Runs one command, and returns its answer.
+/// Runs one control command, and returns its answer.
 pub async fn answer<B: Budgets>(system: &B, tally: &Tally, command: &[&str]) -> Result<Json> {
     match *command {
         ["create", from, to] => {

@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Pool(Arc<[Mutex<Connection>]>);
 
 impl Pool {
-    /// Opens as many connections as `--connections` specifies, by calling `open` for one after the other. Retries while
-    /// the database is starting.
+    /// Opens as many connections as `--connections` specifies. Calls the parameter `open` for one connection at a time.
+    /// Retries while the database is starting.
     pub async fn open<F>(options: &PeerOptions, open: impl Fn(SocketAddr) -> F) -> Result<Pool>
     where
         F: Future<Output = Result<Connection>>,
@@ -59,7 +59,7 @@ impl Connection {
         Ok(Connection { stream, read: Vec::with_capacity(1_024) })
     }
 
-    /// Sends a request, and reads until `is_complete` accepts the response.
+    /// Sends a request, and reads until `is_complete` returns `true` for the bytes received so far.
     pub async fn exchange(&mut self, request: &[u8], is_complete: fn(&[u8]) -> bool) -> Result<&[u8]> {
         self.stream.write_all(request).await?;
         self.read.clear();

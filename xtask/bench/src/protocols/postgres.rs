@@ -15,8 +15,9 @@ const CREATE_TABLE: &str =
     "CREATE TABLE IF NOT EXISTS budgets (id bigint PRIMARY KEY, units bigint NOT NULL, used bigint NOT NULL)";
 /// The body of a `Parse` message: the statement's name, its text, and 0 declared parameter types.
 const PREPARE: &[u8] = b"take\0UPDATE budgets SET used = used + 1 WHERE id = $1 AND used + 1 <= units\0\0\0";
-/// The start of a `Bind` message's body: the unnamed portal, the statement's name, 1 format (binary), and 1 parameter
-/// of 8 bytes.
+/// The start of a `Bind` message's body. This message creates a *portal*: a prepared statement with values for its
+/// parameters. The fields are the portal's name (empty), the statement's name, the number of parameter formats (1),
+/// that format (binary), the number of parameters (1), and that parameter's length (8 bytes).
 const BIND: &[u8] = b"\0take\0\0\x01\0\x01\0\x01\0\0\0\x08";
 /// An `Execute` message for the unnamed portal, without a limit on rows.
 const EXECUTE: &[u8] = b"E\0\0\0\x09\0\0\0\0\0";
@@ -40,7 +41,7 @@ pub async fn connect(options: &PeerOptions) -> Result<Postgres> {
 
 async fn open(address: SocketAddr) -> Result<Connection> {
     let mut connection = Connection::open(address).await?;
-    // The first message has no type.
+    // The startup message has no type byte, so leave out the first byte.
     exchange(&mut connection, &message(0, STARTUP)[1..], READY_FOR_QUERY).await?;
     exchange(&mut connection, &query(CREATE_TABLE), COMMAND_COMPLETE).await?;
     let prepare = [message(b'P', PREPARE).as_slice(), SYNC].concat();
@@ -57,7 +58,7 @@ impl Budgets for Postgres {
     }
 
     async fn take_one(&self, caller: u64, budget: u64) -> Result<()> {
-        // The two last bytes of `Bind` declare 0 formats for results.
+        // The last two bytes of `Bind` are the number of result formats. 0 selects the default format.
         let bind = message(b'B', &[BIND, &budget.to_be_bytes()[..], &[0, 0][..]].concat());
         let request = [bind.as_slice(), EXECUTE, SYNC].concat();
         let mut connection = self.0.connection(caller).await;
@@ -76,8 +77,8 @@ impl Budgets for Postgres {
     }
 }
 
-/// Sends a request, and reads the whole response, which ends after the commit. Returns the body of the response's first
-/// message with the type `wanted`.
+/// Sends a request, and reads the whole response. PostgreSQL ends the response only after it has committed the
+/// transaction. Returns the body of the response's first message with the type `wanted`.
 async fn exchange<'a>(connection: &'a mut Connection, request: &[u8], wanted: u8) -> Result<&'a [u8]> {
     let response = connection.exchange(request, is_complete).await?;
     if let Some(error) = find(response, ERROR) {

@@ -1,4 +1,5 @@
-//! A client that keeps budgets in Redis, each as a hash. It implements a minimal subset of Redis's protocol, RESP.
+//! A client that keeps budgets in Redis, each as a Redis hash (a map of fields). It implements a minimal subset of
+//! Redis's protocol, RESP.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -80,7 +81,8 @@ fn request(command: &[&str]) -> String {
 }
 
 fn is_complete(response: &[u8]) -> bool {
-    // A bulk string has its length in a first line. The length -1 stands for a missing value, without a second line.
+    // A response that begins with `$` is a *bulk string*: one line with the length, and one with the content. The
+    // length -1 means that the value is missing, and then there is no second line.
     let lines = if response.starts_with(b"$") && !response.starts_with(b"$-") { 2 } else { 1 };
     response.iter().filter(|byte| **byte == b'\n').count() >= lines
 }

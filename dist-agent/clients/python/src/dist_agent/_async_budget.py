@@ -21,9 +21,11 @@ if TYPE_CHECKING:
 class AsyncBudget:
     """A handle to one budget: a set of named limits, such as credits, rates and seats.
 
-    Each write except `reserve` and `extend` accepts `key` and `keep`, like `AsyncAgent.command`. `set`, `add`, `drop`,
-    `take` and `charge` return a map from limit names to the units that are left. If you name an unknown limit, the call
-    raises `Refused`.
+    Each write except `reserve` and `AsyncHold.extend` accepts an idempotency key as `key`. `keep` is the number of
+    seconds for which that key is remembered. Both work as in `AsyncAgent.command`.
+
+    `set`, `add`, `drop`, `take` and `charge` return a map from limit names to the units that are left. If you name an
+    unknown limit, the call raises `Refused`.
     """
 
     def __init__(self, client: AsyncClient, path: str) -> None:
@@ -61,8 +63,8 @@ class AsyncBudget:
         keep: float | None = None,
         timeout: float | None = None,
     ) -> dict[str, int]:
-        """Takes units from all named limits, or raises `LimitReached` and takes nothing. If a limit in `limits` does
-        not exist yet, it is created first."""
+        """Takes units from all limits that `units` names, or raises `LimitReached` and takes nothing. The argument
+        `limits` defines limits to create first, if they do not exist yet."""
         return await self._client._run(requests.take(self._path, units, limits, key, keep), timeout)
 
     async def charge(
@@ -81,7 +83,7 @@ class AsyncBudget:
         limits: Mapping[str, Limit] | None = None,
         timeout: float | None = None,
     ) -> Reserving:
-        """Reserves units from all named limits, or raises `LimitReached` and reserves nothing.
+        """Reserves units from all limits that `units` names, or raises `LimitReached` and reserves nothing.
 
         ```python
         async with budget.reserve({"tokens": 900}) as hold:
@@ -90,16 +92,16 @@ class AsyncBudget:
 
         To get the hold without a block, write `hold = await budget.reserve(...)`.
 
-        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days. This time starts when the cluster runs the
-          command, so it starts before you get the reply.
+        - `seconds`: how long the hold (the reservation) lasts, from 1 millisecond to 366 days. This time starts when
+          the cluster runs the command, so it starts before you get the reply.
         - `hold`: the name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If a hold with this
           name is still open and has the same units, the call renews it.
         - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
         - `limits`: limits to create if they do not exist. A refused call creates none.
 
-        After `UnknownOutcome`, the error's `retry` returns the hold. If the client needed more than one attempt, and
-        `seconds` have passed since the call began, the hold may already have ended. The call or its `retry` then raises
-        `HoldEnded` instead of returning the hold.
+        If the call raises `UnknownOutcome`, call the error's `retry` method to get the hold. If the client needed more
+        than one attempt, and `seconds` have passed since the call began, the hold may already have ended. The call or
+        its `retry` then raises `HoldEnded` instead of returning the hold.
 
         This method accepts no idempotency `key`, because a repeated call with the same key would report success even
         after the hold has ended.
@@ -137,8 +139,8 @@ class AsyncHold(BaseHold["AsyncClient"]):
     first matching rule applies:
 
     - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
-      failed. If your call was cancelled or its outcome is unknown, it is sent once more with the same idempotency key,
-      so that it still takes effect only once.
+      failed. If your call was cancelled or its outcome is unknown, the client sends that call once more. The client
+      uses the same idempotency key, so the call still takes effect only once.
     - If the block raised an exception or was cancelled, the hold is released.
     - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
 
@@ -170,11 +172,12 @@ class AsyncHold(BaseHold["AsyncClient"]):
         return await self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
 
     async def extend(self, seconds: float, *, timeout: float | None = None) -> int:
-        """Makes the hold last for `seconds` from the moment when the cluster runs the command, and returns its new end
-        in milliseconds since 1970.
+        """Makes the hold last for `seconds` from the moment when the cluster runs the command. Returns the hold's new
+        end time, in milliseconds since 1970.
 
-        Raises `HoldEnded` if the hold is no longer open. The call or its `retry` also raises `HoldEnded` if the hold
-        may have ended: the client needed more than one attempt, and `seconds` have passed since the call began.
+        Raises `HoldEnded` if the hold is no longer open. If the client needed more than one attempt, and `seconds` have
+        passed since the call began, the hold may already have ended. The call then raises `HoldEnded`, too, and so does
+        `UnknownOutcome.retry`.
         """
         return await self._client._run(requests.extend(self._path, self.name, seconds), timeout)
 

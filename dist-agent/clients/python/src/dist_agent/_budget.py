@@ -19,9 +19,11 @@ if TYPE_CHECKING:
 class Budget:
     """A handle to one budget: a set of named limits, such as credits, rates and seats.
 
-    Each write except `reserve` and `extend` accepts `key` and `keep`, like `Agent.command`. `set`, `add`, `drop`,
-    `take` and `charge` return a map from limit names to the units that are left. If you name an unknown limit, the call
-    raises `Refused`.
+    Each write except `reserve` and `Hold.extend` accepts an idempotency key as `key`. `keep` is the number of seconds
+    for which that key is remembered. Both work as in `Agent.command`.
+
+    `set`, `add`, `drop`, `take` and `charge` return a map from limit names to the units that are left. If you name an
+    unknown limit, the call raises `Refused`.
     """
 
     def __init__(self, client: Client, path: str) -> None:
@@ -59,8 +61,8 @@ class Budget:
         keep: float | None = None,
         timeout: float | None = None,
     ) -> dict[str, int]:
-        """Takes units from all named limits, or raises `LimitReached` and takes nothing. If a limit in `limits` does
-        not exist yet, it is created first."""
+        """Takes units from all limits that `units` names, or raises `LimitReached` and takes nothing. The argument
+        `limits` defines limits to create first, if they do not exist yet."""
         return self._client._run(requests.take(self._path, units, limits, key, keep), timeout)
 
     def charge(
@@ -79,23 +81,23 @@ class Budget:
         limits: Mapping[str, Limit] | None = None,
         timeout: float | None = None,
     ) -> Hold:
-        """Reserves units from all named limits, or raises `LimitReached` and reserves nothing.
+        """Reserves units from all limits that `units` names, or raises `LimitReached` and reserves nothing.
 
         ```python
         with budget.reserve({"tokens": 900}) as hold:
             hold.settle({"tokens": call_the_model()})
         ```
 
-        - `seconds`: how long the hold lasts, from 1 millisecond to 366 days. This time starts when the cluster runs the
-          command, so it starts before you get the reply.
+        - `seconds`: how long the hold (the reservation) lasts, from 1 millisecond to 366 days. This time starts when
+          the cluster runs the command, so it starts before you get the reply.
         - `hold`: the name that identifies the hold, 1 to 128 bytes. It defaults to a random name. If a hold with this
           name is still open and has the same units, the call renews it.
         - `at_end`: whether the units are returned or charged if the hold is still open after `seconds`.
         - `limits`: limits to create if they do not exist. A refused call creates none.
 
-        After `UnknownOutcome`, the error's `retry` returns the hold. If the client needed more than one attempt, and
-        `seconds` have passed since the call began, the hold may already have ended. The call or its `retry` then raises
-        `HoldEnded` instead of returning the hold.
+        If the call raises `UnknownOutcome`, call the error's `retry` method to get the hold. If the client needed more
+        than one attempt, and `seconds` have passed since the call began, the hold may already have ended. The call or
+        its `retry` then raises `HoldEnded` instead of returning the hold.
 
         This method accepts no idempotency `key`, because a repeated call with the same key would report success even
         after the hold has ended.
@@ -132,8 +134,8 @@ class Hold(BaseHold["Client"]):
     matching rule applies:
 
     - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
-      failed. If your call was interrupted or its outcome is unknown, it is sent once more with the same idempotency
-      key, so that it still takes effect only once.
+      failed. If your call was interrupted or its outcome is unknown, the client sends that call once more. The client
+      uses the same idempotency key, so the call still takes effect only once.
     - If the block raised an exception, the hold is released.
     - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
 
@@ -165,11 +167,12 @@ class Hold(BaseHold["Client"]):
         return self._client._run_again(self._prepare_release(key, keep, timeout), timeout)
 
     def extend(self, seconds: float, *, timeout: float | None = None) -> int:
-        """Makes the hold last for `seconds` from the moment when the cluster runs the command, and returns its new end
-        in milliseconds since 1970.
+        """Makes the hold last for `seconds` from the moment when the cluster runs the command. Returns the hold's new
+        end time, in milliseconds since 1970.
 
-        Raises `HoldEnded` if the hold is no longer open. The call or its `retry` also raises `HoldEnded` if the hold
-        may have ended: the client needed more than one attempt, and `seconds` have passed since the call began.
+        Raises `HoldEnded` if the hold is no longer open. If the client needed more than one attempt, and `seconds` have
+        passed since the call began, the hold may already have ended. The call then raises `HoldEnded`, too, and so does
+        `UnknownOutcome.retry`.
         """
         return self._client._run(requests.extend(self._path, self.name, seconds), timeout)
 

@@ -1,5 +1,5 @@
-"""Builds the commands and queries for budgets (agents of the module `budget`), and parses their responses. This file
-does no I/O."""
+"""Builds the commands and queries for budgets (agents of the type `budget`), and parses their responses. This file does
+no I/O."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class Limit(TypedDict):
     """The definition of a limit.
 
     - `{"units": 5}` is a plain limit, such as credits or seats.
-    - `{"units": 60, "every_ms": 60_000}` is a rate. With `"window": "fixed"`, all used units become available again at
-      the same time.
+    - `{"units": 60, "every_ms": 60_000}` is a rate. Used units become available again steadily, here one per second.
+      With `"window": "fixed"`, they become available all together, when a window of `every_ms` ends.
     - `{"units": 1_000_000, "resets": "monthly"}` is an allowance for a calendar period.
     """
 
@@ -49,11 +49,11 @@ class Usage(TypedDict):
     left: int
     """The units that are available. The number is negative if more units were charged than the limit had."""
     resets_at_ms: int | None
-    """When the limit resets, in milliseconds since 1970, or `None` if it has no such time."""
+    """When the limit resets, in milliseconds since 1970, or `None` if no reset is scheduled."""
 
 
 class OpenHold(TypedDict):
-    """A hold that has not been settled or released, and whose time has not ended."""
+    """A hold (a reservation of units) that has not yet been settled or released, and has not expired."""
 
     hold: str
     """The name of the hold."""
@@ -64,7 +64,8 @@ class OpenHold(TypedDict):
 
 
 def then(request: Request[T], convert: Callable[[T], U]) -> Request[U]:
-    """Returns the same request with a converted result. `UnknownOutcome.retry` returns the converted result, too."""
+    """Returns a copy of the request that passes its result through `convert`. `UnknownOutcome.retry` returns the
+    converted result, too."""
     untyped: Request[Any] = request
     return replace(untyped, read=lambda answer: convert(request.read(answer)))
 
@@ -110,7 +111,8 @@ def reserve(
 def settle(
     path: str, hold: str | None, units: Units | None, key: str | None, keep: float | None
 ) -> Request[dict[str, int]]:
-    """Builds the request that settles a hold. Without a hold, the request charges the units unconditionally."""
+    """Builds the request that settles a hold. If `hold` is `None`, the request only charges the units, even if this
+    exceeds a limit."""
     return _command(path, {"settle": _given(hold=hold, units=units)}, "settled", key, keep)
 
 
@@ -164,7 +166,8 @@ def holds(path: str, after: str | None) -> Request[tuple[list[OpenHold], str | N
 
 
 def _command(path: str, command: Any, success: str, key: str | None, keep: float | None) -> Request[dict[str, int]]:
-    """Builds a command whose successful reply is `{success: {"left": ...}}`. Its result is `left`."""
+    """Builds a command whose successful reply is `{success: {"left": ...}}`. The request's result is the value of
+    `left`."""
 
     def read(reply: Any) -> dict[str, int]:
         [(kind, content)] = reply.items()

@@ -55,9 +55,11 @@ class BaseHold(Generic[C]):
     def _cleanup(self) -> tuple[Sending[dict[str, int]], float] | None:
         """Returns the request to send when the caller leaves the `with` block, if any, and its timeout.
 
-        A hold that is not closed is released. If the request that closed the hold has no known outcome, it is sent
-        again with the same idempotency key, so that it takes effect once. In this case, a release would leave used
-        units uncharged, and a new `settle` could charge twice.
+        If the caller has called neither `settle` nor `release`, the request releases the hold.
+
+        If the outcome of the caller's `settle` or `release` is unknown, that request is sent again. It keeps its
+        idempotency key, so it takes effect once. A different request would be wrong: a release would leave used units
+        uncharged, and a new `settle` could charge twice.
 
         If that request has certainly failed, nothing is sent. An error has already informed the caller that nothing was
         charged, and the caller may rely on this.

@@ -1,4 +1,5 @@
-//! Uses budgets through the library. A node accepts the commands of `budget_load`, and two more:
+//! Runs the budget benchmarks inside a node, through dist-agent's Rust API. The node reads control commands from its
+//! standard input. It accepts those of the module `budget_load`, and two more:
 //!
 //! ```text
 //!   "enlarge FROM TO"                 --> {}: gives each budget in the range many limits and open holds
@@ -19,15 +20,15 @@ use crate::load::Client;
 use crate::protocols::budget_load::{self, Budgets, Tally, UNITS, range};
 use crate::protocols::parse;
 
-/// The limit that all measured commands use.
+/// The name of the limit that all measured operations use.
 const CREDITS: &str = "credits";
 /// The number of limits that a large budget has in addition to [`CREDITS`].
 const OTHER_LIMITS: u64 = 99;
-/// The number of holds that stay open in a large budget.
+/// The number of holds (reservations of units) that stay open in a large budget.
 const HOLDS: u64 = 1_000;
 const HOLD_TIME: Duration = Duration::from_secs(3_600);
 
-/// Runs one command, and returns its answer.
+/// Runs one control command, and returns its answer.
 pub async fn answer(agents: &Agents, tally: &Tally, command: &[&str]) -> Result<Json> {
     match *command {
         ["enlarge", from, to] => {
@@ -73,8 +74,8 @@ impl Budgets for Agents {
     }
 }
 
-/// Adds limits and holds to a budget. The holds use only the added limits, so the usage of [`CREDITS`] can still be
-/// compared with the acknowledged commands.
+/// Adds limits and holds to a budget. The holds use only the added limits, so the used units of [`CREDITS`] must still
+/// equal the units of the acknowledged operations.
 async fn enlarge(agents: &Agents, tally: &Tally, budget: u64) -> Result<()> {
     let budget = agents.budget(QUOTA, &key(budget))?;
     let other = |number: u64| format!("limit-{:02}", number % OTHER_LIMITS);

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::{QUOTA, TIMEOUT, each};
 use crate::protocols::budget_load::range;
 
-/// Runs one command, and returns its answer.
+/// Runs one of the control commands that are listed at the top of this file, and returns its answer.
 pub async fn answer(agents: &Agents, command: &[&str]) -> Result<Json> {
     let counter = agents.agent::<Counter>(QUOTA, "orders")?;
     match *command {
@@ -52,14 +52,14 @@ async fn send_twice(counter: AgentHandle<Counter>, orders: impl Iterator<Item = 
 
 async fn repeat(counter: &AgentHandle<Counter>, order: u64) -> Result<()> {
     match request(counter, order)?.await {
-        // An agent may drop the reply to an old order, as long as it remembers the key.
+        // An agent may drop the reply to an old order, as long as it remembers the order's idempotency key.
         Ok(_) | Err(AgentError::AlreadyDone { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
 fn request(counter: &AgentHandle<Counter>, order: u64) -> Result<AgentCommandRequest<Counter>> {
-    // Every second key is padded to 200 characters.
+    // The idempotency key of each odd-numbered order is padded to 200 characters.
     let key = if order.is_multiple_of(2) { format!("order-{order}") } else { format!("order-{order:0194}") };
     Ok(counter.command(CounterCommand::Add(1)).idempotency(key.parse::<IdempotencyKey>()?).timeout(TIMEOUT))
 }
