@@ -84,8 +84,8 @@ impl Agents {
         match answer {
             Ok(AgentAnswer::Answer(_)) => Ok(true),
             Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
-            // `Failed` means that the cell is too large to be sent. Only a cell that contains an agent's state can be
-            // so large. But `CheckExists` found no agent in this incarnation, so the cell belongs to another one.
+            // `Failed` means that the cell is too large to be sent. Such a large cell is assumed to contain a state.
+            // But `CheckExists` found no agent in this incarnation, so the cell belongs to another one.
             Ok(AgentAnswer::Failed(_)) | Err(KvError::KeyNotFound { .. }) => Ok(false),
             Ok(_) => Err(unexpected_answer()),
             Err(error) => Err(error.into()),
