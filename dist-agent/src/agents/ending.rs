@@ -84,9 +84,10 @@ impl Agents {
         match answer {
             Ok(AgentAnswer::Answer(_)) => Ok(true),
             Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
-            // `Failed` means that the cell is too large to be sent. Such a large cell is assumed to contain a state.
-            // But `CheckExists` found no agent in this incarnation, so the cell belongs to another one.
-            Ok(AgentAnswer::Failed(_)) | Err(KvError::KeyNotFound { .. }) => Ok(false),
+            // `Failed` means that the cell is too large to be sent, so its incarnation is not known. Count it as stored,
+            // because it may have waiting effects. If it is left over from a deleted quota, deleting it does no harm.
+            Ok(AgentAnswer::Failed(_)) => Ok(true),
+            Err(KvError::KeyNotFound { .. }) => Ok(false),
             Ok(_) => Err(unexpected_answer()),
             Err(error) => Err(error.into()),
         }
