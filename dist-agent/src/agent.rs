@@ -268,8 +268,8 @@ impl<S, R> Outcome<S, R> {
     }
 
     /// Keeps the state, and does not count the command as run. Its idempotency key is not remembered, so the caller can
-    /// send the same request again later. Use this if the command may succeed later, for instance because a limit is
-    /// reached only for now.
+    /// send the same request again later. Use this if the command may succeed later, for instance after a rate limit
+    /// has refilled.
     ///
     /// A refusal cannot have effects or set the timer.
     ///

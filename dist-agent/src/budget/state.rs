@@ -454,3 +454,44 @@ impl Books {
         HoldPage { holds, next }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
+    use super::super::invalid::MAX_NAME_BYTES;
+    use super::*;
+    use crate::agent::message::MAX_STATE_BYTES;
+
+    #[test]
+    fn the_largest_budget_fits_into_a_state_and_refuses_another_hold() {
+        let name = |number: usize| format!("{number:0MAX_NAME_BYTES$}");
+        let account = |number| Account {
+            name: name(number),
+            limit: Limit::total(1 << 40),
+            meter: Meter::default(),
+            changed_at: 0,
+        };
+        let mut budget = Budget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
+        // These are the numbers of records at which `forget_old` begins to remove some.
+        let counts = [
+            (Stage::Open(AtEnd::Return), MAX_HOLDS),
+            (Stage::TimedOut(AtEnd::Return), 2 * KEPT_TIMED_OUT),
+            (Stage::Settled, 2 * KEPT_SETTLED + MAX_HOLDS / 16),
+        ];
+        let stages = counts.into_iter().flat_map(|(stage, count)| std::iter::repeat_n(stage, count));
+        for (number, stage) in stages.enumerate() {
+            let mut hold = budget.holds.draft(&name(number), stage, 1_000);
+            hold.shares = (0..MAX_LIMITS_PER_HOLD).map(|limit| (limit, 1)).collect();
+            budget.holds.store(&hold);
+        }
+        assert!(rafted_value::encode_to_vec(&budget).unwrap().len() <= MAX_STATE_BYTES);
+
+        let mut books = Books::at(budget, 0);
+        let reserve = || Reserve::new("one more", [(name(0), 1)], Duration::from_secs(1));
+        assert!(matches!(books.reserve(reserve()), Err(Invalid::TooManyHolds)));
+        books.release(&name(0)).unwrap();
+        assert!(matches!(Books::at(books.budget, 0).reserve(reserve()), Ok(BudgetReply::Reserved { .. })));
+    }
+}

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use dist_agent::AgentError;
-use dist_agent::budget::{AtEnd, Budget, BudgetError, Limit};
+use dist_agent::budget::{AtEnd, Budget, BudgetError, BudgetQuery, Limit};
 use dist_agent::requests::IdempotencyKey;
+use dist_agent::testing::TestAgents;
+use dist_agent::{Agent, AgentError, AgentId, Effect, OnTick, Outcome};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -46,7 +47,11 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
         assert_eq!(reply(node, &key, take()), json!({"taken": {"left": {"credits": 1}}}));
     }
 
-    // A caller that waits as told is admitted.
+    send(0, &[key[0], ("Idempotency-Refusals", "yes")], take()).expect_error(400, "invalid_request");
+    let stored = cluster.client(0).get(BUDGET).expect(200).json();
+    assert_eq!(stored["state"]["usage_when_last_changed"]["credits"]["left"], 1);
+
+    // A caller that waits as told is admitted. This test sleeps, because the announced time is what it checks.
     reply(0, &[], json!({"set": {"requests": {"units": 1, "every_ms": 1_000, "window": "fixed"}}}));
     let request = || json!({"take": {"requests": 1}});
     let wait = until(START, "a refusal", || reply(1, &[], request())["refused"]["retry_after_ms"].as_u64());
@@ -143,4 +148,49 @@ async fn a_full_agent_names_the_true_wait_and_still_takes_keys_without_numbers()
     take("new:1".into()).await.unwrap();
     assert_eq!(budget.usage().await.unwrap()["orders"].used, 10_002);
     stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_of_a_refilling_limit_pauses_between_answers_and_may_be_cancelled_meanwhile() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let budget = nodes[0].agents.budget("default", "acme").unwrap();
+    budget.take([("a", 1 << 40)]).limits([("a", Limit::rate(1 << 40, 60 * MINUTE))]).await.unwrap();
+    let mut watch = budget.agent().watch(&BudgetQuery::Usage).unwrap();
+    let mut answers = 0;
+    for _ in 0..200 {
+        // The limit refills during this time, so the answer has changed before each call.
+        tokio::time::advance(Duration::from_millis(5)).await;
+        answers += u32::from(tokio::time::timeout(Duration::from_millis(5), watch.next()).await.is_ok());
+    }
+    assert!((4..=12).contains(&answers), "{answers} answers in about 2 s");
+    stop_all(nodes).await;
+}
+
+dist_agent::messages! { pub struct Doorman; }
+
+impl Agent for Doorman {
+    const MODULE: &'static str = "doorman";
+    /// Whether the refusal has an effect, and whether it sets the timer.
+    type Command = (bool, bool);
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn handle_command(_: &AgentId, _: Option<&Self>, (has_effect, has_timer): (bool, bool)) -> Outcome<Self, ()> {
+        let refusal = Outcome::refuse(()).on_tick(if has_timer { OnTick::Timeout { ticks: 1 } } else { OnTick::Keep });
+        if has_effect { refusal.effect(Effect::deliver("mail", "no")) } else { refusal }
+    }
+
+    fn handle_query(&self, _: &AgentId, (): ()) {}
+}
+
+#[test]
+fn a_refusal_with_an_effect_or_a_timer_is_an_error() {
+    let agents = TestAgents::new().with::<Doorman>();
+    let doorman = agents.agent::<Doorman>("q", "d");
+    assert_eq!(doorman.command((false, false)), Ok(()));
+    for command in [(true, false), (false, true)] {
+        assert!(doorman.command(command).unwrap_err().to_string().contains("use Outcome::keep"), "{command:?}");
+    }
+    assert_eq!((doorman.state(), agents.take_effects()), (None, Vec::new()));
 }

@@ -13,6 +13,7 @@ mod moves;
 mod moves_model;
 mod nodes;
 mod shard_model;
+mod timeouts;
 mod upgrades;
 mod watching;
 
