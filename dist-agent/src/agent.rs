@@ -5,17 +5,22 @@ pub(crate) mod replicated_state;
 pub(crate) mod saved_cell;
 mod decision;
 mod due_timeout;
+mod settling;
+pub(crate) mod sender;
 pub(crate) mod results;
 mod patch;
 pub(crate) mod message;
 pub(crate) mod module_registry;
 pub(crate) mod module_events;
+pub(crate) mod new_effects;
 pub(crate) mod running_handlers;
 pub(crate) mod failed_timeouts;
 pub(crate) mod hook;
 pub(crate) mod conversions;
 pub(crate) mod stored_state;
+pub(crate) mod telling;
 pub mod versions;
+pub(crate) mod feed;
 pub(crate) mod outbox;
 pub(crate) mod effect;
 pub(crate) mod timers;
@@ -24,9 +29,11 @@ use std::time::Duration;
 
 use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
 
-use crate::agent::effect::{Effect, EffectKind};
+use crate::agent::effect::{Effect, EffectKind, EncodedCommand, SinkAnswer};
+use crate::agent::feed::Told;
 use crate::agent::timers::{OnTick, tick_at, tick_begins};
 use crate::agent::versions::Versions;
+use crate::caller::Caller;
 use crate::id::AgentId;
 
 /// An agent type. A value of the implementing type is the state of one agent.
@@ -76,7 +83,14 @@ pub trait Agent: Wire {
     type Answer: Wire;
 
     /// Runs a command. `state` is `None` if the agent does not exist yet.
-    fn handle_command(id: &AgentId, state: Option<&Self>, command: Self::Command) -> Outcome<Self, Self::Reply>;
+    ///
+    /// Every agent type must implement one of three methods: this one, [`Agent::handle_command_at`] if it needs the
+    /// time, or [`Agent::handle_command_from`] if it needs the caller. Otherwise, all its commands fail.
+    #[allow(clippy::panic, reason = "the panic becomes the error of the command")]
+    fn handle_command(id: &AgentId, state: Option<&Self>, command: Self::Command) -> Outcome<Self, Self::Reply> {
+        let _ = (id, state, command);
+        panic!("the module {:?} has no handler for commands: implement Agent::handle_command", Self::MODULE)
+    }
 
     /// Answers a query. It is called only for agents that exist.
     fn handle_query(&self, id: &AgentId, query: Self::Query) -> Self::Answer;
@@ -88,8 +102,8 @@ pub trait Agent: Wire {
         Outcome::keep(())
     }
 
-    /// Like [`Agent::handle_command`], but also receives the current time. The runtime calls this method, and its
-    /// default implementation calls `handle_command`. Override it if your code needs the time.
+    /// Like [`Agent::handle_command`], but also receives the current time. The default implementation calls
+    /// `handle_command`.
     fn handle_command_at(
         moment: Moment,
         id: &AgentId,
@@ -98,6 +112,39 @@ pub trait Agent: Wire {
     ) -> Outcome<Self, Self::Reply> {
         let _ = moment;
         Self::handle_command(id, state, command)
+    }
+
+    /// Like [`Agent::handle_command_at`], but also receives the sender of the command. The runtime calls this method,
+    /// and its default implementation calls `handle_command_at`.
+    fn handle_command_from(
+        caller: &Caller,
+        moment: Moment,
+        id: &AgentId,
+        state: Option<&Self>,
+        command: Self::Command,
+    ) -> Outcome<Self, Self::Reply> {
+        let _ = caller;
+        Self::handle_command_at(moment, id, state, command)
+    }
+
+    /// Whether `caller` may send this command. By default, every caller may send every command. A command that is not
+    /// allowed does not run, and its caller gets an error for which
+    /// [`AgentError::is_forbidden`](crate::AgentError::is_forbidden) is `true`. Over HTTP, the error is 403
+    /// `forbidden`.
+    ///
+    /// ```
+    /// # use dist_agent::Caller;
+    /// # enum TicketCommand { Assign { to: String }, Comment(String) }
+    /// fn allows(caller: &Caller, command: &TicketCommand) -> bool {
+    ///     match command {
+    ///         TicketCommand::Assign { .. } => matches!(caller, Caller::Agent(_)),
+    ///         TicketCommand::Comment(_) => true,
+    ///     }
+    /// }
+    /// ```
+    fn allows(caller: &Caller, command: &Self::Command) -> bool {
+        let _ = (caller, command);
+        true
     }
 
     /// Like [`Agent::handle_timeout`], but also receives the current time. The runtime calls this method, and its
@@ -194,6 +241,17 @@ impl Effect {
     }
 }
 
+impl SinkAnswer {
+    /// The delivery is done, and this command is sent to the agent that caused it. `A` must be that agent's type.
+    ///
+    /// The command runs once, even if the sink was called several times. Its caller is [`Caller::Sink`]. If the command
+    /// fails or is not allowed, the delivery becomes a dead letter.
+    pub fn command<A: Agent>(command: &A::Command) -> Self {
+        let bytes = encode(command).map(|bytes| bytes.to_vec()).map_err(|error| error.to_string());
+        Self(Some(bytes.map(|bytes| EncodedCommand { module: A::MODULE.to_owned(), version: A::VERSION, bytes })))
+    }
+}
+
 /// The time at which a handler runs. It is measured in log time, the cluster's own clock, which is the same on every
 /// replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -237,13 +295,16 @@ impl Moment {
     }
 }
 
-/// The result of a handler: a reply, the next state, the change of the agent's timer, and effects.
+/// The result of a handler: a reply, the next state, the change of the agent's timer, effects, and messages for
+/// listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome<S, R> {
     pub(crate) next: StateChange<S>,
     pub(crate) reply: R,
     pub(crate) on_tick: OnTick,
     pub(crate) effects: Vec<Effect>,
+    /// The encoded messages for listeners, or the reasons why they cannot be sent.
+    pub(crate) told: Vec<Result<Told, String>>,
 }
 
 rafted_value::messages! {
@@ -262,34 +323,38 @@ rafted_value::messages! {
 }
 
 impl<S, R> Outcome<S, R> {
+    fn new(next: StateChange<S>, reply: R) -> Self {
+        Self { next, reply, on_tick: OnTick::Keep, effects: Vec::new(), told: Vec::new() }
+    }
+
     /// Keeps the state. An agent that does not exist is not created.
     pub fn keep(reply: R) -> Self {
-        Self { next: StateChange::Keep, reply, on_tick: OnTick::Keep, effects: Vec::new() }
+        Self::new(StateChange::Keep, reply)
     }
 
     /// Keeps the state, and does not count the command as run. Its idempotency key is not remembered, so the caller can
     /// send the same request again later. Use this if the command may succeed later, for instance after a rate limit
     /// has refilled.
     ///
-    /// A refusal cannot have effects or set the timer.
+    /// A refusal cannot have effects, tell listeners or set the timer.
     ///
     /// Some commands are never sent again with the same key after a refusal: those from other agents, and those with
     /// the HTTP header `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the
     /// key is remembered. It also acts like `keep` while the cluster can be rolled back to a release of dist-agent that
     /// has no `refuse`.
     pub fn refuse(reply: R) -> Self {
-        Self { next: StateChange::Refuse, reply, on_tick: OnTick::Keep, effects: Vec::new() }
+        Self::new(StateChange::Refuse, reply)
     }
 
     /// Sets the next state. If the agent does not exist, it is created, unless its tenant (its *quota*) already has the
     /// maximum number of agents.
     pub fn set(state: S, reply: R) -> Self {
-        Self { next: StateChange::Set(state), reply, on_tick: OnTick::Keep, effects: Vec::new() }
+        Self::new(StateChange::Set(state), reply)
     }
 
     /// Ends the agent by removing its state.
     pub fn remove(reply: R) -> Self {
-        Self { next: StateChange::Remove, reply, on_tick: OnTick::Keep, effects: Vec::new() }
+        Self::new(StateChange::Remove, reply)
     }
 
     /// Sets or removes the agent's timer. The default is [`OnTick::Keep`].

@@ -25,8 +25,13 @@ pub(crate) mod active_agents;
 pub(crate) mod shard_concurrency;
 pub(crate) mod fair_queue;
 mod effect_delivery;
-mod retry_schedule;
+mod effect_turn;
+mod effect_schedule;
+mod sink_functions;
 mod requests;
+mod listening;
+mod feed_copy;
+mod dead_letters;
 #[cfg(feature = "node")]
 mod backup;
 mod ending;
@@ -57,7 +62,7 @@ use tokio::time::Instant;
 
 use self::command_execution::CommandExecution;
 use self::effect_delivery::EffectSender;
-pub(crate) use self::retry_schedule::StuckEffects;
+pub(crate) use self::effect_schedule::StuckEffects;
 use crate::agent::Agent;
 #[cfg(feature = "node")]
 use crate::agent::failed_timeouts::FailedTimeout;
@@ -66,7 +71,6 @@ use crate::agent::hook_adapter::HookAdapter;
 use crate::agent::message::TIMEOUT_RETRY_AFTER;
 use crate::agent::message::{AGENTS_KEYSPACE, AgentAnswer, AgentCell, AgentQuery, UserQuery};
 use crate::agent::module_registry::{Module, Registry};
-use crate::agent::outbox::DeadLetter;
 use crate::agents::active_agents::ActiveAgents;
 use crate::agents::node_versions::{Nodes, Source};
 use crate::agents::replies::answered;
@@ -75,6 +79,7 @@ use crate::agents::request_counts::TypeTotals;
 use crate::agents::request_counts::{RequestCounts, RequestKind};
 use crate::agents::shard_concurrency::ShardQueues;
 use crate::agents::usage_reporter::QuotaReporter;
+use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::{ASK_ANOTHER_NODE, AgentError, COMMAND_TOKENS, IdempotencyKey, UNKNOWN_ROOM_WAIT};
 use crate::id::{AgentId, IdError};
@@ -83,8 +88,12 @@ use crate::quotas::state::{self, QuotaGroup};
 
 #[cfg(feature = "node")]
 pub(crate) use self::backup::{CELL_VERSION, MAX_RESTORED_BYTES, too_large};
+pub use self::dead_letters::{DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent};
+pub use self::listening::{ListenRequest, Listener, Received};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentHandle, AgentQueryRequest};
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
+#[cfg(feature = "node")]
+pub(crate) use self::{feed_copy::CopiedMessage, listening::EncodedListener};
 
 /// A new cluster needs the quota group, and a keyspace (a sharded key-value map) for the agents. This is the pause
 /// between attempts to create them.
@@ -114,6 +123,7 @@ struct Inner {
     counts: Arc<RequestCounts>,
     /// A summary of the agents whose effects (outgoing messages) are stuck. It covers the shards that this node leads.
     stuck: Mutex<Option<StuckEffects>>,
+    hubs: listening::Hubs,
     access: Access,
     /// The background tasks. They are aborted when this field is dropped.
     tasks: Mutex<JoinSet<()>>,
@@ -133,15 +143,6 @@ pub(crate) enum NodeOwner {
     Agents,
     /// The code that started the node owns it.
     Caller,
-}
-
-/// A dead letter: an effect that has failed permanently.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeadEffect {
-    /// The kind of the effect, and its target.
-    pub effect: String,
-    /// Why the effect failed.
-    pub reason: String,
 }
 
 /// The kind of a request. Under a rate limit, the kind determines how many tokens the request takes.
@@ -225,7 +226,8 @@ impl Agents {
         supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas)| {
             QuotaReporter::new(kv, keyspace, quotas).run()
         });
-        let nodes = Nodes::new(Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config });
+        let nodes =
+            Nodes::new(Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() });
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);
         let weak = Arc::downgrade(&agents.inner.nodes);
@@ -233,8 +235,10 @@ impl Agents {
             .inner
             .registry
             .learn_versions_from(Box::new(move |module| weak.upgrade().map(|nodes| nodes.published().in_use(module))));
-        let sending = (Arc::downgrade(&agents.inner), kv.clone());
-        supervise(&mut tasks, node, "effect sender", &sending, |(agents, kv)| EffectSender::new(agents, kv).run());
+        let sending = (Arc::downgrade(&agents.inner), kv.clone(), config);
+        supervise(&mut tasks, node, "effect sender", &sending, |(agents, kv, config)| {
+            EffectSender::new(agents, kv, config).run()
+        });
         agents.with_tasks(tasks)
     }
 
@@ -305,6 +309,7 @@ impl Agents {
             limiter: Limiter::new(DEFAULT_RATE),
             counts,
             stuck: Mutex::default(),
+            hubs: listening::Hubs::default(),
             access,
             tasks: Mutex::default(),
         };
@@ -434,8 +439,20 @@ impl Agents {
         key: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<Vec<u8>, AgentError> {
+        self.command_from(Caller::Program, id, command, key, timeout).await
+    }
+
+    /// Like [`Agents::command_bytes`], for any caller.
+    pub(crate) async fn command_from(
+        &self,
+        caller: Caller,
+        id: &AgentId,
+        command: Vec<u8>,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, AgentError> {
         let module = self.inner.registered(id)?;
-        CommandExecution::new(&self.inner, (id, module), command, key, timeout).run().await
+        CommandExecution::new(&self.inner, (id, module), command, key, timeout).sent_by(caller).run().await
     }
 
     /// Runs an encoded query as a linearizable read. The agent's module must be registered on this node.
@@ -520,19 +537,6 @@ impl Agents {
         // Every key in this keyspace is a valid agent id, so `filter_map` drops nothing.
         let agents = page.keys.iter().filter_map(|key| AgentId::from_stored(key).ok()).collect();
         Ok(AgentPage { agents, next })
-    }
-
-    /// Lists an agent's most recent dead letters, oldest first. A dead letter is an effect that has failed permanently.
-    pub async fn dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<Vec<DeadEffect>, AgentError> {
-        let (_, left) = self.incarnation(id.quota(), timeout).await?;
-        let answer = self.inner.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await;
-        let dead = match answer {
-            Ok(AgentAnswer::Effects { outbox: Some(outbox), .. }) => outbox.dead,
-            Ok(_) | Err(KvError::KeyNotFound { .. }) => Vec::new(),
-            Err(error) => return Err(error.into()),
-        };
-        let letter = |letter: DeadLetter| DeadEffect { effect: letter.kind.to_string(), reason: letter.reason };
-        Ok(dead.into_iter().map(letter).collect())
     }
 
     /// Deletes all agents of a quota, or of one module in it, and drops their effects that have not been delivered yet.

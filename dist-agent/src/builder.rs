@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use raft_fleet::batched_comm::Identity;
@@ -9,7 +10,7 @@ use raft_fleet::{Fleet, FleetBuilder, FleetError};
 use raft_kv::KeyedTypes;
 
 use crate::agent::Agent;
-use crate::agent::effect::Sink;
+use crate::agent::effect::{Delivery, NotDelivered, Sink, SinkAnswer};
 use crate::agent::hook::AgentHook;
 use crate::agent::module_registry::{RegisterError, RegistryBuilder};
 use crate::agents::{Agents, NodeOwner};
@@ -157,6 +158,31 @@ impl AgentsBuilder {
     /// the sink with [`Effect::deliver`](crate::Effect::deliver). Every node needs the same sinks.
     pub fn sink(mut self, name: &str, sink: impl Sink) -> Self {
         self.modules.add(|registry| registry.sink(name, sink));
+        self
+    }
+
+    /// Adds a sink that is an async function. The function gets this node's [`Agents`], and its result can be a
+    /// [command for the agent](SinkAnswer::command) that caused the delivery. Every node needs the same sinks.
+    ///
+    /// `patience` is the time limit for one call. It is raised to at least 100 ms, and lowered to at most 1 hour. A call
+    /// that takes longer is cancelled and retried. If the patience is over 5 s, a running call is not repeated unless
+    /// its node stops or becomes unreachable.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use dist_agent::{Agents, SinkAnswer};
+    /// let builder = Agents::builder("n1").sink_fn("print", Duration::from_secs(60), |_agents, delivery| async move {
+    ///     println!("{} has sent {} bytes", delivery.sender, delivery.payload.len());
+    ///     Ok(SinkAnswer::done())
+    /// });
+    /// ```
+    pub fn sink_fn<F: Future<Output = Result<SinkAnswer, NotDelivered>> + Send + 'static>(
+        mut self,
+        name: &str,
+        patience: Duration,
+        sink: impl Fn(Agents, Delivery) -> F + Send + Sync + 'static,
+    ) -> Self {
+        self.modules.add(|registry| registry.sink_fn(name, patience, sink));
         self
     }
 

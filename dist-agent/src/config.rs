@@ -1,5 +1,7 @@
 //! The settings of the agents on a node. Each setter checks its value, so the settings are always valid.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use raft_kv::Policy;
@@ -13,6 +15,15 @@ pub(crate) const DEFAULT_HANDLER_LIMIT: Duration = Duration::from_secs(60);
 /// The smallest limit for the data of a node.
 const MIN_DATA_LIMIT_BYTES: u64 = 1 << 20;
 
+/// The allowed time limits for one call of a sink.
+pub(crate) const SINK_PATIENCES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3_600);
+
+/// The default number of concurrent calls of one sink on one node.
+const DEFAULT_SINK_CONCURRENCY: u32 = 256;
+
+/// The largest allowed number of concurrent calls of one sink on one node.
+const MAX_SINK_CONCURRENCY: u32 = 4_096;
+
 /// Settings of the agents on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentsConfig {
@@ -22,6 +33,28 @@ pub struct AgentsConfig {
     replicas: u32,
     handler_limit: Duration,
     max_data_bytes: Option<u64>,
+    sink_patience: PerSink<Duration>,
+    sink_concurrency: PerSink<u32>,
+}
+
+/// A setting that can have one value for all sinks, and other values for single sinks.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct PerSink<T> {
+    all: Option<T>,
+    named: BTreeMap<String, T>,
+}
+
+impl<T: Copy> PerSink<T> {
+    fn set(&mut self, sink: Option<&str>, value: T) {
+        match sink {
+            Some(sink) => _ = self.named.insert(sink.to_owned(), value),
+            None => self.all = Some(value),
+        }
+    }
+
+    fn get(&self, sink: &str) -> Option<T> {
+        self.named.get(sink).copied().or(self.all)
+    }
 }
 
 /// A setting outside its range.
@@ -49,6 +82,9 @@ impl Default for AgentsConfig {
             handler_limit: DEFAULT_HANDLER_LIMIT,
             // A good limit depends on what else the process and the machine keep in memory.
             max_data_bytes: None,
+            // Each sink has its own default patience, which depends on how the sink was added.
+            sink_patience: PerSink::default(),
+            sink_concurrency: PerSink::default(),
         }
     }
 }
@@ -114,6 +150,39 @@ impl AgentsConfig {
         }
         self.max_data_bytes = Some(bytes);
         Ok(self)
+    }
+
+    /// Sets the *patience* of a sink: the time limit for one call, 100 ms to 1 hour. A call that takes longer is
+    /// cancelled and retried. With `None` as `sink`, the setting applies to all sinks that have no setting of their own.
+    /// It overrides the patience with which a sink was added.
+    pub fn with_sink_patience(mut self, sink: Option<&str>, patience: Duration) -> Result<Self, ConfigError> {
+        if !SINK_PATIENCES.contains(&patience) {
+            let given = format!("{patience:?}");
+            return Err(ConfigError { setting: "sink_patience", given, allowed: "100 ms to 1 hour" });
+        }
+        self.sink_patience.set(sink, patience);
+        Ok(self)
+    }
+
+    /// Sets how many calls of a sink may run at the same time on this node, 1 to 4,096. Default: 256. With `None` as
+    /// `sink`, the setting applies to each sink that has no setting of its own. The effects of one agent to one sink are
+    /// always delivered one after another.
+    pub fn with_sink_concurrency(mut self, sink: Option<&str>, calls: u32) -> Result<Self, ConfigError> {
+        if !(1..=MAX_SINK_CONCURRENCY).contains(&calls) {
+            return Err(ConfigError { setting: "sink_concurrency", given: calls.to_string(), allowed: "1 to 4096" });
+        }
+        self.sink_concurrency.set(sink, calls);
+        Ok(self)
+    }
+
+    /// The time limit for one call of this sink, if one is set.
+    pub fn sink_patience(&self, sink: &str) -> Option<Duration> {
+        self.sink_patience.get(sink)
+    }
+
+    /// How many calls of this sink may run at the same time on this node.
+    pub fn sink_concurrency(&self, sink: &str) -> u32 {
+        self.sink_concurrency.get(sink).unwrap_or(DEFAULT_SINK_CONCURRENCY)
     }
 
     /// The limit for the data in this node's replicas, if there is one.

@@ -28,6 +28,9 @@ pub(crate) const ASK_ANOTHER_NODE: &str = "ask another node, or upgrade the olde
 /// leader's node is fixed, such as a full disk.
 pub(crate) const SEND_AGAIN: &str = "then send it again";
 
+/// The suffix of the `reason` in [`AgentError::Malformed`] if the agent does not allow the command from this caller.
+pub(crate) const NOT_ALLOWED: &str = "may not send this command (see Agent::allows)";
+
 /// The `reason` in [`AgentError::Unknown`] if the request ran, but its reply is lost. The HTTP interface reports such a
 /// request as done.
 pub(crate) const REPLY_GONE: &str =
@@ -51,7 +54,8 @@ pub enum AgentError {
         /// The modules that are registered.
         known: Vec<String>,
     },
-    /// The module cannot read the command or query, or finds it invalid. Nothing happened.
+    /// The module cannot read the command or query, finds it invalid, or does not allow it from this caller
+    /// ([`AgentError::is_forbidden`]). Nothing happened.
     #[error("the request is not valid for the module {module:?}: {reason}")]
     Malformed {
         /// The module.
@@ -158,6 +162,11 @@ impl AgentError {
     /// Whether the request may have happened.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
+    }
+
+    /// Whether the agent does not [allow](crate::Agent::allows) the command from this caller.
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Malformed { reason, .. } if reason.ends_with(NOT_ALLOWED))
     }
 
     /// Whether the request is safe to retry, and may succeed later.

@@ -29,16 +29,20 @@ mod local_node;
 mod agents;
 mod quotas;
 mod agent;
+mod caller;
 mod error;
 mod config;
 mod id;
 
-pub use crate::agent::effect::{Delivery, Effect, NotDelivered, Sink};
+pub use crate::agent::effect::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
+pub use crate::agent::feed::Position;
 pub use crate::agent::hook::{AgentHook, Change};
+pub use crate::agent::telling::Tells;
 pub use crate::agent::timers::OnTick;
 pub use crate::agent::{Agent, Moment, Outcome};
-pub use crate::agents::{AgentHandle, Agents};
+pub use crate::agents::{AgentHandle, Agents, Listener, Received};
 pub use crate::builder::AgentsBuilder;
+pub use crate::caller::{Caller, Role};
 pub use crate::config::AgentsConfig;
 pub use crate::error::AgentError;
 pub use crate::id::AgentId;
@@ -60,7 +64,7 @@ pub use {raft_fleet, raft_kv};
 pub mod requests {
     pub use crate::agents::{
         AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, Cost, DeadEffect,
-        TypedWatch,
+        DeadLetterPage, DeadLetterSummary, LettersSent, ListenRequest, TypedWatch,
     };
     pub use crate::config::DEFAULT_TIMEOUT;
     pub use crate::error::IdempotencyKey;
@@ -78,6 +82,7 @@ pub mod wire {
 
 /// All error types except [`AgentError`]. That error, which requests return, is at the root of the crate.
 pub mod errors {
+    pub use crate::agent::feed::PositionError;
     pub use crate::agent::module_registry::RegisterError;
     pub use crate::builder::StartError;
     pub use crate::config::ConfigError;

@@ -33,15 +33,18 @@ mod first_forms;
 
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::agent::effect::Sink;
+use crate::agent::effect::{Delivery, NotDelivered, Sink, SinkAnswer};
 use crate::agent::hook::AgentHook;
 use crate::agent::module_registry::{RegisterError, Registry, RegistryBuilder};
+use crate::agent::telling::Tells;
+use crate::agents::Agents;
 
-use self::current_task::TrackedSink;
+use self::current_task::{TrackedSink, track_sink};
 use self::http::live_workers::Begin;
 use self::json::codec::Codecs;
 pub use self::json::codec::HttpAgent;
@@ -111,10 +114,35 @@ impl NodeBuilder {
         self
     }
 
+    /// Lets HTTP clients that have the role `read` listen to the agents of this type. The route
+    /// `GET /v1/agents/{quota}/{module}/{key}/listen` sends each message that an agent [tells](crate::Outcome::tell) as
+    /// a server-sent event.
+    pub fn listeners<A: Tells<Message: Serialize>>(mut self) -> Self {
+        self.codecs.show_messages::<A>();
+        self
+    }
+
     /// Adds a sink. A sink is code that you write to pass data from agents to an external system. Agents send data to
     /// the sink with [`Effect::deliver`](crate::Effect::deliver). Every node needs the same sinks.
     pub fn sink(mut self, name: &str, sink: impl Sink) -> Self {
         self.modules.add(|registry| registry.sink(name, TrackedSink::new(name, sink)));
+        self
+    }
+
+    /// Adds a sink that is an async function, as [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn) does. The
+    /// flag `--sink-patience` overrides `patience`.
+    pub fn sink_fn<F: Future<Output = Result<SinkAnswer, NotDelivered>> + Send + 'static>(
+        mut self,
+        name: &str,
+        patience: Duration,
+        sink: impl Fn(Agents, Delivery) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let (sink, tracked_name) = (Arc::new(sink), Arc::<str>::from(name));
+        let tracked = move |agents, delivery| {
+            let (sink, name) = (sink.clone(), tracked_name.clone());
+            async move { track_sink(&name, || sink(agents, delivery)).await }
+        };
+        self.modules.add(|registry| registry.sink_fn(name, patience, tracked));
         self
     }
 
@@ -139,6 +167,7 @@ impl NodeBuilder {
             .show_state::<modules::Counter>()
             .show_state::<modules::Register>()
             .show_state::<modules::Log>()
+            .listeners::<modules::Log>()
             .show_state::<modules::Lease>()
             .show_state::<modules::Timer>()
     }

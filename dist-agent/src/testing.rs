@@ -73,6 +73,8 @@ use self::shard::TestShard;
 use crate::agent::Agent;
 use crate::agent::effect::{Effect, EffectKind};
 use crate::agent::module_registry::module_of;
+use crate::agent::telling::{self, Tells};
+use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -169,12 +171,18 @@ pub struct TestAgent<'a, A> {
 }
 
 impl<A: Agent> TestAgent<'_, A> {
-    /// Runs a command, and then the effects that it has caused.
+    /// Runs a command from [`Caller::Program`], and then the effects that it has caused.
     #[track_caller]
     pub fn command(&self, command: A::Command) -> Result<A::Reply, AgentError> {
+        self.command_from(Caller::Program, command)
+    }
+
+    /// Like [`TestAgent::command`], but for any caller. To test a sink's answer, pass [`Caller::Sink`].
+    #[track_caller]
+    pub fn command_from(&self, caller: Caller, command: A::Command) -> Result<A::Reply, AgentError> {
         let command = self.encode(&command)?;
         let mut shard = self.agents.shard.borrow_mut();
-        let reply = shard.command(&self.id, module_of::<A>(), (A::VERSION, command), None)?;
+        let reply = shard.command(&self.id, module_of::<A>(), (A::VERSION, command), (caller, None))?;
         shard.carry_out_effects();
         decode(&reply).map_err(|error| self.malformed(error))
     }
@@ -198,6 +206,14 @@ impl<A: Agent> TestAgent<'_, A> {
 
     fn malformed(&self, error: impl std::fmt::Display) -> AgentError {
         AgentError::Malformed { module: self.id.module().to_owned(), reason: error.to_string() }
+    }
+}
+
+impl<A: Tells> TestAgent<'_, A> {
+    /// Returns the messages that the agent has [told](crate::Outcome::tell) since the last call, in order.
+    pub fn take_told(&self) -> Vec<A::Message> {
+        let told = self.agents.shard.borrow_mut().told.remove(self.id.as_stored());
+        told.iter().flatten().filter_map(telling::read).collect()
     }
 }
 

@@ -334,6 +334,13 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.working(range).take(limit).map(|key| key.as_str().to_owned()).collect()
     }
 
+    /// Returns the value of a key, if the shard serves the key.
+    pub fn value(&self, key: &str) -> Option<&K> {
+        let hash = KeyHash::of(key);
+        self.ownership.served().filter(|range| range.contains(hash))?;
+        self.cells.get(hash, key).map(|record| &record.value)
+    }
+
     /// Returns the keys that the shard serves, with their values, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &K)> {
         self.ownership.served().into_iter().flat_map(|range| self.cells.iter(range))

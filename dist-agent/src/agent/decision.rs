@@ -32,6 +32,7 @@ use rafted_value::Context;
 use super::message::{AgentCell, AgentCommand, DecidedTimeout, Decision, StateName};
 use super::module_registry::{HandlerOutcome, InUse, Module, Registry, catch_panic};
 use super::results::{find_module, find_refusal, is_in_use_everywhere, moment, report_other_format, run_decided};
+use super::sender::Call;
 use super::stored_state::{HandlerError, StoredState};
 use super::timers::Schedule;
 use super::versions::FIRST_VERSION;
@@ -90,13 +91,13 @@ impl Decision {
             && outcome.bytes() + called.len() + MAX_HEAD_BYTES > deciding.max_bytes
         {
             let reason = format!(
-                "the agent's next state, reply and effects would have {} bytes together, and at most {} are allowed",
+                "the agent's next state, reply, effects and messages would have {} bytes together, and at most {} are allowed",
                 outcome.bytes(),
                 deciding.max_bytes.saturating_sub(called.len() + MAX_HEAD_BYTES)
             );
             handled = Err(HandlerError::Failed(reason));
         }
-        Self { on, name: deciding.random.max(1), is_patch, outcome: handled }
+        Self { on, name: deciding.random.max(1), is_patch, outcome: handled, answers: None }
     }
 }
 
@@ -130,12 +131,14 @@ impl From<Undecided> for Decided<AgentCell> {
 /// Decides a command: runs its handler, and returns the decision together with the cell that the agent will have if the
 /// decision is applied.
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
-    let mut command = match command {
-        AgentCommand::User(command) => command,
-        // The internal command `Settle` only records which effects have been carried out. It leaves the agent's state
-        // unchanged, so decisions that are based on that state stay valid.
-        AgentCommand::Settle { .. } => return Decided::Neutral,
-        _ => return Decided::Unchanged,
+    let Call { caller, answers, mut command } = match Call::try_from(command) {
+        Ok(call) => call,
+        // These commands change only the agent's effects. They leave its state unchanged, so decisions that are based
+        // on that state stay valid.
+        Err(AgentCommand::Settle { .. } | AgentCommand::Claim(_) | AgentCommand::DeadLetters { .. }) => {
+            return Decided::Neutral;
+        }
+        Err(_) => return Decided::Unchanged,
     };
     let context = &deciding.context;
     let (id, module) = match deciding_module(deciding, key) {
@@ -160,7 +163,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         let Some(on) = StateName::of(known, is_settled, context.term()) else { return Decided::Later };
         let at = moment(context, Duration::from_millis(command.tick_millis));
         let state = known.and_then(AgentCell::stored);
-        let code = || module.command(at, &id, state, (command.version, &command.command));
+        let code = || module.command(at, &id, state, (command.version, &command.command), &caller);
         match run_handler(deciding, (&id, module), (on, state), code) {
             Ok(handled) => Decision::new(on, deciding, (known, called), handled),
             Err(undecided) => return undecided.into(),
@@ -170,7 +173,8 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         command.command = Vec::new();
     }
     let Outcome { next, .. } = run_decided(context, current, key, &command, decision.clone());
-    Decided::Command { command: AgentCommand::Decided { decision: Box::new(decision), command }, next }
+    let decision = Box::new(Decision { answers: answers.map(Box::new), ..decision });
+    Decided::Command { command: AgentCommand::Decided { decision, command }, next }
 }
 
 /// Decides a timeout that is due: runs its handler, and returns the decision together with the cell that the agent will

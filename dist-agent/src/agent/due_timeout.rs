@@ -6,10 +6,12 @@
 use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
-use super::message::{AgentCell, AgentReply, DecidedTimeout, RETRIES_TIMEOUTS_SINCE, Refusal, TIMEOUT_RETRY_AFTER};
+use super::message::{
+    AgentCell, AgentReply, DecidedTimeout, Outgoing, RETRIES_TIMEOUTS_SINCE, Refusal, TIMEOUT_RETRY_AFTER,
+};
 use super::module_registry::{HandlerOutcome, Registry};
 use super::results::{
-    find_module, is_in_use_everywhere, put_into_outbox, refuse, report_on_replica, unknown_module, unreadable,
+    find_module, is_in_use_everywhere, refuse, report_on_replica, take_outgoing, unknown_module, unreadable,
 };
 use super::stored_state::HandlerError;
 use super::timers::{Schedule, ticks_of};
@@ -103,16 +105,16 @@ pub(super) fn store(
     mut handled: HandlerOutcome,
     name: u64,
 ) -> Result<Outcome<AgentCell, ()>, String> {
-    let outbox = put_into_outbox(context, Some(cell), &mut handled, 1)
+    let outgoing = take_outgoing(context, Some(cell), &mut handled, 1)
         .map_err(|_| "the agent has too many effects waiting".to_owned())?;
     let schedule = Schedule::after_timeout(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
         StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.name, cell.form),
         StateChange::Set(state) => (handled.version, Some(state), name, handled.form),
-        StateChange::Remove => return Ok(cell.end_agent(outbox, ())),
+        StateChange::Remove => return Ok(cell.end_agent(context, outgoing, ())),
     };
-    let AgentCell { activation, tick_millis, .. } = *cell;
-    Ok(Outcome::set(AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form }, ()))
+    let (activation, tick_millis, Outgoing { outbox, extras }) = (cell.activation, cell.tick_millis, outgoing);
+    Ok(Outcome::set(AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras }, ()))
 }
 
 fn retry_later(

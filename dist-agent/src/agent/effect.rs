@@ -2,8 +2,11 @@
 //! user code that talks to the external system. An effect is committed together with the agent's state, and stays
 //! stored until it is carried out. So an effect happens if and only if the command that caused it was applied.
 
+use std::any::Any;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use crate::id::{AgentId, check_name};
 
@@ -57,6 +60,16 @@ impl EffectKind {
         }
     }
 
+    /// Whether `target` equals [`Self::target`]. This method does not allocate.
+    pub(crate) fn has_target(&self, target: &str) -> bool {
+        match self {
+            Self::Command { quota, module, key, .. } => {
+                target.splitn(3, '/').eq([quota, module, key].map(String::as_str))
+            }
+            Self::Deliver { sink, .. } => sink == target,
+        }
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Command { quota, module, key, command, .. } => quota.len() + module.len() + key.len() + command.len(),
@@ -83,7 +96,7 @@ pub enum NotDelivered {
     #[error("not now: {0}")]
     Later(String),
     /// A permanent failure. The delivery is not retried. It is kept with the agent as a *dead letter*, which you can
-    /// inspect later.
+    /// inspect and send again.
     #[error("never: {0}")]
     Never(String),
 }
@@ -91,22 +104,67 @@ pub enum NotDelivered {
 /// Passes the deliveries of agents to an external system, such as a mail server or a message broker. Register the sink
 /// on every node under the same name. Use [`AgentsBuilder::sink`](crate::AgentsBuilder::sink), or `NodeBuilder::sink`
 /// if your nodes have the HTTP interface. The sink is called on the node that leads the sending agent's shard.
+///
+/// By default, a call is cancelled and retried after 5 s. If your sink takes longer, sends an answer to the agent, or
+/// needs the cluster's agents, use [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn) instead of this trait.
 pub trait Sink: Send + Sync + 'static {
     /// Handles a delivery. The same delivery may arrive more than once. If handling it twice would do harm, remember
     /// the ids of deliveries, and ignore duplicates.
     fn deliver(&self, delivery: Delivery) -> impl Future<Output = Result<(), NotDelivered>> + Send;
 }
 
-type DeliveryFuture<'a> = Pin<Box<dyn Future<Output = Result<(), NotDelivered>> + Send + 'a>>;
+/// The result of a successful call to a sink that was added with
+/// [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SinkAnswer(pub(crate) Option<Result<EncodedCommand, String>>);
 
-/// A type-erased [`Sink`].
-pub(crate) trait AnySink: Send + Sync {
-    fn deliver_boxed(&self, delivery: Delivery) -> DeliveryFuture<'_>;
+/// A command in the format that the agent type `module` has in `version`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EncodedCommand {
+    pub(crate) module: String,
+    pub(crate) version: u32,
+    pub(crate) bytes: Vec<u8>,
 }
 
-impl<S: Sink> AnySink for S {
-    fn deliver_boxed(&self, delivery: Delivery) -> DeliveryFuture<'_> {
-        Box::pin(self.deliver(delivery))
+impl SinkAnswer {
+    /// The delivery is done, and the agent gets no answer.
+    pub fn done() -> Self {
+        Self(None)
+    }
+
+    /// Like [`SinkAnswer::command`], for a command that is already encoded.
+    #[allow(dead_code, reason = "only HTTP sinks use it")]
+    pub(crate) fn encoded(module: &str, version: u32, bytes: Vec<u8>) -> Self {
+        Self(Some(Ok(EncodedCommand { module: module.to_owned(), version, bytes })))
+    }
+}
+
+/// The default time limit for one call of a [`Sink`].
+pub(crate) const SINK_TRAIT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A running call of a sink.
+pub(crate) type SinkCall = Pin<Box<dyn Future<Output = Result<SinkAnswer, NotDelivered>> + Send>>;
+
+/// Starts a call of a sink. The first argument is the node's `Agents`. Its type is erased, because the code in this
+/// directory must not depend on the code that runs it.
+pub(crate) type CallSink = dyn Fn(&dyn Any, Delivery) -> SinkCall + Send + Sync;
+
+/// A registered sink.
+#[derive(Clone)]
+pub(crate) struct AnySink {
+    pub(crate) call: Arc<CallSink>,
+    /// The time limit for one call, unless the node's settings have another one.
+    pub(crate) patience: Duration,
+}
+
+impl AnySink {
+    pub(crate) fn new(sink: impl Sink) -> Self {
+        let sink = Arc::new(sink);
+        let call = move |_: &dyn Any, delivery| -> SinkCall {
+            let sink = sink.clone();
+            Box::pin(async move { sink.deliver(delivery).await.map(|()| SinkAnswer::done()) })
+        };
+        Self { call: Arc::new(call), patience: SINK_TRAIT_PATIENCE }
     }
 }
 

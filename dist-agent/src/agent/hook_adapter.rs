@@ -34,7 +34,10 @@ impl HookAdapter {
 impl KeyedHook<AgentCell> for HookAdapter {
     async fn command_ran(&self, key: &KeyEvent<'_, AgentCell>, command: &AgentCommand, reply: &AgentReply) {
         let command = match command {
-            AgentCommand::User(command) | AgentCommand::Decided { command, .. } => command,
+            AgentCommand::User(command)
+            | AgentCommand::FromProgram(command)
+            | AgentCommand::From { command, .. }
+            | AgentCommand::Decided { command, .. } => command,
             _ => return,
         };
         if let AgentReply::Ran { reply, .. } = reply {
@@ -43,6 +46,9 @@ impl KeyedHook<AgentCell> for HookAdapter {
     }
 
     async fn timeout_ran(&self, key: &KeyEvent<'_, AgentCell>) {
-        self.dispatch(key, RanBytes::Timeout).await;
+        // The timer of an agent that has already ended only deletes its remaining data.
+        if key.before.is_some_and(|cell| cell.state.is_some()) {
+            self.dispatch(key, RanBytes::Timeout).await;
+        }
     }
 }

@@ -9,14 +9,15 @@
 
 use std::time::Duration;
 
-use raft_kv::Outcome;
+use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
 use super::Moment;
+use super::feed::{Feed, KEPT_AFTER_END};
 use super::module_registry::HandlerOutcome;
-use super::outbox::{Outbox, OutboxEpoch};
+use super::outbox::{EffectId, KEEPS_LETTERS_SINCE, LETTERS_KEPT_FOR, Outbox, OutboxEpoch};
 use super::stored_state::{HandlerError, StoredState};
-use super::timers::Schedule;
+use super::timers::{Schedule, ticks_of};
 
 /// The keyspace in which agents live.
 pub const AGENTS_KEYSPACE: &str = "agents";
@@ -42,6 +43,12 @@ pub(crate) const RETRIES_TIMEOUTS_SINCE: u32 = 4;
 /// Starting with this version of [`AgentCell`], a command that its handler refuses does not count as run.
 pub(crate) const REFUSES_SINCE: u32 = 4;
 
+/// Starting with this version of [`AgentCell`], an agent keeps the messages for its listeners.
+pub(crate) const TELLS_SINCE: u32 = 4;
+
+/// The first set of data formats with callers, listeners, claims, answers of sinks, and requests on dead letters.
+pub(crate) const OUTGOING_FORMS: u32 = 3;
+
 /// The version of `SavedCell`, the format in which the first two releases of dist-agent stored an agent. Backups also
 /// use this format.
 pub(crate) const SAVED_VERSION: u32 = 3;
@@ -60,8 +67,8 @@ rafted_value::messages! {
         /// this field is copied from the last command.
         pub(crate) tick_millis: u64,
         pub(crate) schedule: Schedule,
-        /// The encoded state, or `None` if the agent has ended (its state was removed). The cell of an ended agent is
-        /// deleted as soon as its remaining effects have been carried out.
+        /// The encoded state, or `None` if the agent has ended (its state was removed). [`AgentCell::end_agent`]
+        /// decides how long the cell of an ended agent is kept.
         pub(crate) state: Option<Vec<u8>>,
         pub(crate) outbox: Option<Box<Outbox>>,
         /// A random number that identifies this state among all states that the agent ever has. It is 0 unless the
@@ -69,6 +76,47 @@ rafted_value::messages! {
         pub(crate) name: u64,
         /// The id of the state's format (see `conversions::state_format_id`), or 0 if the format is unknown.
         pub(crate) form: u32,
+        pub(crate) extras: Option<Box<Extras>>,
+    }
+
+    /// The parts of a cell that most agents do not need. Backups leave them out.
+    pub(crate) struct Extras {
+        feed: Option<Feed>,
+        claims: Vec<Claim>,
+    }
+
+    /// Records that a process is calling a sink with this effect. A new leader waits for that call instead of repeating
+    /// it, unless the process has died.
+    pub(crate) struct Claim {
+        pub(crate) effect: EffectId,
+        pub(crate) process: Process,
+        /// The log time, in ms, at which the claim expires.
+        pub(crate) until: u64,
+    }
+
+    /// One run of a node, from its start to its end.
+    #[derive(Eq)]
+    pub(crate) struct Process {
+        pub(crate) node: String,
+        /// A number that changes each time the node starts.
+        pub(crate) instance: u64,
+    }
+
+    /// The arguments of [`AgentCommand::Claim`].
+    pub(crate) struct ClaimRequest {
+        pub(crate) effect: EffectId,
+        pub(crate) process: Process,
+        /// How long the claim lasts. A value of 0 releases the claim.
+        pub(crate) millis: u64,
+        /// A process that has died. If it has the claim, the claim is taken from it.
+        pub(crate) replaces: Option<Process>,
+    }
+
+    /// The sender of a command (`sender.rs`).
+    pub(crate) enum Sender {
+        Agent(String),
+        Sink { name: String, answers: Option<EffectId> },
+        Client { name: Option<String>, role: u8 },
     }
 
     /// The quota slot that the agent took when it was created.
@@ -82,7 +130,7 @@ rafted_value::messages! {
 
     /// A command for an agent.
     pub(crate) enum AgentCommand {
-        /// A command for the module's handler.
+        /// A command for the module's handler, from an unknown caller.
         User(UserCommand),
         /// Deletes the agent if it belongs to the given `incarnation` of its quota, or to an older one.
         Drop { incarnation: u64 },
@@ -107,6 +155,14 @@ rafted_value::messages! {
         },
         /// A timeout whose handler the leader has already run.
         DecidedTimeout(Box<DecidedTimeout>),
+        /// A command for the module's handler, from Rust code.
+        FromProgram(UserCommand),
+        /// A command for the module's handler, from any other caller. As in `Decided`, the box must come first.
+        From { sender: Box<Sender>, command: UserCommand },
+        /// Takes or releases a [`Claim`].
+        Claim(Box<ClaimRequest>),
+        /// Turns the dead letters into waiting effects if `send` is `true`. Otherwise, drops them.
+        DeadLetters { incarnation: u64, send: bool },
     }
 
     /// An agent from a backup.
@@ -169,6 +225,10 @@ rafted_value::messages! {
         Restored { is_written: bool },
         /// The command did not run, for this reason.
         Refused(Refusal),
+        /// The reply to [`AgentCommand::Claim`]: `false` if another process has the claim, or the effect is done.
+        Claimed(bool),
+        /// The reply to [`AgentCommand::DeadLetters`]: how many letters were sent or dropped, and how many are left.
+        DeadLetters { removed: u64, left: u64 },
     }
 
     /// Why a command did not run.
@@ -184,6 +244,7 @@ rafted_value::messages! {
         /// With the command's new effects, the agent would have more waiting effects than allowed.
         TooManyEffects,
         /// The command is an effect that arrived after its `use_by` time, so it may already have been carried out.
+        /// Or the command is a sink's answer to an effect that no longer waits.
         TooLate,
     }
 
@@ -197,6 +258,8 @@ rafted_value::messages! {
         Effects,
         /// Asks for the whole cell, for example for a backup.
         Cell,
+        /// Asks for the messages after a position, which consists of an epoch and a number.
+        Told { incarnation: u64, after: Box<(u64, u64)> },
     }
 
     /// A query for a module's handler, with the data that dist-agent needs to run it.
@@ -220,6 +283,8 @@ rafted_value::messages! {
         Failed(String),
         /// The agent's outbox, or `None` if the agent has no effects.
         Effects { log_time: u64, outbox: Option<Box<Outbox>> },
+        /// The requested part of the agent's feed.
+        Told(Box<Feed>),
     }
 }
 
@@ -233,6 +298,8 @@ rafted_value::messages! {
         /// that the handler ran on (`on`).
         pub(crate) is_patch: bool,
         pub(crate) outcome: Result<HandlerOutcome, HandlerError>,
+        /// If the command is a sink's answer, the effect that it answers.
+        pub(crate) answers: Option<Box<EffectId>>,
     }
 
     /// A timeout with the outcome of its handler.
@@ -265,20 +332,67 @@ impl Origin {
     pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };
 }
 
+/// The parts of a cell that outlive the agent's state.
+#[derive(Debug)]
+pub(crate) struct Outgoing {
+    pub(crate) outbox: Option<Box<Outbox>>,
+    pub(crate) extras: Option<Box<Extras>>,
+}
+
+impl Outgoing {
+    pub(crate) fn of(cell: &AgentCell) -> Self {
+        Self { outbox: cell.outbox.clone(), extras: cell.extras.clone() }
+    }
+
+    pub(crate) fn is_of(&self, cell: &AgentCell) -> bool {
+        self.outbox == cell.outbox && self.extras == cell.extras
+    }
+
+    /// Returns the timer for the cell of an ended agent, or `None` if the cell is not needed any more. The cell stays
+    /// while effects wait. After that, it stays for a limited time if it has dead letters or recent messages.
+    pub(crate) fn schedule_after_end(&self, context: &Context<'_>, moment: Moment) -> Option<Schedule> {
+        let kept_for = match (self.outbox.as_deref(), self.extras.as_ref().and_then(|extras| extras.feed.as_ref())) {
+            (Some(outbox), _) if !outbox.waiting.is_empty() => return Some(Schedule::Idle),
+            (Some(_), _) if written_version(context) >= KEEPS_LETTERS_SINCE => LETTERS_KEPT_FOR,
+            (_, Some(feed)) => {
+                let age = Duration::from_millis(moment.log_time.as_millis().saturating_sub(feed.told_at));
+                KEPT_AFTER_END.checked_sub(age)?
+            }
+            _ => return None,
+        };
+        // Add one tick, because a part of the current tick has already passed.
+        let ticks = ticks_of(kept_for, moment.tick_interval).saturating_add(1);
+        Some(Schedule::Deactivate { ticks, due: moment.tick().saturating_add(ticks) })
+    }
+}
+
+impl Extras {
+    /// Returns `None` if there is nothing to store.
+    pub(crate) fn new(feed: Option<Feed>, claims: Vec<Claim>) -> Option<Box<Self>> {
+        (feed.is_some() || !claims.is_empty()).then(|| Box::new(Self { feed, claims }))
+    }
+}
+
 impl AgentCell {
+    pub(crate) fn feed(&self) -> Option<&Feed> {
+        self.extras.as_ref()?.feed.as_ref()
+    }
+
+    pub(crate) fn claims(&self) -> &[Claim] {
+        self.extras.as_ref().map_or(&[], |extras| &extras.claims)
+    }
+
     pub(crate) fn stored(&self) -> Option<StoredState<'_>> {
         self.state.as_ref().map(|state| StoredState { version: self.version, form: self.form, bytes: state })
     }
 
-    /// Ends the agent. Its waiting effects are kept.
-    pub(crate) fn end_agent<R>(&self, outbox: Option<Box<Outbox>>, reply: R) -> Outcome<Self, R> {
-        match outbox.filter(|outbox| !outbox.waiting.is_empty()) {
-            Some(outbox) => Outcome::set(
-                Self { schedule: Schedule::Idle, state: None, outbox: Some(outbox), ..self.clone() },
-                reply,
-            ),
-            None => Outcome::remove(reply),
-        }
+    /// Ends the agent. Its cell is kept as long as [`Outgoing::schedule_after_end`] says.
+    pub(crate) fn end_agent<R>(&self, context: &Context<'_>, outgoing: Outgoing, reply: R) -> Outcome<Self, R> {
+        let Some(schedule) = outgoing.schedule_after_end(context, self.moment(context)) else {
+            return Outcome::remove(reply);
+        };
+        let Outgoing { outbox, extras } = outgoing;
+        Outcome::set(Self { schedule, state: None, outbox, extras, ..*self }, reply)
     }
 
     pub(crate) fn tick_interval(&self) -> Duration {

@@ -11,21 +11,24 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use rafted_value::{Clock, LogTime, UpgradeError, encode_to_vec};
-use tokio::sync::Notify;
 
 use crate::agent::conversions::{
     self, ModuleType, read, read_command, read_former_state, state_format_id, write_command, write_reply, write_state,
 };
 use crate::agent::effect::{AnySink, EffectKind, Sink};
 use crate::agent::failed_timeouts::FailedTimeouts;
+use crate::agent::feed::Told;
 use crate::agent::hook::{self, AgentHook, AnyHook};
 use crate::agent::module_events::ModuleEvents;
+use crate::agent::new_effects::NewEffects;
 use crate::agent::running_handlers::RunningHandlers;
 use crate::agent::stored_state::{HandlerError, StoredState, failed, unable};
 use crate::agent::timers::OnTick;
 use crate::agent::versions::known_types::KnownTypes;
 use crate::agent::{Agent, Moment, StateChange};
+use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
+use crate::error::{NOT_ALLOWED, UPGRADE_FIRST};
 use crate::id::{AgentId, IdError, check_name};
 
 /// The modules that a node knows. All nodes of a cluster need the same modules.
@@ -35,10 +38,10 @@ pub struct Registry {
     /// For each module, the oldest version whose states it can read.
     oldest_states: BTreeMap<&'static str, u32>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
-    sinks: BTreeMap<String, Arc<dyn AnySink>>,
+    sinks: BTreeMap<String, AnySink>,
     retired: BTreeSet<String>,
-    /// Notified when an agent on this node may have new effects (outgoing messages).
-    pub(crate) has_effects: Arc<Notify>,
+    /// The agents on this node that have new effects (outgoing messages).
+    pub(crate) new_effects: Arc<NewEffects>,
     in_use: Arc<RwLock<Option<VersionInUse>>>,
     /// The timeouts that recently failed on this node.
     pub(crate) failed_timeouts: Arc<FailedTimeouts>,
@@ -127,8 +130,12 @@ impl Registry {
     /// Adds a sink, which passes the data from [`Effect::deliver`](crate::Effect::deliver) to an external system.
     /// Replaces any existing sink with the same name.
     pub fn sink(&mut self, name: &str, sink: impl Sink) -> Result<(), RegisterError> {
+        self.add_sink(name, AnySink::new(sink))
+    }
+
+    pub(crate) fn add_sink(&mut self, name: &str, sink: AnySink) -> Result<(), RegisterError> {
         check_name("sink", name)?;
-        self.sinks.insert(name.to_owned(), Arc::new(sink));
+        self.sinks.insert(name.to_owned(), sink);
         Ok(())
     }
 
@@ -256,8 +263,8 @@ impl Registry {
         self.hooks.get(module)
     }
 
-    pub(crate) fn sink_of(&self, name: &str) -> Option<Arc<dyn AnySink>> {
-        self.sinks.get(name).cloned()
+    pub(crate) fn sink_of(&self, name: &str) -> Option<&AnySink> {
+        self.sinks.get(name)
     }
 
     pub(crate) fn is_retired(&self, module: &str) -> bool {
@@ -324,15 +331,17 @@ rafted_value::messages! {
         pub(crate) reply: Vec<u8>,
         pub(crate) on_tick: OnTick,
         pub(crate) effects: Vec<EffectKind>,
+        /// The messages for listeners. `None` is encoded as zeros, which take less space in the log than an empty list.
+        pub(crate) told: Option<Box<[Told]>>,
     }
 }
 
 impl HandlerOutcome {
-    /// The total size of the state, the reply and the effects.
+    /// The total size of the state, the reply, the effects and the messages.
     pub(crate) fn bytes(&self) -> usize {
         let state = if let StateChange::Set(state) = &self.next { state.len() } else { 0 };
         let effects: usize = self.effects.iter().map(EffectKind::bytes).sum();
-        state + self.reply.len() + effects
+        state + self.reply.len() + effects + self.told.iter().flatten().map(Told::size).sum::<usize>()
     }
 }
 
@@ -356,6 +365,7 @@ pub(crate) trait Module: Send + Sync {
         id: &AgentId,
         state: Option<StoredState<'_>>,
         command: (u32, &[u8]),
+        caller: &Caller,
     ) -> Result<HandlerOutcome, HandlerError>;
     /// Converts a command from version `from` to the format of the earlier version `to`.
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
@@ -444,6 +454,7 @@ impl<A: Agent> Module for TypedModule<A> {
         id: &AgentId,
         state: Option<StoredState<'_>>,
         (version, command): (u32, &[u8]),
+        caller: &Caller,
     ) -> Result<HandlerOutcome, HandlerError> {
         let command = read_command::<A>(version, command).map_err(unable)?;
         // Encode the next state in the command's version. All nodes can read that version, because senders use only
@@ -451,7 +462,10 @@ impl<A: Agent> Module for TypedModule<A> {
         let written = state.map_or(version, |state| state.version.max(version));
         let state = state.map(read::<A>).transpose()?;
         catch_panic(id, || {
-            let outcome = A::handle_command_at(moment, id, state.as_ref(), command);
+            if !A::allows(caller, &command) {
+                return Err(not_allowed(caller));
+            }
+            let outcome = A::handle_command_from(caller, moment, id, state.as_ref(), command);
             match A::invalid_command(&outcome.reply) {
                 Some(reason) => Err(HandlerError::Malformed(reason.to_owned())),
                 None => encode_outcome(outcome, written, |reply| write_reply::<A>(version, reply)),
@@ -513,6 +527,17 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 }
 
+/// The error for a command that [`Agent::allows`] has refused.
+fn not_allowed(caller: &Caller) -> HandlerError {
+    HandlerError::Malformed(match caller {
+        Caller::Unknown => format!(
+            "the agent accepts this command only from certain callers. Callers are known only if they run the current \
+             release of dist-agent, and the upgrade to it is released; {UPGRADE_FIRST}"
+        ),
+        caller => format!("{caller} {NOT_ALLOWED}"),
+    })
+}
+
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`
 /// tries to decode empty input in the given version, so it usually fails even for a supported version. Only the error
 /// `UnknownVersion` means that a version is unsupported.
@@ -548,16 +573,26 @@ fn encode_outcome<A: Agent, R>(
             StateChange::Set(bytes)
         }
         StateChange::Remove => StateChange::Remove,
-        StateChange::Refuse if outcome.effects.is_empty() && outcome.on_tick == OnTick::Keep => StateChange::Refuse,
+        StateChange::Refuse
+            if outcome.effects.is_empty() && outcome.told.is_empty() && outcome.on_tick == OnTick::Keep =>
+        {
+            StateChange::Refuse
+        }
         StateChange::Refuse => {
-            return Err(failed("Outcome::refuse cannot have effects or set the timer: use Outcome::keep for that"));
+            return Err(failed(
+                "Outcome::refuse cannot have effects, tell or set the timer: use Outcome::keep for that",
+            ));
         }
     };
     let reply = write_reply(&outcome.reply)?;
     let effects = outcome.effects.into_iter().map(|effect| effect.0).collect::<Result<_, _>>();
     let effects = effects.map_err(|reason| HandlerError::Failed(format!("an effect is invalid: {reason}")))?;
+    let told = (!outcome.told.is_empty())
+        .then(|| outcome.told.into_iter().collect())
+        .transpose()
+        .map_err(HandlerError::Failed)?;
     let form = state_format_id::<A>(version);
-    Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick: outcome.on_tick, effects })
+    Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick: outcome.on_tick, effects, told })
 }
 
 /// Runs a handler, and turns a panic into an error. The handler gets only a shared reference to the state. So a panic
@@ -569,7 +604,7 @@ pub(super) fn catch_panic<T>(id: &AgentId, handler: impl FnOnce() -> T) -> Resul
     })
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&'static str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }

@@ -5,11 +5,15 @@
 //! ```text
 //!   a command or timeout ran --> waiting --carried out, and `Settle` is committed---> removed
 //!                                   \------ failed permanently -------------------> dead letter
+//!                                   ^------ sent again, with a new serial number ------'
 //! ```
 //!
 //! Because the outbox is part of the stored agent, a command and its effects are committed together. The leader of the
 //! shard carries out the waiting effects (`agents/effect_delivery.rs`).
 
+use std::time::Duration;
+
+use raft_kv::written_version;
 use rafted_value::Context;
 
 use crate::agent::effect::EffectKind;
@@ -22,7 +26,15 @@ pub(crate) const MAX_EFFECT_BYTES: usize = 1 << 20;
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
 /// The maximum number of dead letters per agent. At this limit, a new dead letter evicts the oldest one.
-const MAX_DEAD: usize = 16;
+const MAX_DEAD: usize = 256;
+/// The maximum total size of an agent's dead letters. The newest letter is kept even if it is larger.
+const MAX_DEAD_BYTES: usize = 1 << 20;
+/// The value of [`MAX_DEAD`] in log entries before [`KEEPS_LETTERS_SINCE`].
+const FORMER_MAX_DEAD: usize = 16;
+/// Starting with this version of `AgentCell`, an agent keeps [`MAX_DEAD`] dead letters, even after it has ended.
+pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
+/// How long an agent that has ended keeps its dead letters.
+pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 rafted_value::messages! {
     /// The effects of an agent. An agent without effects has no outbox, which saves memory for idle agents.
@@ -38,6 +50,10 @@ rafted_value::messages! {
     /// Identifies the log entry at which an outbox started numbering its effects from 1.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
     pub(crate) struct OutboxEpoch { pub(crate) log_time: u64, pub(crate) index: u64 }
+
+    /// Identifies one of an agent's effects.
+    #[derive(Copy, Eq)]
+    pub(crate) struct EffectId { pub(crate) epoch: OutboxEpoch, pub(crate) serial: u64 }
 
     /// An effect that waits to be carried out.
     #[derive(Eq)]
@@ -56,6 +72,13 @@ rafted_value::messages! {
 /// The error when new effects would exceed [`MAX_EFFECTS`] or [`MAX_EFFECT_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OutboxFull;
+
+impl OutboxEpoch {
+    /// A lower bound of all epochs.
+    pub(crate) const FIRST: Self = Self { log_time: 0, index: 0 };
+    /// An upper bound of all epochs.
+    pub(crate) const LAST: Self = Self { log_time: u64::MAX, index: u64::MAX };
+}
 
 impl Outbox {
     /// Returns a copy of the outbox `before` with `effects` added, or `None` if there is no outbox and nothing to add.
@@ -81,7 +104,7 @@ impl Outbox {
         for kind in effects {
             if hops > MAX_HOPS {
                 let reason = format!("it is at the end of a chain of more than {MAX_HOPS} effects");
-                outbox.add_dead_letter(kind, reason);
+                outbox.add_dead_letter(context, kind, reason);
                 continue;
             }
             outbox.waiting.push(PendingEffect { serial: outbox.next_serial, hops, kind });
@@ -94,40 +117,82 @@ impl Outbox {
 
     /// Removes the effects in `done`, and turns the effects in `dead` into dead letters. Both lists identify effects by
     /// serial number. Returns the new outbox, or `None` if it is empty.
-    pub(crate) fn settled(&self, done: &[u64], dead: Vec<(u64, String)>) -> Option<Box<Self>> {
+    pub(crate) fn settled(&self, context: &Context<'_>, done: &[u64], dead: Vec<(u64, String)>) -> Option<Box<Self>> {
         let mut left = self.clone();
         for (serial, reason) in dead {
             if let Some(at) = left.waiting.iter().position(|waiting| waiting.serial == serial) {
                 let PendingEffect { kind, .. } = left.waiting.remove(at);
-                left.add_dead_letter(kind, reason);
+                left.add_dead_letter(context, kind, reason);
             }
         }
         left.waiting.retain(|waiting| !done.contains(&waiting.serial));
-        (!left.waiting.is_empty() || !left.dead.is_empty()).then(|| Box::new(left))
+        left.unless_empty()
+    }
+
+    /// Turns the dead letters into waiting effects, oldest first. Letters that find no room stay dead letters.
+    pub(crate) fn with_letters_sent(&self, context: &Context<'_>) -> Option<Box<Self>> {
+        let mut bytes: usize = self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum();
+        let fits = |letter: &&DeadLetter| {
+            bytes += letter.kind.bytes();
+            bytes <= MAX_EFFECT_BYTES
+        };
+        let count = self.dead.iter().take(MAX_EFFECTS.saturating_sub(self.waiting.len())).take_while(fits).count();
+        let mut left = self.clone();
+        let sent = left.dead.drain(..count).map(|letter| letter.kind).collect();
+        // The letters fit, so the outbox cannot be full.
+        Self::with(Some(&left), context, sent, 1).unwrap_or_else(|OutboxFull| Some(Box::new(self.clone())))
+    }
+
+    /// Drops the dead letters. Returns the new outbox, or `None` if it is empty.
+    pub(crate) fn without_letters(&self) -> Option<Box<Self>> {
+        Self { dead: Vec::new(), waiting: self.waiting.clone(), ..*self }.unless_empty()
+    }
+
+    /// Whether this effect still waits to be carried out.
+    pub(crate) fn waits(&self, effect: EffectId) -> bool {
+        self.epoch == effect.epoch && self.waiting.iter().any(|waiting| waiting.serial == effect.serial)
+    }
+
+    /// Returns the waiting effects that the earlier outbox `before` did not have.
+    pub(crate) fn added_since(&self, before: Option<&Self>) -> &[PendingEffect] {
+        let first = before.filter(|before| before.epoch == self.epoch).map_or(0, |before| before.next_serial);
+        &self.waiting[self.waiting.partition_point(|waiting| waiting.serial < first)..]
+    }
+
+    fn unless_empty(self) -> Option<Box<Self>> {
+        (!self.waiting.is_empty() || !self.dead.is_empty()).then(|| Box::new(self))
     }
 
     /// Returns the outbox for an agent that is restored from a backup. All waiting effects become dead letters, because
     /// they may already have been carried out since the backup was taken.
-    pub(crate) fn restored(mut self) -> Option<Box<Self>> {
+    pub(crate) fn restored(mut self, context: &Context<'_>) -> Option<Box<Self>> {
         for PendingEffect { kind, .. } in std::mem::take(&mut self.waiting) {
             self.add_dead_letter(
+                context,
                 kind,
                 "it waited when the agent was saved, and may have been carried out since".to_owned(),
             );
         }
-        (!self.dead.is_empty()).then(|| Box::new(self))
+        self.unless_empty()
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let dead = self.dead.iter().map(|letter| letter.kind.bytes() + letter.reason.len());
-        self.waiting.iter().map(|waiting| waiting.kind.bytes()).chain(dead).sum()
+        self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum::<usize>() + self.dead_bytes()
     }
 
-    fn add_dead_letter(&mut self, kind: EffectKind, reason: String) {
-        if self.dead.len() == MAX_DEAD {
+    fn dead_bytes(&self) -> usize {
+        self.dead.iter().map(|letter| letter.kind.bytes() + letter.reason.len()).sum()
+    }
+
+    fn add_dead_letter(&mut self, context: &Context<'_>, kind: EffectKind, reason: String) {
+        self.dead.push(DeadLetter { kind, reason });
+        let is_over_limit = |outbox: &Self| match written_version(context) >= KEEPS_LETTERS_SINCE {
+            true => outbox.dead.len() > MAX_DEAD || (outbox.dead.len() > 1 && outbox.dead_bytes() > MAX_DEAD_BYTES),
+            false => outbox.dead.len() == FORMER_MAX_DEAD + 1,
+        };
+        while is_over_limit(self) {
             self.dead.remove(0);
         }
-        self.dead.push(DeadLetter { kind, reason });
     }
 }
 
@@ -138,7 +203,7 @@ mod tests {
     use super::*;
 
     fn at(index: u64) -> Context<'static> {
-        Context::new(LogTime::from_millis(7), index, None)
+        Context::new(LogTime::from_millis(7), index, None).with_version(KEEPS_LETTERS_SINCE)
     }
 
     fn effects(count: usize) -> Vec<EffectKind> {
@@ -154,10 +219,10 @@ mod tests {
         let first = Outbox::with(None, &at(1), effects(3), 1).unwrap().unwrap();
         let more = Outbox::with(Some(&first), &at(2), effects(1), 1).unwrap().unwrap();
         assert_eq!((more.epoch.index, serials(&more)), (1, vec![1, 2, 3, 4]));
-        let less = more.settled(&[1, 3, 99], Vec::new()).unwrap();
+        let less = more.settled(&at(3), &[1, 3, 99], Vec::new()).unwrap();
         assert_eq!(serials(&less), [2, 4]);
-        assert_eq!(less.settled(&[2, 4], Vec::new()), None);
-        let dead = less.settled(&[2], vec![(4, "no".into())]).unwrap();
+        assert_eq!(less.settled(&at(3), &[2, 4], Vec::new()), None);
+        let dead = less.settled(&at(3), &[2], vec![(4, "no".into())]).unwrap();
         assert_eq!((serials(&dead), dead.dead.len()), (vec![], 1));
         let renewed = Outbox::with(Some(&dead), &at(9), effects(1), 1).unwrap().unwrap();
         assert_eq!((renewed.epoch.index, serials(&renewed), renewed.dead.len()), (9, vec![1], 1));
@@ -167,7 +232,7 @@ mod tests {
     #[test]
     fn waiting_effects_of_a_backup_become_dead_letters() {
         let saved = Outbox::with(None, &at(1), effects(3), 1).unwrap().unwrap();
-        let restored = saved.restored().unwrap();
+        let restored = saved.restored(&at(2)).unwrap();
         assert_eq!((restored.waiting.len(), restored.dead.len()), (0, 3));
         let next = Outbox::with(Some(&restored), &at(9), effects(1), 1).unwrap().unwrap();
         assert_eq!(next.epoch.index, 9, "the restored outbox gets a new epoch");
@@ -179,7 +244,27 @@ mod tests {
         assert_eq!(Outbox::with(Some(&full), &at(2), effects(1), 1), Err(OutboxFull));
         let large = vec![EffectKind::Deliver { sink: "s".into(), payload: vec![0; MAX_EFFECT_BYTES] }];
         assert_eq!(Outbox::with(None, &at(1), large, 1), Err(OutboxFull));
-        let endless = Outbox::with(None, &at(1), effects(40), MAX_HOPS + 1).unwrap().unwrap();
+        let endless = Outbox::with(None, &at(1), effects(300), MAX_HOPS + 1).unwrap().unwrap();
         assert_eq!((endless.waiting.len(), endless.dead.len()), (0, MAX_DEAD));
+    }
+
+    #[test]
+    fn dead_letters_are_limited_in_size_and_are_sent_as_far_as_there_is_room() {
+        let large = |count| vec![EffectKind::Deliver { sink: "s".into(), payload: vec![0; 300 << 10] }; count];
+        let dead = Outbox::with(None, &at(1), large(5), MAX_HOPS + 1).unwrap().unwrap();
+        assert_eq!(dead.dead.len(), 3);
+        let one_waits = Outbox::with(Some(&dead), &at(2), large(1), 1).unwrap().unwrap();
+        let sent = one_waits.with_letters_sent(&at(3)).unwrap();
+        assert_eq!((serials(&sent), sent.dead.len()), (vec![1, 2, 3], 1));
+        assert_eq!(sent.added_since(Some(&one_waits)).len(), 2);
+        assert_eq!(sent.without_letters().map(|left| (left.waiting.len(), left.dead.len())), Some((3, 0)));
+        assert_eq!(dead.without_letters(), None);
+    }
+
+    #[test]
+    fn log_entries_of_the_first_releases_keep_16_dead_letters() {
+        let former = at(1).with_version(KEEPS_LETTERS_SINCE - 1);
+        let dead = Outbox::with(None, &former, effects(40), MAX_HOPS + 1).unwrap().unwrap();
+        assert_eq!(dead.dead.iter().map(|letter| letter.kind.clone()).collect::<Vec<_>>(), effects(40)[24..]);
     }
 }

@@ -40,29 +40,31 @@
 
 use std::time::Duration;
 
-use raft_kv::{Decided, Deciding, KeyedValue, OlderForms, Outcome};
+use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForms, Outcome, written_version};
 use rafted_value::{Context, LogTime};
 
+use super::feed::{Feed, Position};
 use super::message::{
-    Activation, AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, NO_RESERVATION, Refusal,
-    Restore, SAVED_VERSION, TYPE_NAME, UserCommand,
+    Activation, AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, NO_RESERVATION, Outgoing,
+    Refusal, Restore, SAVED_VERSION, TYPE_NAME,
 };
 use super::module_registry::Registry;
-use super::outbox::OutboxEpoch;
+use super::outbox::KEEPS_LETTERS_SINCE;
 use super::results::{
     find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided, run_handled,
     unknown_module,
 };
 use super::saved_cell::SavedCell;
+use super::sender::Call;
 use super::stored_state::HandlerError;
 use super::timers::{Schedule, tick_begins};
-use super::{decision, due_timeout};
+use super::{decision, due_timeout, settling};
 use crate::config::DEFAULT_HANDLER_LIMIT;
 
 impl KeyedValue for AgentCell {
     const NAME: &'static str = TYPE_NAME;
-    /// Version 3 is the format of the first two releases of dist-agent. Version 4 made three changes: handlers normally
-    /// run only on the leader, a failed timeout is retried, and the size of states is limited.
+    /// Version 3 is the format of the first two releases of dist-agent. In version 4, handlers normally run only on
+    /// the leader, and commands name their callers. The constants `…_SINCE` list its other changes.
     const VERSION: u32 = 4;
     type Command = AgentCommand;
     type Reply = AgentReply;
@@ -115,20 +117,9 @@ impl KeyedValue for AgentCell {
         key: &str,
         command: AgentCommand,
     ) -> Outcome<Self, AgentReply> {
-        match command {
-            AgentCommand::User(command) => run_user_command(context, current, key, &command),
-            AgentCommand::Drop { incarnation } => match current {
-                Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
-                _ => Outcome::keep(AgentReply::Dropped),
-            },
-            AgentCommand::Settle { epoch, done, dead } => settle(current, epoch, &done, dead),
-            AgentCommand::Restore(saved) => restore(current, &saved),
-            AgentCommand::Decided { decision, command } => run_decided(context, current, key, &command, *decision),
-            AgentCommand::DecidedTimeout(decided) => match current {
-                Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
-                None => refuse(Refusal::TooLate),
-            },
-        }
+        let outcome = run(context, current, key, command);
+        report_new_effects(context, current, key, &outcome.next);
+        outcome
     }
 
     fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
@@ -144,11 +135,17 @@ impl KeyedValue for AgentCell {
                     Err(error) => AgentAnswer::Failed(error.to_string()),
                 };
             }
-            AgentQuery::CheckExists { incarnation } if incarnation != self.activation.incarnation => {
+            AgentQuery::CheckExists { incarnation } | AgentQuery::Told { incarnation, .. }
+                if incarnation != self.activation.incarnation =>
+            {
                 return AgentAnswer::NotFound { newer: self.activation.incarnation > incarnation };
             }
             AgentQuery::CheckExists { .. } if self.state.is_none() => return AgentAnswer::NotFound { newer: false },
             AgentQuery::CheckExists { .. } => return AgentAnswer::Answer(Vec::new()),
+            AgentQuery::Told { after, .. } => {
+                let told = self.feed().map(|feed| Box::new(feed.after(Position { epoch: after.0, number: after.1 })));
+                return told.map_or(AgentAnswer::NotFound { newer: false }, AgentAnswer::Told);
+            }
             AgentQuery::Effects => {
                 return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
             }
@@ -187,7 +184,7 @@ impl KeyedValue for AgentCell {
 
     fn size(&self) -> u64 {
         let state = self.state.as_ref().map_or(0, Vec::len);
-        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes())) as u64
+        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + self.feed().map_or(0, Feed::bytes)) as u64
     }
 
     fn has_work(&self) -> bool {
@@ -204,11 +201,62 @@ impl KeyedValue for AgentCell {
 
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
         let moment = current.moment(context);
-        match current.schedule {
-            Schedule::Deactivate { due, .. } if due <= moment.tick() => current.end_agent(current.outbox.clone(), ()),
+        let outcome = match current.schedule {
+            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => Outcome::remove(()),
+            Schedule::Deactivate { due, .. } if due <= moment.tick() => {
+                current.end_agent(context, Outgoing::of(current), ())
+            }
             Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
             _ => Outcome::keep(()),
+        };
+        report_new_effects(context, Some(current), key, &outcome.next);
+        outcome
+    }
+}
+
+fn run(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    key: &str,
+    command: AgentCommand,
+) -> Outcome<AgentCell, AgentReply> {
+    match command {
+        AgentCommand::Decided { mut decision, command } => match decision.answers.take() {
+            None => run_decided(context, current, key, &command, *decision),
+            Some(effect) => settling::answer(context, current, (*effect, command.incarnation), |settled| {
+                run_decided(context, settled, key, &command, *decision)
+            }),
+        },
+        AgentCommand::DecidedTimeout(decided) => match current {
+            Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
+            None => refuse(Refusal::TooLate),
+        },
+        AgentCommand::Drop { incarnation } => match current {
+            Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
+            _ => Outcome::keep(AgentReply::Dropped),
+        },
+        AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
+        AgentCommand::Claim(request) => settling::claim(context, current, *request),
+        AgentCommand::DeadLetters { incarnation, send } => settling::dead_letters(context, current, incarnation, send),
+        AgentCommand::Restore(saved) => restore(context, current, &saved),
+        AgentCommand::User(_) | AgentCommand::FromProgram(_) | AgentCommand::From { .. } => {
+            let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
+            let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call);
+            match call.answers {
+                None => run(current),
+                Some(effect) => settling::answer(context, current, (effect, call.command.incarnation), run),
+            }
         }
+    }
+}
+
+/// Reports the targets of the agent's new effects to the task that carries effects out.
+fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &str, next: &Next<AgentCell>) {
+    if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next
+        && let Some(registry) = context.environment::<Registry>()
+    {
+        let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
+        registry.new_effects.report(key, added.iter().map(|effect| effect.kind.target()));
     }
 }
 
@@ -216,7 +264,7 @@ fn run_user_command(
     context: &Context<'_>,
     current: Option<&AgentCell>,
     key: &str,
-    command: &UserCommand,
+    Call { caller, command, .. }: &Call,
 ) -> Outcome<AgentCell, AgentReply> {
     if let Some(refusal) = find_refusal(context, current, command) {
         return refuse(refusal);
@@ -227,7 +275,8 @@ fn run_user_command(
     };
     let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
     let moment = moment(context, Duration::from_millis(command.tick_millis));
-    let outcome = module.command(moment, &id, known.and_then(AgentCell::stored), (command.version, &command.command));
+    let outcome =
+        module.command(moment, &id, known.and_then(AgentCell::stored), (command.version, &command.command), caller);
     report_on_replica(context, &id, &outcome);
     match &outcome {
         // Let the command fail without stopping the replica. The command has this program's module version, so all
@@ -246,7 +295,7 @@ fn run_user_command(
     run_handled(context, known, key, command, outcome, 0)
 }
 
-fn restore(current: Option<&AgentCell>, saved: &Restore) -> Outcome<AgentCell, AgentReply> {
+fn restore(context: &Context<'_>, current: Option<&AgentCell>, saved: &Restore) -> Outcome<AgentCell, AgentReply> {
     let incarnation = saved.incarnation;
     if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
         return refuse(Refusal::OldIncarnation);
@@ -258,28 +307,14 @@ fn restore(current: Option<&AgentCell>, saved: &Restore) -> Outcome<AgentCell, A
     let activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
     match AgentCell::from_saved(&saved.cell) {
         Ok(cell) => {
-            let outbox = cell.outbox.and_then(|outbox| outbox.restored());
-            Outcome::set(AgentCell { activation, outbox, ..cell }, AgentReply::Restored { is_written: true })
+            let outbox = cell.outbox.and_then(|outbox| outbox.restored(context));
+            let (cell, reply) = (AgentCell { activation, outbox, ..cell }, AgentReply::Restored { is_written: true });
+            match written_version(context) >= KEEPS_LETTERS_SINCE {
+                true => settling::store(context, cell, reply),
+                false => Outcome::set(cell, reply),
+            }
         }
         Err(error) => refuse(Refusal::Malformed(error.to_string())),
-    }
-}
-
-fn settle(
-    current: Option<&AgentCell>,
-    epoch: OutboxEpoch,
-    done: &[u64],
-    dead: Vec<(u64, String)>,
-) -> Outcome<AgentCell, AgentReply> {
-    let outbox = current.and_then(|cell| Some((cell, cell.outbox.as_deref()?)));
-    let Some((cell, before)) = outbox.filter(|(_, outbox)| outbox.epoch == epoch) else {
-        return Outcome::keep(AgentReply::Settled { all: true });
-    };
-    let outbox = before.settled(done, dead);
-    let reply = AgentReply::Settled { all: outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty()) };
-    match cell.state {
-        Some(_) => Outcome::set(AgentCell { outbox, ..cell.clone() }, reply),
-        None => cell.end_agent(outbox, reply),
     }
 }
 

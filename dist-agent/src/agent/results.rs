@@ -10,9 +10,10 @@ use std::time::Duration;
 use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
+use super::feed::Feed;
 use super::message::{
-    Activation, AgentCell, AgentReply, Decision, MAX_STATE_BYTES, REFUSES_SINCE, RETRIES_TIMEOUTS_SINCE, Refusal,
-    StateName, UserCommand,
+    Activation, AgentCell, AgentReply, Decision, Extras, MAX_STATE_BYTES, Outgoing, REFUSES_SINCE,
+    RETRIES_TIMEOUTS_SINCE, Refusal, StateName, TELLS_SINCE, UserCommand,
 };
 use super::module_registry::{HandlerOutcome, Module, Registry};
 use super::outbox::{Outbox, OutboxFull};
@@ -130,13 +131,13 @@ pub(crate) fn run_handled(
         return Outcome::keep(AgentReply::Failed(reason));
     }
     let hops = command.origin.map_or(0, |origin| origin.hops).saturating_add(1);
-    let Ok(outbox) = put_into_outbox(context, known, &mut handled, hops) else {
+    let Ok(outgoing) = take_outgoing(context, known, &mut handled, hops) else {
         return refuse(Refusal::TooManyEffects);
     };
     let moment = moment(context, Duration::from_millis(command.tick_millis));
     match known {
-        Some(cell) => change(cell, handled, outbox, command, moment, name),
-        None => activate(handled, outbox, command, moment, name),
+        Some(cell) => change(context, cell, (handled, outgoing), command, moment, name),
+        None => activate(context, (handled, outgoing), command, moment, name),
     }
 }
 
@@ -155,80 +156,84 @@ pub(crate) fn too_large(
     })
 }
 
-/// Moves the handler's effects into a copy of the agent's outbox, and returns that copy. If there are new effects,
-/// wakes the task that delivers them.
-pub(crate) fn put_into_outbox(
+/// Moves the handler's effects and messages into copies of the agent's outbox and feed, and returns these copies.
+pub(crate) fn take_outgoing(
     context: &Context<'_>,
     cell: Option<&AgentCell>,
     handled: &mut HandlerOutcome,
     hops: u8,
-) -> Result<Option<Box<Outbox>>, OutboxFull> {
+) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
-    if !effects.is_empty()
-        && let Some(registry) = context.environment::<Registry>()
-    {
-        registry.has_effects.notify_one();
-    }
-    Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)
+    let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
+    // Older formats cannot store messages. No listener misses them, because listening needs the newer formats, too.
+    let Some(told) = handled.told.take().filter(|_| written_version(context) >= TELLS_SINCE) else {
+        return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
+    };
+    let feed = match cell.and_then(AgentCell::feed) {
+        Some(feed) => feed.with(context, &told),
+        None => Feed::new(context).with(context, &told),
+    };
+    Ok(Outgoing { outbox, extras: Extras::new(Some(feed), cell.map_or(&[][..], AgentCell::claims).to_vec()) })
 }
 
-pub(crate) fn change(
+fn change(
+    context: &Context<'_>,
     cell: &AgentCell,
-    handled: HandlerOutcome,
-    outbox: Option<Box<Outbox>>,
+    (handled, outgoing): (HandlerOutcome, Outgoing),
     command: &UserCommand,
     moment: Moment,
     name: u64,
 ) -> Outcome<AgentCell, AgentReply> {
     let reply = AgentReply::Ran { reply: handled.reply, activated: false };
     let tick_millis = command.tick_millis;
-    let counted = cell.schedule.rescaled(cell.tick_interval(), Duration::from_millis(tick_millis));
+    // The timer of an ended agent only deletes its cell. If the agent is created again, it must not inherit that timer.
+    let before = if cell.state.is_some() { cell.schedule } else { Schedule::Idle };
+    let counted = before.rescaled(cell.tick_interval(), Duration::from_millis(tick_millis));
     let schedule = counted.after_command(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
         StateChange::Refuse => return Outcome::keep(reply),
-        StateChange::Keep if schedule == cell.schedule && outbox == cell.outbox => return Outcome::keep(reply),
-        StateChange::Keep if cell.state.is_none() => return cell.end_agent(outbox, reply),
+        StateChange::Keep if schedule == before && outgoing.is_of(cell) => return Outcome::keep(reply),
+        StateChange::Keep if cell.state.is_none() => return cell.end_agent(context, outgoing, reply),
         StateChange::Keep => (cell.version, cell.state.clone(), cell.name, cell.form),
         StateChange::Set(state) => (handled.version, Some(state), name, handled.form),
-        StateChange::Remove => return cell.end_agent(outbox, reply),
+        StateChange::Remove => return cell.end_agent(context, outgoing, reply),
     };
-    let activation = cell.activation;
-    Outcome::set(AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form }, reply)
+    let (activation, Outgoing { outbox, extras }) = (cell.activation, outgoing);
+    Outcome::set(AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras }, reply)
 }
 
-pub(crate) fn activate(
-    handled: HandlerOutcome,
-    outbox: Option<Box<Outbox>>,
+fn activate(
+    context: &Context<'_>,
+    (handled, outgoing): (HandlerOutcome, Outgoing),
     command: &UserCommand,
     moment: Moment,
     name: u64,
 ) -> Outcome<AgentCell, AgentReply> {
-    let state = match handled.next {
-        StateChange::Set(state) => Some(state),
-        StateChange::Keep | StateChange::Remove | StateChange::Refuse => None,
+    let (state, schedule) = match handled.next {
+        StateChange::Set(state) => (Some(state), Some(Schedule::Idle.after_command(handled.on_tick, moment.tick()))),
+        StateChange::Keep | StateChange::Remove | StateChange::Refuse => {
+            (None, outgoing.schedule_after_end(context, moment))
+        }
     };
-    if state.is_none() && outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty()) {
+    let Some(schedule) = schedule else {
         return Outcome::keep(AgentReply::Ran { reply: handled.reply, activated: false });
-    }
-    // An agent without a state is still stored until its effects are delivered, so it needs a slot in its quota, too.
+    };
+    // An agent without a state is still stored for its effects and messages, so it needs a slot in its quota, too.
     let Some(grant) = &command.grant else { return refuse(Refusal::NeedsSlot) };
     let log_time = moment.log_time().as_millis();
     if log_time > grant.use_by {
         return refuse(Refusal::SlotExpired { log_time });
     }
-    let schedule = match state {
-        Some(_) => Schedule::Idle.after_command(handled.on_tick, moment.tick()),
-        None => Schedule::Idle,
-    };
     let cell = AgentCell {
         activation: Activation { incarnation: command.incarnation, reservation: grant.reservation },
         version: handled.version,
         tick_millis: command.tick_millis,
         schedule,
         state,
-        outbox,
+        outbox: outgoing.outbox,
         name,
         form: handled.form,
+        extras: outgoing.extras,
     };
     Outcome::set(cell, AgentReply::Ran { reply: handled.reply, activated: true })
 }

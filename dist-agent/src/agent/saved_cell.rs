@@ -4,12 +4,12 @@
 use raft_kv::OlderForm;
 use rafted_value::{WireError, decode, encode_to_vec};
 
-use super::message::{Activation, AgentCell, AgentCommand};
+use super::message::{Activation, AgentCell, AgentCommand, Sender};
 use super::outbox::Outbox;
 use super::timers::Schedule;
 
 rafted_value::messages! {
-    /// An [`AgentCell`] without the fields `name` and `form`.
+    /// An [`AgentCell`] without the fields `name`, `form` and `extras`.
     pub(crate) struct SavedCell {
         activation: Activation,
         version: u32,
@@ -34,7 +34,7 @@ impl AgentCell {
 
 impl From<AgentCell> for SavedCell {
     fn from(cell: AgentCell) -> Self {
-        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name: _, form: _ } = cell;
+        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name: _, form: _, extras: _ } = cell;
         Self { activation, version, tick_millis, schedule, state, outbox }
     }
 }
@@ -45,7 +45,7 @@ impl OlderForm<AgentCell> for SavedCell {
 
     fn upgrade(self) -> AgentCell {
         let Self { activation, version, tick_millis, schedule, state, outbox } = self;
-        AgentCell { activation, version, tick_millis, schedule, state, outbox, name: 0, form: 0 }
+        AgentCell { activation, version, tick_millis, schedule, state, outbox, name: 0, form: 0, extras: None }
     }
 
     fn downgrade(value: &AgentCell) -> Option<Self> {
@@ -56,9 +56,14 @@ impl OlderForm<AgentCell> for SavedCell {
         command
     }
 
-    /// Returns `None` for `Decided` and `DecidedTimeout`, because the first two releases do not know these commands.
+    /// Removes the caller from a command. Returns `None` for commands that the first two releases do not know.
     fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
-        let is_decided = matches!(command, AgentCommand::Decided { .. } | AgentCommand::DecidedTimeout(_));
-        (!is_decided).then(|| command.clone())
+        use AgentCommand::*;
+        match command {
+            User(_) | Drop { .. } | Settle { .. } | Restore(_) => Some(command.clone()),
+            From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
+            FromProgram(command) | From { command, .. } => Some(User(command.clone())),
+            Decided { .. } | DecidedTimeout(_) | Claim(_) | DeadLetters { .. } => None,
+        }
     }
 }

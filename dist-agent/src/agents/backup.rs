@@ -180,8 +180,17 @@ mod tests {
         let incarnation = inner.quotas.incarnation("default", timeout).await.unwrap();
         let activation = Activation { incarnation, reservation: 1 };
         let (schedule, state) = (Schedule::Timeout { due: 1 }, Some(vec![1, 2, 3]));
-        let cell =
-            AgentCell { activation, version: 1, tick_millis: 1_000, schedule, state, outbox: None, name: 0, form: 0 };
+        let cell = AgentCell {
+            activation,
+            version: 1,
+            tick_millis: 1_000,
+            schedule,
+            state,
+            outbox: None,
+            name: 0,
+            form: 0,
+            extras: None,
+        };
         let cell = cell.to_saved().unwrap();
         let key = "default/note/old";
         let restore = AgentCommand::Restore(Restore { incarnation, cell, replace: false });

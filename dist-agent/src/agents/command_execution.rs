@@ -15,9 +15,12 @@ use crate::agent::message::{
     AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, Refusal, UserCommand,
 };
 use crate::agent::module_registry::Module;
+use crate::agent::outbox::EffectId;
 use crate::agent::results::unreadable;
+use crate::agent::sender::Call;
 use crate::agents::node_versions::{ClusterModules, UPGRADE_HOLD};
 use crate::agents::request_counts::RequestKind;
+use crate::caller::Caller;
 use crate::error::{ASK_ANOTHER_NODE, AgentError, IdempotencyKey, UPGRADE_FIRST};
 use crate::id::AgentId;
 use crate::quotas::client::SlotAnswer;
@@ -48,7 +51,10 @@ pub(super) struct CommandExecution<'a> {
     /// The length of a tick, which is the unit of agents' timers.
     tick_millis: u64,
     key: Option<IdempotencyKey>,
+    caller: Caller,
     effect: Option<EffectName>,
+    /// If the command is a sink's answer, the effect that it answers.
+    answers: Option<EffectId>,
     began: Instant,
     timeout: Duration,
     deadline: Instant,
@@ -106,7 +112,9 @@ impl<'a> CommandExecution<'a> {
             version: module.version(),
             tick_millis: 0,
             key,
+            caller: Caller::Program,
             effect: None,
+            answers: None,
             began,
             timeout,
             deadline,
@@ -116,23 +124,34 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    /// Like [`Self::new`], but for a command that another agent sent as an effect. `version` is the module version in
-    /// which `command` is encoded.
-    pub(super) fn of_effect(
-        agents: &'a Inner,
-        target: (&'a AgentId, &'a dyn Module),
-        (version, command): (u32, Vec<u8>),
-        name: EffectName,
-        timeout: Duration,
-    ) -> Self {
-        let fingerprint = fingerprint(&command);
-        Self { version, fingerprint, effect: Some(name), ..Self::new(agents, target, command, None, timeout) }
+    /// Sets the caller. The default is [`Caller::Program`].
+    pub(super) fn sent_by(mut self, caller: Caller) -> Self {
+        self.caller = caller;
+        self
+    }
+
+    /// Marks the command as an effect of the agent `sender`. `version` is the module version in which the command is
+    /// encoded.
+    pub(super) fn into_effect(self, sender: &AgentId, version: u32, name: EffectName) -> Self {
+        let (fingerprint, caller) = (fingerprint(&self.command), Caller::Agent(sender.clone()));
+        Self { version, fingerprint, caller, effect: Some(name), ..self }
+    }
+
+    /// Marks the command as a sink's answer to one of the agent's effects. The command runs only if that effect still
+    /// waits. Otherwise, it succeeds without running.
+    pub(super) fn into_answer(self, sink: &str, version: u32, effect: EffectId) -> Self {
+        Self { version, caller: Caller::Sink(sink.to_owned()), answers: Some(effect), ..self }
+    }
+
+    /// Whether an effect has caused this command, so that no caller waits for its reply.
+    fn is_from_effect(&self) -> bool {
+        self.effect.is_some() || self.answers.is_some()
     }
 
     pub(super) async fn run(self) -> Result<Vec<u8>, AgentError> {
         let span = debug_span!("command of an agent", agent = %self.id);
         let (agents, module, began) = (self.agents, self.id.module(), self.began);
-        let kind = if self.effect.is_some() { RequestKind::Effect } else { RequestKind::Command };
+        let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
         // Pin the future before `instrument` wraps it. Otherwise the wrapper would copy this large future.
         let reply = pin!(self.execute()).instrument(span).await;
         agents.counts.count(module, kind, began.elapsed(), &reply);
@@ -204,7 +223,7 @@ impl<'a> CommandExecution<'a> {
         let Err(full) = nodes.published().check_room() else { return Ok(()) };
         // An effect (a command from another agent) always runs. If its retries were refused for a day, the target agent
         // would forget that the effect has already run, and could run it twice.
-        if self.effect.is_some() || self.module.runs_when_full(&self.command) {
+        if self.is_from_effect() || self.module.runs_when_full(&self.command) {
             return Ok(());
         }
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.
@@ -269,22 +288,23 @@ impl<'a> CommandExecution<'a> {
                 let reason = unreadable(self.id, &reason);
                 // Return a retryable error for an effect, so that the effect is retried until the nodes run a program
                 // that can read the state.
-                let waits = self.effect.is_some();
+                let waits = self.is_from_effect();
                 Err(if waits { AgentError::NotHappened { reason } } else { AgentError::AgentFailed { reason } })
             }
         }
     }
 
     async fn send(&self, incarnation: u64, range: HashRange, slot: Option<Slot>) -> Result<Attempt, AgentError> {
-        let is_final = self.key.as_ref().is_some_and(|key| key.keeps_refusals);
-        let command = AgentCommand::User(UserCommand {
+        let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
+        let command = UserCommand {
             incarnation,
             version: self.version,
             tick_millis: self.tick_millis,
             grant: slot.as_ref().map(|slot| *slot.grant()),
             origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
             command: self.command.clone(),
-        });
+        };
+        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
         let turn = match self.agents.queues.turn(range.lower(), self.id.quota(), self.deadline).await {
             Ok(turn) => turn,
             Err(error) => {
@@ -339,6 +359,7 @@ impl<'a> CommandExecution<'a> {
             }
             AgentReply::Refused(Refusal::SlotExpired { log_time }) => Ok(Attempt::NeedsSlot { log_time }),
             AgentReply::Refused(Refusal::OldIncarnation) => Ok(Attempt::QuotaChanged),
+            AgentReply::Refused(Refusal::TooLate) if self.answers.is_some() => Ok(Attempt::Replied(Vec::new())),
             AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id)),
             reply => {
                 if let AgentReply::Ran { activated, .. } = reply {

@@ -1,13 +1,8 @@
-//! Carries out the effects of agents in the shards that this node leads. An *effect* is a handler's request to send a
-//! command to another agent, or data to an external system. Effects wait in the *outbox* of the sending agent.
+//! The task that carries out the effects of agents in the shards that this node leads. An *effect* is a handler's
+//! request to send a command to another agent, or data to a sink. Effects wait in the *outbox* of the sending agent.
 //!
-//! ```text
-//!   an agent has effects --> read its outbox linearizably --> send each waiting effect, in order per target
-//!                                                                              |
-//!        the target runs the effect once: it deduplicates by sender, outbox epoch and serial number
-//!                                                                              v
-//!   target forgets the sender <-- (some seconds later) <-- the agent records which effects are done
-//! ```
+//! This task finds the waiting effects. `effect_schedule.rs` decides which of them go next, and `effect_turn.rs`
+//! carries them out.
 //!
 //! A target agent deduplicates effects by idempotency key, in the same way as it deduplicates HTTP requests. A key
 //! consists of a client name and a serial number. The outbox assigns the serial numbers, and its *epoch* is the log
@@ -19,291 +14,239 @@
 //! after it was read from the outbox. The target keeps its record for [`FORGET_AFTER`], which is longer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use raft_kv::{BeingRead, Kv, KvError, LedShard, PROGRAM, fingerprint, run_blocking};
+use raft_kv::{BeingRead, Kv, LedShard, run_blocking};
 use rafted_value::LogTime;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::Inner;
-use super::command_execution::{CommandExecution, EffectName};
-use super::retry_schedule::RetrySchedule;
-use crate::agent::effect::{Delivery, EffectKind, NotDelivered};
-use crate::agent::message::{AGENTS_KEYSPACE, AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin};
-use crate::agent::outbox::{Outbox, OutboxEpoch, PendingEffect};
-use crate::error::AgentError;
-use crate::id::AgentId;
+use super::effect_schedule::{EffectSchedule, LaneId, TurnEnd};
+use super::effect_turn::{EFFECT_LIFETIME, TurnReport, client_name, run_turns};
+use super::{Agents, Inner};
+use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
+use crate::agent::outbox::OutboxEpoch;
+use crate::config::AgentsConfig;
 
-/// The maximum number of agents whose effects are carried out at the same time.
-const MAX_AGENTS_AT_ONCE: usize = 256;
-/// How often a node searches its shards for waiting effects. A new effect normally wakes the delivery task at once. The
-/// periodic search finds the effects for which that did not happen, for instance after an election or a failure. A
-/// search that takes longer than this interval is cancelled.
+/// How often a node searches its shards for waiting effects. A new effect is normally reported immediately. The search
+/// finds the effects for which that did not happen, for instance after an election.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
-/// time*, a shard's own clock, which advances only with the shard's log entries.
-const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
+/// If a search finds many effects, the next search is delayed by this time for each of them. So searching takes a small
+/// share of the CPU even while a sink is down for long.
+const SEARCH_DELAY_PER_LANE: Duration = Duration::from_micros(20);
+/// The number of search results that are added to the schedule before other tasks may run.
+const LANES_PER_STEP: usize = 1_024;
 /// How long a target keeps its record of a sender, counted from when the sender's last effect was done. This duration
 /// exceeds [`EFFECT_LIFETIME`] by more than the expected clock skew.
 const FORGET_AFTER: Duration = EFFECT_LIFETIME.saturating_mul(2);
-/// The maximum length of `to_forget`, the queue of records that targets will be asked to delete. If the queue is full,
-/// further records are not queued. Such a record expires by itself once its sender has sent no effects for a day.
+/// The maximum number of records in each of the two lists of [`TargetRecords`]. Further records are not listed. Such a
+/// record expires automatically once its sender has sent no effects for a day.
 const MAX_TO_FORGET: usize = 65_536;
-/// How far a shard's log time may fall behind the current time. Beyond this lag, the leader proposes a *tick*, a log
-/// entry that advances the log time.
-const MAX_LAG: Duration = Duration::from_secs(2);
-/// The timeout for one attempt to carry out an effect.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of targets that are asked to forget a sender at the same time.
+const MAX_FORGETTING: usize = 256;
+
+/// Lanes with waiting effects, each with the Raft group of its agent's shard.
+type Found = Vec<(LaneId, Arc<str>)>;
 
 /// Finds agents that have effects, and carries out their effects.
 pub(super) struct EffectSender {
     agents: Weak<Inner>,
     kv: Kv,
-    being_read: BeingRead,
-    running: JoinSet<(String, Round)>,
-    schedule: RetrySchedule,
-    /// The deduplication records that targets keep, grouped by sending agent. Covers only senders that still have
-    /// effects.
-    known: BTreeMap<String, Vec<KnownSender>>,
-    to_forget: VecDeque<(Instant, KnownSender)>,
+    config: Arc<AgentsConfig>,
+    schedule: EffectSchedule,
+    turns: JoinSet<()>,
+    records: TargetRecords,
+    forgetting: JoinSet<()>,
 }
 
-/// Identifies the deduplication record that the agent `target` keeps for the sender `client`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct KnownSender {
-    target: String,
+/// The deduplication records that targets keep of this node's senders.
+#[derive(Default)]
+struct TargetRecords {
+    /// The records that may still be needed, by sender, epoch and target. The value is the last log time at which the
+    /// target accepts an effect from the sender.
+    needed: BTreeMap<(Arc<str>, OutboxEpoch, Arc<str>), u64>,
+    /// The records of epochs that are over, in the order in which the targets may delete them.
+    to_forget: VecDeque<Forget>,
+}
+
+struct Forget {
+    due: Instant,
+    target: Arc<str>,
     client: String,
-    /// The last log time at which the target accepts an effect from the sender.
     use_by: u64,
 }
 
-/// The result of one attempt to carry out an agent's effects.
-#[derive(Debug, Default)]
-struct Round {
-    /// Whether effects are left.
-    has_effects_left: bool,
-    /// Why the last failed effect could not be carried out. Empty if no effect failed.
-    reason: String,
-    /// The deduplication records that this attempt may have created at the targets.
-    known: Vec<KnownSender>,
-}
-
 impl EffectSender {
-    pub(super) fn new(agents: Weak<Inner>, kv: Kv) -> Self {
-        let (being_read, running, schedule) = (BeingRead::default(), JoinSet::new(), RetrySchedule::default());
-        Self { agents, kv, being_read, running, schedule, known: BTreeMap::new(), to_forget: VecDeque::new() }
+    pub(super) fn new(agents: Weak<Inner>, kv: Kv, config: AgentsConfig) -> Self {
+        let (schedule, config) = (EffectSchedule::new(config.clone()), Arc::new(config));
+        let (turns, forgetting) = (JoinSet::new(), JoinSet::new());
+        Self { agents, kv, config, schedule, turns, records: TargetRecords::default(), forgetting }
     }
 
     /// Runs until this future is dropped, or until all `Agents` handles are dropped.
     pub(super) async fn run(mut self) {
-        let Some(has_effects) = self.agents.upgrade().map(|agents| agents.registry.has_effects.clone()) else {
-            return;
-        };
+        let Some(new_effects) = self.agents.upgrade().map(|agents| agents.registry.new_effects.clone()) else { return };
+        // This channel needs no limit, because each running turn sends only one report.
+        let (report, mut reports) = mpsc::unbounded_channel();
+        let (results, mut searched) = mpsc::channel(1);
+        let mut searching = std::pin::pin!(search_forever(self.kv.clone(), results));
+        let mut next_summary = Instant::now();
         loop {
-            let now = Instant::now();
-            // Set no timer for an entry of `to_forget` that is already due. Such an entry is only waiting for room in
-            // `running`. This loop wakes up anyway when a running task finishes.
-            let to_forget = self.to_forget.front().map(|(at, _)| *at).filter(|at| *at > now);
-            let next = self.schedule.next_due(now.into_std()).map(Instant::from_std).into_iter().chain(to_forget).min();
-            let next_search = now + SEARCH_INTERVAL;
+            let next_turn = self.schedule.next_due(Instant::now().into_std()).map(Instant::from_std);
             tokio::select! {
-                () = has_effects.notified() => {}
-                Some(ended) = self.running.join_next() => self.ended(ended),
-                () = sleep_until(next.map_or(next_search, |next| next.min(next_search))) => {}
+                new = new_effects.take() => self.add_new(new),
+                Some(first) = reports.recv() => {
+                    std::iter::successors(Some(first), |_| reports.try_recv().ok()).for_each(|turn| self.ended(turn));
+                }
+                Some(found) = searched.recv() => self.add(found),
+                () = &mut searching => {}
+                Some(ended) = self.turns.join_next() => {
+                    // The lanes of a task that has panicked would never get another turn. So start again from scratch:
+                    // the supervisor restarts this task.
+                    if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
+                        std::panic::resume_unwind(panic);
+                    }
+                }
+                Some(_) = self.forgetting.join_next() => {}
+                () = sleep_until(next_turn.map_or(next_summary, |next| next.min(next_summary))) => {}
             }
-            let Some(agents) = self.agents.upgrade() else { return };
-            *agents.stuck.lock() = self.schedule.stuck(Instant::now().into_std());
-            self.forget(&agents);
-            self.begin().await;
+            let Some(inner) = self.agents.upgrade() else { return };
+            if next_summary <= Instant::now() {
+                *inner.stuck.lock() = self.schedule.stuck(Instant::now().into_std());
+                next_summary = Instant::now() + SEARCH_INTERVAL;
+            }
+            self.forget(&inner);
+            self.begin(&Agents { inner }, &report);
         }
     }
 
-    async fn begin(&mut self) {
+    /// Adds the reported effects. All replicas report effects, so skip those in shards that this node does not lead.
+    fn add_new(&mut self, new: Vec<(String, String)>) {
         let led = self.kv.led_shards::<AgentCell>(AGENTS_KEYSPACE);
-        // The search returns at most `limit` agents, including agents that are already in `schedule`. Add the size of
-        // `schedule` to the limit, so that those agents do not crowd out new ones.
-        let limit = MAX_AGENTS_AT_ONCE + self.schedule.len();
-        let (shards, being_read) = (led.clone(), self.being_read.clone());
-        let find = move || {
-            let with_work = |shard: LedShard<AgentCell>| {
-                let keys = being_read.read(shard.group(), || shard.with_work(limit)).unwrap_or_default();
-                keys.into_iter().map(move |key| (key, shard.clone()))
-            };
-            shards.into_iter().flat_map(with_work).collect::<BTreeMap<_, _>>()
+        let of_led_shard = |(agent, target): &(String, String)| {
+            let group = self.kv.shard_of(AGENTS_KEYSPACE, agent)?;
+            led.iter().any(|shard| shard.group() == &*group).then(|| (LaneId::new(agent, target), group))
         };
-        // Limit the time of the search, because a shard cannot be read while it runs a slow command. The next search
-        // skips the blocked shard, and finds the agents in the other shards.
-        let found = timeout(SEARCH_INTERVAL, run_blocking(find)).await.unwrap_or_default();
+        self.add(new.iter().filter_map(of_led_shard).collect());
+    }
+
+    fn add(&mut self, found: Found) {
         let now = Instant::now().into_std();
-        found.keys().for_each(|key| self.schedule.insert(key, now));
-        for key in self.schedule.begin(MAX_AGENTS_AT_ONCE.saturating_sub(self.running.len()), now) {
-            // Look up the agent's shard if the search did not return the agent. That can happen when the search finds
-            // so many new agents that it reaches its limit on results.
-            let group = || self.kv.shard_of(AGENTS_KEYSPACE, &key);
-            let shard_of = || group().and_then(|group| led.iter().find(|shard| shard.group() == &*group));
-            let Some(shard) = found.get(&key).or_else(shard_of).cloned() else {
-                self.schedule.forget(&key);
+        found.into_iter().for_each(|(lane, group)| self.schedule.insert(lane, &group, now));
+    }
+
+    /// Begins the turns that are due. The turns of one agent share a task, so that they read its outbox only once.
+    fn begin(&mut self, agents: &Agents, report: &mpsc::UnboundedSender<TurnReport>) {
+        let mut by_agent = BTreeMap::<_, Vec<LaneId>>::new();
+        for (lane, group) in self.schedule.begin(Instant::now().into_std()) {
+            by_agent.entry((lane.agent.clone(), group)).or_default().push(lane);
+        }
+        if by_agent.is_empty() {
+            return;
+        }
+        let led = self.kv.led_shards::<AgentCell>(AGENTS_KEYSPACE);
+        for ((_, group), lanes) in by_agent {
+            let Some(shard) = led.iter().find(|shard| shard.group() == &*group) else {
+                // The receiver exists as long as this task runs.
+                lanes.into_iter().for_each(|lane| drop(report.send(TurnReport::new(lane, TurnEnd::Finished))));
                 continue;
             };
-            let agents = self.agents.clone();
-            self.running.spawn(async move {
-                let round = match agents.upgrade() {
-                    Some(agents) => carry_out(&agents, &shard, &key).await,
-                    None => Round::default(),
-                };
-                (key, round)
-            });
-        }
-        self.known.retain(|key, _| self.schedule.contains(key));
-    }
-
-    fn ended(&mut self, ended: Result<(String, Round), tokio::task::JoinError>) {
-        let now = Instant::now();
-        let Ok((key, round)) = ended else { return self.schedule.end_all(now.into_std()) };
-        if round.has_effects_left {
-            self.schedule.retry_later(&key, round.reason, now.into_std());
-        } else {
-            self.schedule.forget(&key);
-        }
-        let known = self.known.remove(&key).unwrap_or_default().into_iter().chain(round.known);
-        let room = MAX_TO_FORGET.saturating_sub(self.to_forget.len());
-        let known: Vec<KnownSender> = known.take(room).collect();
-        if round.has_effects_left {
-            // Keep only the newest record for each pair of target and client name.
-            let latest: BTreeMap<(String, String), KnownSender> =
-                known.into_iter().map(|known| ((known.target.clone(), known.client.clone()), known)).collect();
-            self.known.insert(key, latest.into_values().collect());
-        } else {
-            self.to_forget.extend(known.into_iter().map(|known| (now + FORGET_AFTER, known)));
+            self.turns.spawn(run_turns(agents.clone(), self.config.clone(), shard.clone(), lanes, report.clone()));
         }
     }
 
-    /// Asks the targets to forget each sender in `to_forget` whose [`FORGET_AFTER`] delay has passed.
+    fn ended(&mut self, TurnReport { lane, end, record, over_before }: TurnReport) {
+        let (now, agent) = (Instant::now(), lane.agent.clone());
+        if let Some((epoch, use_by)) = record.filter(|_| self.records.needed.len() < MAX_TO_FORGET) {
+            self.records.needed.insert((agent.clone(), epoch, lane.target.clone()), use_by);
+        }
+        self.schedule.end(lane, end, now.into_std());
+        for ((_, epoch, target), use_by) in self.records.take(&agent, over_before) {
+            if self.records.to_forget.len() < MAX_TO_FORGET {
+                let client = client_name(&agent, epoch);
+                self.records.to_forget.push_back(Forget { due: now + FORGET_AFTER, target, client, use_by });
+            }
+        }
+        // If another node now leads the agent's shard, that node may still need the remaining records. They expire.
+        if !self.schedule.has_agent(&agent) {
+            self.records.take(&agent, OutboxEpoch::LAST);
+        }
+    }
+
+    /// Asks the targets to delete the records that are due.
     fn forget(&mut self, agents: &Inner) {
         let now = Instant::now();
-        while self.running.len() < MAX_AGENTS_AT_ONCE
-            && self.to_forget.front().is_some_and(|(at, _)| *at <= now)
-            && let Some((_, KnownSender { target, client, use_by })) = self.to_forget.pop_front()
+        while self.forgetting.len() < MAX_FORGETTING
+            && self.records.to_forget.front().is_some_and(|forget| forget.due <= now)
+            && let Some(Forget { target, client, use_by, .. }) = self.records.to_forget.pop_front()
         {
             let keyspace = agents.keyspace.clone();
-            self.running.spawn(async move {
+            self.forgetting.spawn(async move {
                 if let Err(error) = keyspace.forget_client(&target, &client, LogTime::from_millis(use_by)).await {
                     tracing::debug!(
-                        target,
+                        %target,
                         %error,
                         "failed to delete the target's record of an effect sender; the record expires after a day"
                     );
                 }
-                (String::new(), Round::default())
             });
         }
     }
 }
 
-/// Makes one attempt to carry out the waiting effects of one agent.
-async fn carry_out(agents: &Inner, shard: &LedShard<AgentCell>, key: &str) -> Round {
-    let mut open = Round { has_effects_left: true, ..Round::default() };
-    // Propose a tick if the shard's log time lags behind. Log time does not advance in a shard without writes. An
-    // effect's deadline is computed from that log time, so without the tick, the targets would reject the effect as
-    // expired.
-    let to_read = shard.clone();
-    let log_time = run_blocking(move || to_read.read(|_, context| context.log_time())).await.unwrap_or_default();
-    if log_time.saturating_add(MAX_LAG) < shard.latest_log_time() {
-        let _ = shard.propose_tick(0).await;
-    }
-    let (log_time, outbox) = match agents.keyspace.query(key, AgentQuery::Effects).await {
-        Ok(AgentAnswer::Effects { log_time, outbox: Some(outbox) }) => (log_time, outbox),
-        Ok(_) | Err(KvError::KeyNotFound { .. }) => return Round::default(),
-        Err(_) => return open,
-    };
-    let Ok(sender) = AgentId::from_stored(key) else { return Round::default() };
-    let Outbox { epoch, waiting, .. } = *outbox;
-    if waiting.is_empty() {
-        return Round::default();
-    }
-    let use_by = log_time.saturating_add(u64::try_from(EFFECT_LIFETIME.as_millis()).unwrap_or(u64::MAX));
-    let (mut done, mut dead, mut held) = (Vec::new(), Vec::new(), BTreeSet::new());
-    let mut targets = BTreeSet::new();
-    for PendingEffect { serial, hops, kind } in waiting {
-        let target = kind.target();
-        if held.contains(&target) {
-            continue;
+impl TargetRecords {
+    /// Removes the records of an agent's epochs before `end` from `needed`, and returns them.
+    fn take(&mut self, agent: &Arc<str>, end: OutboxEpoch) -> Vec<((Arc<str>, OutboxEpoch, Arc<str>), u64)> {
+        let bound = |epoch| (agent.clone(), epoch, Arc::default());
+        let taken = self.needed.range(bound(OutboxEpoch::FIRST)..bound(end));
+        let taken: Vec<_> = taken.map(|(key, use_by)| (key.clone(), *use_by)).collect();
+        for (key, _) in &taken {
+            self.needed.remove(key);
         }
-        if matches!(kind, EffectKind::Command { .. }) {
-            targets.insert(target.clone());
-        }
-        let name = EffectName { client: client(&sender, epoch), serial, origin: Origin { hops, use_by } };
-        match deliver_effect(agents, &sender, kind, name).await {
-            Ok(()) => done.push(serial),
-            Err(NotDelivered::Never(reason)) => dead.push((serial, reason)),
-            Err(NotDelivered::Later(reason)) => {
-                tracing::debug!(%sender, target, reason, "effect not carried out; will retry");
-                open.reason = format!("{target}: {reason}");
-                held.insert(target);
+        taken
+    }
+}
+
+/// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`.
+async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
+    let being_read = BeingRead::default();
+    loop {
+        let mut lanes = 0;
+        for shard in kv.led_shards::<AgentCell>(AGENTS_KEYSPACE) {
+            let being_read = being_read.clone();
+            // A shard cannot be read while it runs a slow command. Skip such a shard after a while. `being_read` keeps
+            // later searches from blocking more threads on it.
+            let copy = move || being_read.read(shard.group(), || copy_if_busy(&shard)).flatten();
+            let Ok(Some((group, copy))) = timeout(SEARCH_INTERVAL, run_blocking(copy)).await else { continue };
+            let mut found = run_blocking(move || lanes_in(&group, &copy)).await.into_iter();
+            lanes += found.len();
+            while found.len() > 0 {
+                // The receiver exists as long as this future.
+                let _ = results.send(found.by_ref().take(LANES_PER_STEP).collect()).await;
+                tokio::task::yield_now().await;
             }
         }
-    }
-    open.known =
-        targets.into_iter().map(|target| KnownSender { target, client: client(&sender, epoch), use_by }).collect();
-    if done.is_empty() && dead.is_empty() {
-        return open;
-    }
-    match agents.keyspace.command(key, AgentCommand::Settle { epoch, done, dead }).await {
-        Ok(AgentReply::Settled { all: true }) => Round { has_effects_left: false, ..open },
-        _ => open,
+        let delay = SEARCH_DELAY_PER_LANE.saturating_mul(u32::try_from(lanes).unwrap_or(u32::MAX));
+        tokio::time::sleep(SEARCH_INTERVAL + delay).await;
     }
 }
 
-async fn deliver_effect(
-    agents: &Inner,
-    sender: &AgentId,
-    kind: EffectKind,
-    name: EffectName,
-) -> Result<(), NotDelivered> {
-    match kind {
-        EffectKind::Command { quota, module, key, version, command } => {
-            let id = AgentId::new(quota, module, key).map_err(|error| NotDelivered::Never(error.to_string()))?;
-            let sent = match agents.registered(&id) {
-                Ok(module) => {
-                    let sending =
-                        CommandExecution::of_effect(agents, (&id, module), (version, command), name, DELIVERY_TIMEOUT);
-                    sending.run().await.map(drop)
-                }
-                Err(error) => Err(error),
-            };
-            sent.or_else(classify_failure)
-        }
-        EffectKind::Deliver { sink, payload } => {
-            let Some(found) = agents.registry.sink_of(&sink) else {
-                return Err(NotDelivered::Later(format!("no sink {sink:?} is registered on this node")));
-            };
-            let id = format!("{}:{}", name.client.trim_start_matches(PROGRAM), name.serial);
-            let delivery = Delivery { id, sender: sender.clone(), payload };
-            let taken = tokio::time::timeout(DELIVERY_TIMEOUT, found.deliver_boxed(delivery)).await;
-            taken
-                .unwrap_or_else(|_| Err(NotDelivered::Later(format!("the sink took longer than {DELIVERY_TIMEOUT:?}"))))
-        }
-    }
+/// If the shard has waiting effects, returns its group and a copy of it. A copy shares its data with the shard, so it
+/// is cheap, and the search does not block the shard's commands.
+fn copy_if_busy(shard: &LedShard<AgentCell>) -> Option<(Arc<str>, raft_kv::Shard<AgentCell>)> {
+    let copy = shard.read(|shard, _| (!shard.with_work(1).is_empty()).then(|| shard.clone()))??;
+    Some((shard.group().into(), copy))
 }
 
-/// Decides whether an effect that failed is tried again.
-fn classify_failure(error: AgentError) -> Result<(), NotDelivered> {
-    match error {
-        AgentError::Id(_)
-        | AgentError::Malformed { .. }
-        | AgentError::QuotaNotFound { .. }
-        | AgentError::AgentFailed { .. }
-        | AgentError::TooLarge { .. } => Err(NotDelivered::Never(error.to_string())),
-        _ => Err(NotDelivered::Later(error.to_string())),
+fn lanes_in(group: &Arc<str>, shard: &raft_kv::Shard<AgentCell>) -> Found {
+    let mut found = Vec::new();
+    for agent in shard.with_work(usize::MAX) {
+        let outbox = shard.value(&agent).and_then(|cell| cell.outbox.as_deref());
+        let targets: BTreeSet<String> =
+            outbox.iter().flat_map(|outbox| &outbox.waiting).map(|effect| effect.kind.target()).collect();
+        found.extend(targets.iter().map(|target| (LaneId::new(&agent, target), group.clone())));
     }
-}
-
-/// Returns the client name that targets use to deduplicate the effects from one outbox.
-fn client(sender: &AgentId, epoch: OutboxEpoch) -> String {
-    let text = format!("{sender} {} {}", epoch.log_time, epoch.index);
-    // Combine two 64-bit fingerprints, so that a collision is practically impossible.
-    let (first, second) = (fingerprint(text.as_bytes()), fingerprint(format!("effects of {text}").as_bytes()));
-    format!("{PROGRAM}{first:016x}{second:016x}")
+    found
 }

@@ -6,7 +6,7 @@ use super::{malformed, not_found, other_version, read_answer, unexpected_answer}
 use crate::agent::message::{AgentAnswer, AgentReply, Refusal};
 use crate::agent::module_registry::Module;
 use crate::agent::outbox::MAX_EFFECTS;
-use crate::error::AgentError;
+use crate::error::{AgentError, UPGRADE_FIRST};
 use crate::id::AgentId;
 
 /// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
@@ -21,6 +21,10 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
             reason: format!("the command ran, but its reply cannot be read: {error}"),
         }),
         AgentReply::Failed(reason) => Err(AgentError::AgentFailed { reason }),
+        // The agent needs to know its caller, which it will once the upgrade is released.
+        AgentReply::Refused(Refusal::Malformed(reason)) if reason.ends_with(UPGRADE_FIRST) => {
+            Err(AgentError::NotHappened { reason })
+        }
         AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
         AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
             reason: format!("the agent {id} has too many effects waiting: at most {MAX_EFFECTS} are allowed"),
@@ -46,6 +50,6 @@ pub(crate) fn answered(
         AgentAnswer::OtherVersion { known } => Err(other_version(id, version, known)),
         AgentAnswer::Malformed(reason) => Err(malformed(id, reason)),
         AgentAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
-        AgentAnswer::Cell { .. } | AgentAnswer::UnknownModule => Err(unexpected_answer()),
+        AgentAnswer::Cell { .. } | AgentAnswer::Told(_) | AgentAnswer::UnknownModule => Err(unexpected_answer()),
     }
 }

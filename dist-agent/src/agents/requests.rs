@@ -9,9 +9,12 @@ use rafted_value::{Wire, awaited, deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
 
 use super::command_execution::CommandExecution;
-use super::{AgentWatch, Agents, Cost, TypedWatch, malformed};
+use super::{AgentWatch, Agents, Cost, ListenRequest, TypedWatch, malformed};
 use crate::agent::Agent;
+use crate::agent::feed::Position;
 use crate::agent::module_registry::{module_of, shared_module_of};
+use crate::agent::telling::Tells;
+use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
@@ -37,7 +40,8 @@ impl<A: Agent> AgentHandle<A> {
     /// arrives when the command is durable on a majority of the replicas. Await the returned request to send it. You
     /// can set a [`timeout`](AgentCommandRequest::timeout) on it first.
     pub fn command(&self, command: A::Command) -> AgentCommandRequest<A> {
-        AgentCommandRequest { handle: self.clone(), command, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
+        let (handle, caller) = (self.clone(), Caller::Program);
+        AgentCommandRequest { handle, command, caller, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Watches the agent: [`TypedWatch::next`] returns the answer to this query now, and again after each change.
@@ -57,7 +61,8 @@ impl<A: Agent> AgentHandle<A> {
     /// delivery may still arrive. A later command creates the agent again. Await the returned request to send it. You
     /// can set a [`timeout`](AgentEndRequest::timeout) on it first.
     ///
-    /// Returns [`AgentError::AgentNotFound`] if the agent has neither a state nor waiting effects.
+    /// Returns [`AgentError::AgentNotFound`] if the agent has no state, waiting effects, dead letters or recent
+    /// messages.
     pub fn end(&self) -> AgentEndRequest<A> {
         AgentEndRequest { handle: self.clone(), key: None, timeout: DEFAULT_TIMEOUT }
     }
@@ -74,6 +79,20 @@ impl<A: Agent> AgentHandle<A> {
         let asked = encode_to_vec(asked).map_err(|error| malformed(&self.id, error.to_string()))?;
         self.agents.admit(&self.id, rate, what, timeout).await?;
         Ok((asked, deadline.saturating_duration_since(Instant::now())))
+    }
+}
+
+impl<A: Tells> AgentHandle<A> {
+    /// Listens to the messages that the agent [tells](crate::Outcome::tell). The agent does not have to exist yet. Await
+    /// the returned request to get the [`Listener`](crate::Listener).
+    ///
+    /// With `None`, the listener gets all messages that are told from now on. With a [`Position`], it gets the messages
+    /// after that position. [`Position::START`] begins at the oldest message that the agent keeps.
+    ///
+    /// All listeners of one agent in this process share a single request to the agent's shard.
+    pub fn listen(&self, after: Option<Position>) -> ListenRequest<A> {
+        let Self { agents, id, agent } = self.clone();
+        ListenRequest { agents, id, after, timeout: DEFAULT_TIMEOUT, agent }
     }
 }
 
@@ -94,6 +113,7 @@ impl<A> fmt::Debug for AgentHandle<A> {
 pub struct AgentCommandRequest<A: Agent> {
     handle: AgentHandle<A>,
     command: A::Command,
+    caller: Caller,
     key: Option<IdempotencyKey>,
     rate: Option<Rate>,
     timeout: Duration,
@@ -119,10 +139,20 @@ impl<A: Agent> AgentCommandRequest<A> {
         self
     }
 
+    /// Sets the caller that the handler sees. The default is [`Caller::Program`]. Use this if your code passes on the
+    /// request of a client that it has authenticated.
+    pub fn on_behalf_of(mut self, caller: Caller) -> Self {
+        self.caller = caller;
+        self
+    }
+
     async fn run(self) -> Result<A::Reply, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let (command, left) = self.handle.admit(&self.command, self.rate, Cost::Command, self.timeout).await?;
-        let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left).run().await?;
+        let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left)
+            .sent_by(self.caller)
+            .run()
+            .await?;
         decode(&reply).map_err(|error| AgentError::Unknown { reason: error.to_string() })
     }
 }

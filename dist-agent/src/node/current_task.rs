@@ -71,12 +71,16 @@ impl<S: Sink> TrackedSink<S> {
 
 impl<S: Sink> Sink for TrackedSink<S> {
     async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
-        let name = ("the sink", self.name.as_str());
-        // Record the sink during the call to `deliver` as well as during each poll, because a sink may block before it
-        // returns its future.
-        let mut delivering = pin!(run_as(name, || self.sink.deliver(delivery)));
-        poll_fn(|context| run_as(name, || delivering.as_mut().poll(context))).await
+        track_sink(&self.name, || self.sink.deliver(delivery)).await
     }
+}
+
+/// Calls a sink, and records it as the current task while it runs.
+pub(crate) async fn track_sink<F: Future>(name: &str, call: impl FnOnce() -> F) -> F::Output {
+    let name = ("the sink", name);
+    // Record the sink during `call` as well as during each poll, because a sink may block before it returns its future.
+    let mut delivering = pin!(run_as(name, call));
+    poll_fn(|context| run_as(name, || delivering.as_mut().poll(context))).await
 }
 
 fn run_as<T>(name: Name<'_>, run: impl FnOnce() -> T) -> T {

@@ -89,6 +89,7 @@ pub(crate) struct SharedState {
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
     /// Limits the number of open watches on agents. Each watch holds one permit.
     watches: Arc<Semaphore>,
+    listeners: agents::ListenerLimit,
     /// Whether the node is shutting down. A shutdown begins with a delay, which gives load balancers time to notice it.
     /// During that delay, the flag is already set, but the node keeps serving.
     is_stopping: watch::Sender<bool>,
@@ -100,6 +101,7 @@ impl SharedState {
         serving: watch::Receiver<Option<Arc<Serving>>>,
         not_ready_reason: watch::Receiver<Option<String>>,
         metrics: Option<PrometheusHandle>,
+        max_listeners: u32,
     ) -> Shared {
         let (events, watches) = (events::Events::default(), Arc::new(Semaphore::new(agents::MAX_WATCHES)));
         Arc::new(Self {
@@ -112,6 +114,7 @@ impl SharedState {
             measurements: Measurements::default(),
             time_line: Mutex::default(),
             watches,
+            listeners: agents::ListenerLimit::new(connections::max_listeners(max_listeners)),
             probed: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
         })
@@ -172,7 +175,11 @@ pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
         .route("/v1/agents/{quota}/{module}/{key}/command", post(agents::command))
         .route("/v1/agents/{quota}/{module}/{key}/query", post(agents::query))
         .route("/v1/agents/{quota}/{module}/{key}/watch", get(agents::watch))
-        .route("/v1/agents/{quota}/{module}/{key}/dead_letters", get(agents::dead_letters))
+        .route("/v1/agents/{quota}/{module}/{key}/listen", get(agents::listen))
+        .route(
+            "/v1/agents/{quota}/{module}/{key}/dead_letters",
+            get(agents::dead_letters::list).post(agents::dead_letters::send).delete(agents::dead_letters::delete),
+        )
         .route("/v1/quotas", get(quotas::list))
         .route("/v1/quotas/{quota}", get(quotas::read).put(quotas::put).delete(quotas::delete))
         .route("/v1/kv/{keyspace}", get(kv::list))
@@ -300,7 +307,7 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
 async fn metrics_page(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let metrics = shared.metrics.as_ref();
     let metrics = metrics.ok_or_else(|| ApiError::new(Code::NOT_FOUND, "this program records no metrics"))?;
-    let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref());
+    let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.listeners.count());
     let text = metrics.render() + &counted;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }

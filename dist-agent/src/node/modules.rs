@@ -5,6 +5,7 @@
 
 use rafted_value::LogTime;
 
+use crate::agent::telling::Tells;
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome};
 pub use crate::budget::Budget;
@@ -48,6 +49,14 @@ crate::messages! {
     pub enum LogCommand {
         /// Appends a value. The reply is the number of values.
         Append(Json),
+    }
+    /// The message that a [`Log`] tells its listeners for each new value.
+    #[non_exhaustive]
+    pub struct Appended {
+        /// The index of the value. The first value has index 0.
+        pub index: u64,
+        /// The value.
+        pub value: Json,
     }
     /// Queries of a [`Log`].
     pub enum LogQuery {
@@ -165,15 +174,19 @@ impl Agent for Log {
     fn handle_command(_: &AgentId, state: Option<&Self>, command: LogCommand) -> Outcome<Self, u64> {
         let LogCommand::Append(entry) = command;
         let mut entries = state.map(|state| state.entries.clone()).unwrap_or_default();
+        let appended = Appended { index: entries.len() as u64, value: entry.clone() };
         entries.push(entry);
-        let length = entries.len() as u64;
-        Outcome::set(Self { entries }, length)
+        Outcome::set(Self { entries }, appended.index + 1).tell_if_small(&appended)
     }
 
     fn handle_query(&self, _: &AgentId, LogQuery::From(first): LogQuery) -> Vec<Json> {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         self.entries.get(first..).map(<[Json]>::to_vec).unwrap_or_default()
     }
+}
+
+impl Tells for Log {
+    type Message = Appended;
 }
 
 impl Agent for Lease {

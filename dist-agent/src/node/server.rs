@@ -110,7 +110,8 @@ impl Server {
         // while it reads the log.
         let (not_ready_reason, watch_not_ready) =
             watch::channel(Some("this node has not checked its replicas yet".to_owned()));
-        let shared = SharedState::new(parts.codecs, watch_serving, watch_not_ready, parts.metrics);
+        let shared =
+            SharedState::new(parts.codecs, watch_serving, watch_not_ready, parts.metrics, args.http.max_listeners);
         let http = tokio::spawn(connections::serve(listener, tls, router(shared.clone(), admission), stopping));
         let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
         let builder = with_attributes(builder, args, http_address);

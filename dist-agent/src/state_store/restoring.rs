@@ -92,6 +92,7 @@ mod tests {
                 outbox: None,
                 name: 0,
                 form: 0,
+                extras: None,
             };
             let (restored, state) = without_tokens(&cell.to_saved().unwrap()).unwrap();
             let restored = AgentCell::from_saved(&restored).unwrap();

@@ -11,12 +11,15 @@ use rafted_value::{Context, LogTime};
 use crate::agent::Agent;
 use crate::agent::conversions::read;
 use crate::agent::effect::{Effect, EffectKind};
+use crate::agent::feed::{Feed, Position, Told};
 use crate::agent::message::{
     AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, SlotGrant, UserCommand, UserQuery,
 };
 use crate::agent::module_registry::{InUse, Module, RegisterError, Registry};
 use crate::agent::outbox::PendingEffect;
+use crate::agent::sender::Call;
 use crate::agents::replies::{answered, replied};
+use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -49,6 +52,8 @@ pub(super) struct TestShard {
     senders: VecDeque<String>,
     /// The outgoing effects, for `TestAgents::take_effects`.
     pub(super) sent: Vec<Effect>,
+    /// The messages of each agent, for `TestAgent::take_told`.
+    pub(super) told: BTreeMap<String, Vec<Told>>,
 }
 
 impl TestShard {
@@ -62,6 +67,7 @@ impl TestShard {
             due: BTreeSet::new(),
             senders: VecDeque::new(),
             sent: Vec::new(),
+            told: BTreeMap::new(),
         }
     }
 
@@ -113,12 +119,12 @@ impl TestShard {
         id: &AgentId,
         module: &dyn Module,
         (version, command): (u32, Vec<u8>),
-        origin: Option<Origin>,
+        (caller, origin): (Caller, Option<Origin>),
     ) -> Result<Vec<u8>, AgentError> {
         let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
         let command =
             UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
-        replied(id, module, self.run(id.as_stored(), AgentCommand::User(command))?)
+        replied(id, module, self.run(id.as_stored(), Call { caller, answers: None, command }.into())?)
     }
 
     #[track_caller]
@@ -142,7 +148,7 @@ impl TestShard {
                 panic!("an effect of agent {key} cannot be carried out: {}: {}", letter.kind, letter.reason);
             }
             let Some(PendingEffect { serial, hops, kind }) = outbox.waiting.first().cloned() else { continue };
-            match self.carry_out(kind.clone(), hops) {
+            match self.carry_out(&key, kind.clone(), hops) {
                 Ok(()) => {
                     let settled = AgentCommand::Settle { epoch: outbox.epoch, done: vec![serial], dead: Vec::new() };
                     let _ = self.run(&key, settled);
@@ -158,7 +164,7 @@ impl TestShard {
         }
     }
 
-    fn carry_out(&mut self, kind: EffectKind, hops: u8) -> Result<(), AgentError> {
+    fn carry_out(&mut self, sender: &str, kind: EffectKind, hops: u8) -> Result<(), AgentError> {
         let target = match &kind {
             EffectKind::Command { module, .. } => {
                 self.modules.get(module.as_str()).and_then(|registry| registry.shared_module(module))
@@ -167,8 +173,8 @@ impl TestShard {
         };
         match (kind, target) {
             (EffectKind::Command { quota, module, key, version, command }, Some(target)) => {
-                let origin = Origin { hops, use_by: u64::MAX };
-                self.command(&AgentId::new(quota, module, key)?, &*target, (version, command), Some(origin)).map(drop)
+                let from = (Caller::Agent(AgentId::from_stored(sender)?), Some(Origin { hops, use_by: u64::MAX }));
+                self.command(&AgentId::new(quota, module, key)?, &*target, (version, command), from).map(drop)
             }
             (kind, _) => {
                 self.sent.push(Effect(Ok(kind)));
@@ -234,6 +240,10 @@ impl TestShard {
             Next::Set(agent) => Some(agent),
             Next::Remove => None,
         };
+        if let Some(feed) = next.as_ref().and_then(AgentCell::feed) {
+            let known = self.agents.get(key).and_then(AgentCell::feed).map_or(Position::START, Feed::end);
+            self.told.entry(key.to_owned()).or_default().extend(feed.after(known).messages());
+        }
         let due = |agent: &AgentCell| Some((agent.deadline()?, key.to_owned()));
         if let Some(due) = self.agents.remove(key).as_ref().and_then(due) {
             self.due.remove(&due);

@@ -93,7 +93,13 @@ fn registry() -> Registry {
 
 fn run(command: &SumCommand, state: Option<&[u8]>) -> Result<HandlerOutcome, HandlerError> {
     let state = state.map(|bytes| StoredState { version: 1, form: 0, bytes });
-    registry().module("sum").unwrap().command(moment(), &id(), state, (1, &encode(command).unwrap()))
+    registry().module("sum").unwrap().command(
+        moment(),
+        &id(),
+        state,
+        (1, &encode(command).unwrap()),
+        &crate::Caller::Program,
+    )
 }
 
 #[test]
@@ -131,7 +137,7 @@ fn a_panic_becomes_an_error_with_its_message() {
 fn an_undecodable_command_or_state_is_an_error() {
     let registry = registry();
     let module = registry.module("sum").unwrap();
-    let wrong = module.command(moment(), &id(), None, (1, &[0xFF; 3]));
+    let wrong = module.command(moment(), &id(), None, (1, &[0xFF; 3]), &crate::Caller::Program);
     assert!(matches!(wrong, Err(HandlerError::Malformed(_))), "{wrong:?}");
     let damaged = run(&SumCommand::Add(1), Some(&[1]));
     assert!(matches!(damaged, Err(HandlerError::OtherFormat(_))), "{damaged:?}");
@@ -151,7 +157,8 @@ fn a_state_is_written_in_the_command_version_but_never_downgraded() {
     for (what, state, version, written) in rows {
         let stored = state.map(|(version, bytes)| StoredState { version, form: 0, bytes: &bytes[..] });
         let command = encode(&2_i64).unwrap();
-        let handled = module_of::<Wide>().command(moment(), &id(), stored, (version, &command)).unwrap();
+        let handled =
+            module_of::<Wide>().command(moment(), &id(), stored, (version, &command), &crate::Caller::Program).unwrap();
         let StateChange::Set(bytes) = handled.next else { panic!("{what}") };
         assert_eq!(handled.version, written, "{what}");
         let total =

@@ -7,7 +7,7 @@ use super::*;
 use crate::agent::effect::EffectKind;
 use crate::agent::message::*;
 use crate::agent::module_registry::HandlerOutcome;
-use crate::agent::outbox::Outbox;
+use crate::agent::outbox::{Outbox, OutboxEpoch};
 use crate::agent::results::*;
 use crate::agent::stored_state::StoredState;
 use crate::agent::timers::OnTick;
@@ -411,8 +411,16 @@ fn a_state_that_no_backup_can_hold_is_refused_when_it_is_written() {
         let before = before.map(|bytes| vec![0; bytes]);
         let before = before.as_ref().map(|bytes| StoredState { version: 1, form: 0, bytes });
         let (next, on_tick) = (StateChange::Set(vec![0; after]), OnTick::Keep);
-        let handled =
-            HandlerOutcome { next, version: 1, form: 0, is_newer: false, reply: vec![], on_tick, effects: vec![] };
+        let handled = HandlerOutcome {
+            next,
+            version: 1,
+            form: 0,
+            told: None,
+            is_newer: false,
+            reply: vec![],
+            on_tick,
+            effects: vec![],
+        };
         let context = Context::new(LogTime::default(), 1, None).with_version(version);
         assert_eq!(too_large(&context, before, &handled).is_some(), is_refused, "{after} bytes, version {version}");
     }
@@ -538,11 +546,20 @@ fn an_agent_with_effects_has_these_bytes() {
     let context = Context::new(LogTime::from_millis(5), 6, None);
     let epoch = OutboxEpoch { log_time: 5, index: 6 };
     let outbox = Outbox::with(None, &context, vec![deliver(), command, deliver()], 1).unwrap();
-    let outbox = outbox.unwrap().settled(&[1], vec![(2, "gone".into())]);
+    let outbox = outbox.unwrap().settled(&context, &[1], vec![(2, "gone".into())]);
     let activation = Activation { incarnation: 1, reservation: 2 };
     let schedule = Schedule::Timeout { due: 9 };
-    let cell =
-        AgentCell { activation, version: 3, tick_millis: 4, schedule, state: Some(vec![9]), outbox, name: 0, form: 0 };
+    let cell = AgentCell {
+        activation,
+        version: 3,
+        tick_millis: 4,
+        schedule,
+        state: Some(vec![9]),
+        outbox,
+        name: 0,
+        form: 0,
+        extras: None,
+    };
     let settle = AgentCommand::Settle { epoch, done: vec![1], dead: vec![(2, "gone".into())] };
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let expected = [

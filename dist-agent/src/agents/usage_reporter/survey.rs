@@ -102,6 +102,7 @@ mod tests {
             outbox: None,
             name: 0,
             form: 0,
+            extras: None,
         }
     }
 

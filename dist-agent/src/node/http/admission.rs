@@ -22,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::dashboard;
 use super::error::{ApiError, Code};
+use crate::caller::Caller;
 use crate::node::http::auth::{ApiClient, Clients, Role};
 use crate::node::http::connections::CertifiedNames;
 
@@ -43,6 +44,9 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::POST, "/v1/agents/{quota}/{module}/{key}/query", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}/watch", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Read)),
+    (Method::POST, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Write)),
+    (Method::DELETE, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Write)),
+    (Method::GET, LISTEN, Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}", Some(Role::Read)),
     (Method::DELETE, "/v1/agents/{quota}/{module}/{key}", Some(Role::Write)),
     (Method::GET, "/v1/agents/{quota}", Some(Role::Read)),
@@ -85,6 +89,10 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
 
 /// The route that tells a client its own permissions. Even clients that are limited to certain quotas may use it.
 const WHO_AM_I: &str = "/v1/whoami";
+
+/// The route of listeners. They have their own limit, so a listener counts as an open request only until its stream
+/// begins.
+const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
 
 /// Returns the role that a request requires. If the router does not serve the path or method, the request requires only
 /// `Read`. The client then gets 404 or 405, whatever its role. If the router serves a path that is missing from
@@ -130,6 +138,7 @@ impl Admission {
             let clients = clients.borrow().clone();
             let names = request.extensions().get::<CertifiedNames>();
             let client = identify(&clients, request.headers(), names)?.clone();
+            request.extensions_mut().insert(Caller::Client { name: Some(client.name.clone()), role: client.role });
             let asks_for_itself =
                 request.extensions().get::<MatchedPath>().is_some_and(|path| path.as_str() == WHO_AM_I);
             if asks_for_itself {
@@ -154,10 +163,12 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     let is_page = path.is_some_and(|path| path.as_str() == "/");
     // Loading the web page needs no authentication, because the page itself asks its user for a token.
     let is_for_all = is_page && request.method().is_safe() && dashboard::is_requested(request.headers());
+    let is_listener = path.is_some_and(|path| path.as_str() == LISTEN);
     let Some(needed) = needed(request.method(), path).filter(|_| !is_for_all) else {
         return next.run(request).await;
     };
     match admission.check(&mut request, needed).await {
+        Ok(_permit) if is_listener => next.run(request).await,
         Ok(permit) => next.run(request).await.map(|body| Body::new(OpenRequestBody { body, _permit: permit })),
         Err(error) => {
             let asks_for_password = is_page && error.code == Code::UNAUTHENTICATED;

@@ -1,7 +1,9 @@
 //! The routes that send commands and queries to agents, and that list and end agents. In their paths, a *quota* is a
 //! tenant, and a *module* is an agent type.
 
+pub(super) mod dead_letters;
 mod inspecting;
+mod listening;
 mod watching;
 
 use std::sync::Arc;
@@ -15,13 +17,15 @@ use serde_json::{Value, json};
 
 use super::Shared;
 use super::error::{ApiError, Code};
-use super::request::{AgentPath, ApiPath, ApiQuery, Options, Page, cursor, paged};
-use crate::agents::Cost;
+use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Options, Page, cursor, paged};
+use crate::agents::{Cost, DeadLetterSummary};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::json::codec::Codec;
 
 pub(super) use self::inspecting::inspect;
+pub(crate) use self::listening::ListenerLimit;
+pub(super) use self::listening::listen;
 pub(super) use self::watching::{MAX_WATCHES, watch};
 
 /// The answer to a command or query: an object with one member, whose value is JSON text.
@@ -33,6 +37,7 @@ fn answer(member: &str, json: &str) -> Response {
 pub(super) async fn command(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiCaller(caller): ApiCaller,
     options: Options,
     body: Body,
 ) -> Result<Response, ApiError> {
@@ -43,7 +48,7 @@ pub(super) async fn command(
     let command = command.map_err(|error| malformed("command", &id, &error))?;
     serving.agents.admit(&id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
-    let reply = serving.agents.command_bytes(&id, command, options.idempotency, timeout).await?;
+    let reply = serving.agents.command_from(caller, &id, command, options.idempotency, timeout).await?;
     let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
     Ok(answer("reply", &reply))
 }
@@ -84,24 +89,15 @@ pub(super) async fn end(
     }
 }
 
-/// Lists an agent's dead letters: its outgoing messages (effects) that have failed permanently.
-pub(super) async fn dead_letters(
-    State(shared): State<Shared>,
-    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
-    options: Options,
-) -> Result<Json<Value>, ApiError> {
-    let id = id?;
-    let dead = shared.serving()?.agents.dead_letters(&id, options.timeout()).await?;
-    let rows: Vec<Value> = dead.iter().map(|dead| json!({"effect": dead.effect, "reason": dead.reason})).collect();
-    Ok(Json(json!({"dead_letters": rows})))
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct AgentListQuery {
     module: Option<String>,
     cursor: Option<String>,
     limit: Option<u32>,
+    /// Whether to list only the agents that have dead letters.
+    #[serde(default)]
+    dead_letters: bool,
 }
 
 pub(super) async fn list(
@@ -114,6 +110,13 @@ pub(super) async fn list(
     let (after, limit) = (page.after()?, page.limit()?);
     let module = listed.module.as_deref();
     let agents = &shared.serving()?.agents;
+    if listed.dead_letters {
+        let found = agents.with_dead_letters(&quota, module, after.as_deref(), limit, options.timeout()).await?;
+        let rows = found.agents.iter().map(|DeadLetterSummary { id, letters, last_reason }| {
+            json!({"module": id.module(), "key": id.key(), "letters": letters, "last_reason": last_reason})
+        });
+        return Ok(paged(json!({"agents": rows.collect::<Vec<_>>()}), found.next.map(|next| cursor(&next))));
+    }
     let found = agents.list(&quota, module, after.as_deref(), limit, options.timeout()).await?;
     let rows = found.agents.iter().map(|id| json!({"module": id.module(), "key": id.key()}));
     Ok(paged(json!({"agents": rows.collect::<Vec<_>>()}), found.next.map(|next| cursor(&next))))

@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer};
 use subtle::ConstantTimeEq as _;
 use toml::Spanned;
 
+pub(crate) use crate::caller::Role;
 use crate::id::check_name;
 use crate::node::settings::toml_file::FileError;
 
@@ -22,28 +23,6 @@ pub(crate) use self::file::follow;
 const MAX_CLIENTS: usize = 1_000;
 /// The minimum length of a token. A shorter token could be guessed.
 const MIN_TOKEN_BYTES: usize = 16;
-
-/// The permissions of a client. `Write` includes the permissions of `Read`, and `Admin` includes those of `Write`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
-    /// May read data and the state of the cluster.
-    Read,
-    /// May also change agents and keys.
-    Write,
-    /// May also change the cluster and its resource limits.
-    Admin,
-}
-
-impl std::fmt::Display for Role {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        })
-    }
-}
 
 /// A client that the file lists.
 #[derive(Debug, PartialEq, Eq)]

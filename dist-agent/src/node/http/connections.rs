@@ -60,7 +60,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The maximum number of open connections, including idle ones. Further connections wait in the kernel's backlog.
-const MAX_CONNECTIONS: usize = 16_384;
+const MAX_CONNECTIONS: usize = 131_072;
+
+/// The number of file descriptors that connections must leave for the Raft log and for sinks. The node stalls if it
+/// cannot open a log file. If the process has fewer than twice as many descriptors, half of them are reserved.
+#[cfg(unix)]
+const RESERVED_FILES: usize = 4_096;
 
 /// The names in a client's certificate. They are attached to each of the client's requests as an extension.
 #[derive(Debug, Clone)]
@@ -100,9 +105,13 @@ pub(crate) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
+/// Returns how many listeners the node accepts. This is `configured`, unless the limit on open files is too low for it.
+/// Listeners may take only three quarters of the connections, so that commands and health checks can still connect.
+pub(super) fn max_listeners(configured: u32) -> usize {
+    (configured as usize).min(max_connections() / 4 * 3)
+}
+
 /// Raises the limit on open files (often only 1,024 by default), and returns the maximum number of connections.
-/// Connections may use at most half of the file descriptors. The other half is reserved for the Raft log, because the
-/// node stalls if it cannot open a log file.
 #[cfg(unix)]
 fn max_connections() -> usize {
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -111,7 +120,7 @@ fn max_connections() -> usize {
     // If the system refuses this, the limit stays as it was.
     let _ = setrlimit(Resource::Nofile, files);
     let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-    files.map_or(MAX_CONNECTIONS, |files| MAX_CONNECTIONS.min(files / 2))
+    files.map_or(MAX_CONNECTIONS, |files| MAX_CONNECTIONS.min(files - RESERVED_FILES.min(files / 2)))
 }
 
 #[cfg(not(unix))]

@@ -7,7 +7,9 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use crate::error::{ASK_ANOTHER_NODE, AgentError, IdempotencyKeyError, REPLY_GONE, SEND_AGAIN, UPGRADE_FIRST};
+use crate::error::{
+    ASK_ANOTHER_NODE, AgentError, IdempotencyKeyError, NOT_ALLOWED, REPLY_GONE, SEND_AGAIN, UPGRADE_FIRST,
+};
 use crate::id::IdError;
 use crate::node::own_name::own_name;
 
@@ -112,6 +114,9 @@ impl From<AgentError> for ApiError {
     fn from(error: AgentError) -> Self {
         let message = error.to_string();
         let code = match error {
+            AgentError::Malformed { reason, .. } if reason.ends_with(NOT_ALLOWED) => {
+                return Self::new(Code::FORBIDDEN, reason);
+            }
             AgentError::Id(_) | AgentError::Malformed { .. } => Code::INVALID_REQUEST,
             AgentError::UnknownModule { .. } => Code::UNKNOWN_MODULE,
             AgentError::QuotaNotFound { quota } => return Self::new(Code::QUOTA_NOT_FOUND, no_quota(&quota)),

@@ -23,6 +23,8 @@ const DATA: &str = "dist_agent_data_bytes";
 /// A gauge, with the label `file`.
 const CERTIFICATE_END: &str = "dist_agent_certificate_end_timestamp_seconds";
 const STUCK_EFFECTS: &str = "dist_agent_stuck_effects";
+const LISTENERS: &str = "dist_agent_listeners";
+const LISTENED_AGENTS: &str = "dist_agent_listened_agents";
 
 /// The kinds of requests, in the order of `TypeTotals::kinds`.
 const KINDS: [&str; 3] = ["command", "query", "effect"];
@@ -31,7 +33,7 @@ const GROUP_STATES: [&str; 3] = ["active", "hibernating", "leaderless"];
 
 /// Renders all metrics of this file. The metrics about the cluster and about agents are available only while the node
 /// serves requests.
-pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>) -> String {
+pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, listeners: usize) -> String {
     let mut text = String::new();
     for (name, kind, value) in process_metrics(measurements.started_at) {
         head(&mut text, name, kind);
@@ -60,8 +62,13 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>) -> 
         by_state(&mut text, "raft_fleet_nodes", &NODE_STATES, &nodes);
         let groups: Vec<&str> = serving.fleet().groups().iter().map(|group| group_state(group.state)).collect();
         by_state(&mut text, "raft_fleet_groups", &GROUP_STATES, &groups);
-        head(&mut text, STUCK_EFFECTS, "gauge");
-        line(&mut text, STUCK_EFFECTS, "", serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents) as f64);
+        let stuck = serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents);
+        for (name, count) in
+            [(STUCK_EFFECTS, stuck), (LISTENERS, listeners), (LISTENED_AGENTS, serving.agents.listened_agents())]
+        {
+            head(&mut text, name, "gauge");
+            line(&mut text, name, "", count as f64);
+        }
         requests(&mut text, &serving.agents.requests().totals());
     }
     text

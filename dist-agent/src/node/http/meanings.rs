@@ -1,7 +1,7 @@
 //! The help texts of the metrics. A test checks that docs/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/metrics.md.
-const MEANINGS: [(&str, &str); 54] = [
+const MEANINGS: [(&str, &str); 57] = [
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -15,6 +15,9 @@ const MEANINGS: [(&str, &str); 54] = [
         "handler calls that ran on all replicas, not only on the leader; such handlers must be pure (docs/upgrades.md)",
     ),
     ("dist_agent_stuck_effects", "agents with effects undeliverable for 30 s, in the shards that this node leads"),
+    ("dist_agent_dead_letters_total", "effects that have failed permanently, counted on the node that tried them"),
+    ("dist_agent_listeners", "HTTP clients that listen to agents on this node"),
+    ("dist_agent_listened_agents", "agents that have listeners on this node"),
     ("dist_agent_disk_free_bytes", "free bytes on the node's data disk; absent if the data is in memory"),
     ("dist_agent_disk_size_bytes", "size of the node's data disk; absent if the data is in memory"),
     ("dist_agent_memory_limit_bytes", "memory that the machine and the cgroups allow the process; only on Linux"),

@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::auth::from_hex;
 use super::error::{ApiError, Code};
+use crate::caller::{Caller, Role};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::IdempotencyKey;
 use crate::id::{AgentId, IdError};
@@ -74,6 +75,18 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for ApiQuery<T> {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let query = Query::<T>::from_request_parts(parts, state).await;
         query.map(|Query(value)| Self(value)).map_err(|rejection| ApiError::invalid(rejection.body_text()))
+    }
+}
+
+/// The client that has sent a request to a route that requires a role.
+pub(crate) struct ApiCaller(pub(crate) Caller);
+
+impl<S: Send + Sync> FromRequestParts<S> for ApiCaller {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
+        // An admitted request has no caller only if the node has no list of clients. Every client is then an admin.
+        Ok(Self(parts.extensions.remove().unwrap_or(Caller::Client { name: None, role: Role::Admin })))
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 
 /// How often an idle stream sends a keep-alive comment.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// The header that prevents nginx and other proxies from buffering the answer.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
@@ -25,6 +25,12 @@ pub(super) fn respond(events: impl Stream<Item = Event> + Send + 'static) -> Res
     // memory while the event waits for a slow reader.
     let in_its_size = |event: Result<Bytes, _>| event.map(|event| Bytes::copy_from_slice(&event));
     response.map(|events| Body::from_stream(events.into_data_stream().map(in_its_size)))
+}
+
+/// Like [`respond`], for events that are already encoded. `events` must include the keep-alive comments.
+pub(super) fn respond_encoded(events: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+    let headers = [("content-type", "text/event-stream"), UNBUFFERED];
+    (headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response()
 }
 
 /// If `answer` is an event stream, closes the stream when the future `end` completes. That future signals that the

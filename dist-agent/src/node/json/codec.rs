@@ -14,7 +14,9 @@ use super::losses;
 pub(crate) use super::losses::Integers;
 use crate::agent::Agent;
 use crate::agent::conversions::read;
+use crate::agent::feed::Told;
 use crate::agent::stored_state::StoredState;
+use crate::agent::telling::{self, Tells};
 
 /// An agent whose commands, replies, queries and answers can be converted to JSON. A node's HTTP interface requires
 /// this trait. It is implemented for every [`Agent`] whose types implement serde's traits.
@@ -40,7 +42,12 @@ pub(crate) struct Codecs {
     codecs: BTreeMap<&'static str, Arc<dyn Codec>>,
     /// The modules whose states clients may read, each with the function that converts a state to JSON.
     states: BTreeMap<&'static str, ShowState>,
+    /// The modules to which clients may listen.
+    messages: BTreeMap<&'static str, ShowMessage>,
 }
+
+/// Writes a message for listeners as JSON text. Returns `None` if this program cannot read the message.
+pub(crate) type ShowMessage = fn(&Told) -> Option<String>;
 
 /// Writes a stored state as JSON.
 type ShowState = fn(StoredState<'_>) -> Result<Value, CodecError>;
@@ -71,6 +78,16 @@ impl Codecs {
             let state: A = read(stored).map_err(|error| CodecError(error.to_string()))?;
             serde_json::to_value(&state).map_err(error)
         });
+    }
+
+    /// Lets clients listen to the agents of the module `A`.
+    pub(crate) fn show_messages<A: Tells<Message: Serialize>>(&mut self) {
+        self.messages.insert(A::MODULE, |told| serde_json::to_string(&telling::read::<A::Message>(told)?).ok());
+    }
+
+    /// Returns the function that writes the module's messages, or `None` if clients may not listen to the module.
+    pub(crate) fn messages(&self, module: &str) -> Option<ShowMessage> {
+        self.messages.get(module).copied()
     }
 
     /// Whether clients may read the states of `module`.

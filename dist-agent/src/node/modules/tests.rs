@@ -40,7 +40,7 @@ impl Harness {
         let bytes = codec.command(command.to_string().as_bytes(), Integers::Exact).unwrap();
         let state = self.state.as_deref().map(|bytes| StoredState { version: 1, form: 0, bytes });
         let module = self.registry.module(self.id.module()).unwrap();
-        let handled = module.command(self.moment(), &self.id, state, (1, &bytes)).unwrap();
+        let handled = module.command(self.moment(), &self.id, state, (1, &bytes), &crate::Caller::Program).unwrap();
         self.schedule = self.schedule.after_command(handled.on_tick, self.moment().tick());
         self.put(handled.next);
         serde_json::from_str(&codec.reply(&handled.reply).unwrap()).unwrap()

@@ -11,6 +11,9 @@ use raft_fleet::Seed;
 /// checks can always connect.
 const MAX_OPEN_REQUESTS: i64 = 16_000;
 
+/// The upper bound of `--max-listeners`. It is below three quarters of the server's maximum number of connections.
+const MAX_LISTENERS: i64 = 98_000;
+
 /// The settings of a node's HTTP server.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct HttpArgs {
@@ -35,6 +38,10 @@ pub(crate) struct HttpArgs {
     /// The maximum number of concurrent HTTP requests. Further requests get status 429
     #[arg(long, env = "DIST_AGENT_MAX_OPEN_REQUESTS", value_name = "N", default_value = "4096", value_parser = clap::value_parser!(u32).range(1..=MAX_OPEN_REQUESTS))]
     pub(crate) max_open_requests: u32,
+    /// The maximum number of listeners, which receive the messages of agents. They do not count as open requests. Each
+    /// one needs a file descriptor, so a low limit on open files lowers this maximum
+    #[arg(long, env = "DIST_AGENT_MAX_LISTENERS", value_name = "N", default_value = "20000", value_parser = clap::value_parser!(u32).range(0..=MAX_LISTENERS))]
+    pub(crate) max_listeners: u32,
 }
 
 impl HttpArgs {

@@ -1,0 +1,32 @@
+//! Passes the news of new effects from the replicas of this node to the task that carries effects out.
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// The maximum number of reports that wait for the task. Further reports are dropped. The task finds their effects
+/// when it next searches its shards.
+const MAX_REPORTS: usize = 16_384;
+
+/// The agents that have new effects, each with the target of such an effect.
+#[derive(Debug, Default)]
+pub(crate) struct NewEffects {
+    reports: Mutex<Vec<(String, String)>>,
+    arrived: Notify,
+}
+
+impl NewEffects {
+    pub(crate) fn report(&self, agent: &str, targets: impl Iterator<Item = String>) {
+        let mut reports = self.reports.lock();
+        let before = reports.len();
+        reports.extend(targets.take(MAX_REPORTS - before).map(|target| (agent.to_owned(), target)));
+        if reports.len() > before {
+            self.arrived.notify_one();
+        }
+    }
+
+    /// Waits for reports, and removes them. If you drop the future, no report is lost.
+    pub(crate) async fn take(&self) -> Vec<(String, String)> {
+        self.arrived.notified().await;
+        std::mem::take(&mut self.reports.lock())
+    }
+}

@@ -1,0 +1,55 @@
+//! The encoding of a [`Caller`] in a command.
+
+use super::message::{AgentCommand, Sender, UserCommand};
+use super::outbox::EffectId;
+use crate::caller::{Caller, Role};
+use crate::id::AgentId;
+
+/// The roles, each at the index that stands for it in [`Sender::Client`].
+const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
+
+/// A command for a handler, with its sender.
+pub(crate) struct Call {
+    pub(crate) caller: Caller,
+    /// If the command is a sink's answer, the effect that it answers.
+    pub(crate) answers: Option<EffectId>,
+    pub(crate) command: UserCommand,
+}
+
+impl From<Call> for AgentCommand {
+    fn from(Call { caller, answers, command }: Call) -> Self {
+        let sender = match caller {
+            Caller::Program => return Self::FromProgram(command),
+            Caller::Unknown => return Self::User(command),
+            Caller::Agent(id) => Sender::Agent(id.stored()),
+            Caller::Sink(name) => Sender::Sink { name, answers },
+            Caller::Client { name, role } => Sender::Client {
+                name,
+                role: (0..).zip(ROLES).find(|(_, known)| *known == role).map_or(0, |(at, _)| at),
+            },
+        };
+        Self::From { sender: Box::new(sender), command }
+    }
+}
+
+impl TryFrom<AgentCommand> for Call {
+    type Error = AgentCommand;
+
+    /// Gives the command back unless it is a command for a handler that has not run yet.
+    fn try_from(command: AgentCommand) -> Result<Self, AgentCommand> {
+        let (caller, answers, command) = match command {
+            AgentCommand::FromProgram(command) => (Caller::Program, None, command),
+            AgentCommand::User(command) => (Caller::Unknown, None, command),
+            AgentCommand::From { sender, command } => match *sender {
+                Sender::Agent(id) => (AgentId::from_stored(&id).map_or(Caller::Unknown, Caller::Agent), None, command),
+                Sender::Sink { name, answers } => (Caller::Sink(name), answers, command),
+                Sender::Client { name, role } => {
+                    let known = ROLES.get(usize::from(role));
+                    (known.map_or(Caller::Unknown, |&role| Caller::Client { name, role }), None, command)
+                }
+            },
+            other => return Err(other),
+        };
+        Ok(Self { caller, answers, command })
+    }
+}

@@ -1,0 +1,283 @@
+//! Decides which effects are carried out next. An *effect* is a message from an agent to a *target*, which is another
+//! agent or a sink. The effects of one agent to one target form a *lane*, and are carried out in order. A *turn* is one
+//! attempt to carry out the effects of a lane.
+//!
+//! ```text
+//!   found --> ready --its pool has room--> has its turn --nothing left--> forgotten
+//!              ^ ^-------- more effects ------'   |
+//!              '---------- paused <--- failed ----'
+//! ```
+//!
+//! Lanes do not wait for each other. They only share *pools*, which limit the number of turns at the same time. Each
+//! sink has its own pool, and all lanes to agents share one more. So a sink that is slow or down delays only its own
+//! effects.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rafted_value::Backoff;
+
+use crate::config::AgentsConfig;
+
+/// The maximum number of turns at the same time whose targets are agents.
+const MAX_TURNS_TO_AGENTS: usize = 256;
+/// A lane is reported as stuck if its turns have kept failing for this long, or if it has waited this long for a turn.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
+/// The pauses after the failed turns of a lane.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// While all its turns fail, a pool retries only one lane in this interval. So a target that is down gets few requests,
+/// however many agents wait for it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target is back.
+const RETRIES_PER_SUCCESS: usize = 2;
+/// How often a lane checks whether another node has finished its call to the sink.
+const CLAIM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The reason that is reported for a lane that is stuck only because its pool has no room.
+const NO_TURN: &str = "the effect is waiting for its turn, because the effects of other agents are slow";
+/// The name of the pool for lanes to agents. No sink can have this name.
+const AGENTS_POOL: &str = "";
+
+/// Identifies a lane.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LaneId {
+    /// The address of the sending agent.
+    pub(super) agent: Arc<str>,
+    /// The address of an agent, or the name of a sink.
+    pub(super) target: Arc<str>,
+}
+
+/// How a turn has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum TurnEnd {
+    /// The lane has no effects left, or this node no longer leads the agent's shard.
+    Finished,
+    /// The turn has made progress, and the lane may have more effects.
+    More,
+    /// Another node is still calling the sink with the lane's next effect.
+    Claimed,
+    /// An effect could not be carried out, for this reason.
+    Failed(String),
+}
+
+/// A summary of the agents whose effects have been waiting for at least [`STUCK_AFTER`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node with HTTP reports them"))]
+pub(crate) struct StuckEffects {
+    /// The number of agents with stuck effects.
+    pub(crate) agents: usize,
+    /// The agent that has waited longest.
+    pub(crate) first: String,
+    /// How long the agent `first` has waited.
+    pub(crate) waited: Duration,
+    /// Why the effects of the agent `first` are stuck.
+    pub(crate) reason: String,
+}
+
+/// The lanes of the agents in the shards that this node leads. Their number needs no limit, because each lane stands
+/// for a stored effect, which this node has in memory anyway.
+#[derive(Debug)]
+pub(super) struct EffectSchedule {
+    config: AgentsConfig,
+    lanes: BTreeMap<LaneId, Lane>,
+    /// The pools that have lanes that are ready or have their turn.
+    pools: BTreeMap<Arc<str>, Pool>,
+    /// The paused lanes, by the end of their pause.
+    paused: BTreeSet<(Instant, LaneId)>,
+}
+
+#[derive(Debug)]
+struct Lane {
+    state: LaneState,
+    /// The Raft group of the shard in which the agent was last found.
+    group: Arc<str>,
+    backoff: Backoff,
+    /// If the last turn has failed: the end of the first failed turn in a row, and the reason of the last one.
+    failure: Option<(Instant, String)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LaneState {
+    Ready {
+        since: Instant,
+    },
+    /// `has_news` is set if the lane got a new effect that the turn may not have read.
+    HasTurn {
+        has_news: bool,
+    },
+    Paused,
+}
+
+#[derive(Debug, Default)]
+struct Pool {
+    /// The ready lanes whose last turn has not failed, in the order in which they became ready.
+    fresh: VecDeque<LaneId>,
+    /// The ready lanes whose last turn has failed.
+    failed: VecDeque<LaneId>,
+    /// The number of running turns, including retries.
+    turns: usize,
+    retries: usize,
+    /// The earliest time for the next retry, unless the pool has `earned_retries`.
+    next_retry: Option<Instant>,
+    earned_retries: usize,
+}
+
+impl LaneId {
+    pub(super) fn new(agent: &str, target: &str) -> Self {
+        Self { agent: agent.into(), target: target.into() }
+    }
+
+    /// Whether the target is a sink. An agent's address contains a slash, and a sink's name cannot contain one.
+    pub(super) fn is_to_sink(&self) -> bool {
+        !self.target.contains('/')
+    }
+
+    fn pool(&self) -> &str {
+        if self.is_to_sink() { &self.target } else { AGENTS_POOL }
+    }
+}
+
+impl EffectSchedule {
+    pub(super) fn new(config: AgentsConfig) -> Self {
+        Self { config, lanes: BTreeMap::new(), pools: BTreeMap::new(), paused: BTreeSet::new() }
+    }
+
+    /// Whether the agent has a lane.
+    pub(super) fn has_agent(&self, agent: &Arc<str>) -> bool {
+        let first = LaneId { agent: agent.clone(), target: Arc::default() };
+        self.lanes.range(first..).next().is_some_and(|(id, _)| id.agent == *agent)
+    }
+
+    /// Adds a lane that has effects. A lane that is already known keeps its position.
+    pub(super) fn insert(&mut self, id: LaneId, group: &Arc<str>, now: Instant) {
+        match self.lanes.get_mut(&id) {
+            Some(lane) => {
+                lane.group.clone_from(group);
+                if let LaneState::HasTurn { has_news } = &mut lane.state {
+                    *has_news = true;
+                }
+            }
+            None => {
+                let lane = Lane { state: LaneState::Paused, group: group.clone(), backoff: BACKOFF, failure: None };
+                self.lanes.insert(id.clone(), lane);
+                self.make_ready(id, now);
+            }
+        }
+    }
+
+    /// Begins all turns for which there is room. Returns their lanes, each with the group of its agent.
+    pub(super) fn begin(&mut self, now: Instant) -> Vec<(LaneId, Arc<str>)> {
+        while self.paused.first().is_some_and(|(until, _)| *until <= now)
+            && let Some((_, id)) = self.paused.pop_first()
+        {
+            self.make_ready(id, now);
+        }
+        let mut begun = Vec::new();
+        for (name, pool) in &mut self.pools {
+            while let Some(id) = pool.begin(max_turns(&self.config, name), now) {
+                if let Some(lane) = self.lanes.get_mut(&id) {
+                    lane.state = LaneState::HasTurn { has_news: false };
+                    begun.push((id, lane.group.clone()));
+                }
+            }
+        }
+        begun
+    }
+
+    /// Ends the turn of a lane.
+    pub(super) fn end(&mut self, id: LaneId, end: TurnEnd, now: Instant) {
+        let (Some(lane), Some(pool)) = (self.lanes.get_mut(&id), self.pools.get_mut(id.pool())) else { return };
+        let failed_since = lane.failure.take().map(|(since, _)| since);
+        pool.end(failed_since.is_some(), &end);
+        if pool.is_idle() {
+            self.pools.remove(id.pool());
+        }
+        let pause = match end {
+            TurnEnd::Finished if lane.state != (LaneState::HasTurn { has_news: true }) => {
+                self.lanes.remove(&id);
+                return;
+            }
+            TurnEnd::Finished | TurnEnd::More => {
+                lane.backoff = BACKOFF;
+                return self.make_ready(id, now);
+            }
+            TurnEnd::Claimed => CLAIM_CHECK_INTERVAL,
+            TurnEnd::Failed(reason) => {
+                lane.failure = Some((failed_since.unwrap_or(now), reason));
+                lane.backoff.step()
+            }
+        };
+        lane.state = LaneState::Paused;
+        self.paused.insert((now + pause, id));
+    }
+
+    /// Returns the next time at which [`Self::begin`] may begin a turn, even if no turn ends before.
+    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
+        let retries = self.pools.values().filter(|pool| !pool.failed.is_empty()).filter_map(|pool| pool.next_retry);
+        retries.filter(|due| *due > now).chain(self.paused.first().map(|(until, _)| *until)).min()
+    }
+
+    /// Returns a summary of the agents with stuck effects, or `None` if there are no such agents.
+    pub(super) fn stuck(&self, now: Instant) -> Option<StuckEffects> {
+        let waiting = self.lanes.iter().filter_map(|(id, lane)| match (&lane.failure, lane.state) {
+            (Some((since, reason)), _) => Some((*since, id, reason.as_str())),
+            (None, LaneState::Ready { since }) => Some((since, id, NO_TURN)),
+            (None, _) => None,
+        });
+        let stuck = waiting.filter(|(since, ..)| now.saturating_duration_since(*since) >= STUCK_AFTER);
+        let (since, first, reason) = stuck.clone().min()?;
+        // The lanes are sorted by agent, so the lanes of one agent follow each other.
+        let mut previous = None;
+        let agents = stuck.filter(|(_, id, _)| previous.replace(&id.agent) != Some(&id.agent)).count();
+        let (waited, reason) = (now.saturating_duration_since(since), format!("{}: {reason}", first.target));
+        Some(StuckEffects { agents, first: first.agent.to_string(), waited, reason })
+    }
+
+    fn make_ready(&mut self, id: LaneId, now: Instant) {
+        let Some(lane) = self.lanes.get_mut(&id) else { return };
+        lane.state = LaneState::Ready { since: now };
+        let pool = self.pools.entry(id.pool().into()).or_default();
+        if lane.failure.is_some() { pool.failed.push_back(id) } else { pool.fresh.push_back(id) }
+    }
+}
+
+fn max_turns(config: &AgentsConfig, pool: &str) -> usize {
+    if pool == AGENTS_POOL { MAX_TURNS_TO_AGENTS } else { config.sink_concurrency(pool) as usize }
+}
+
+impl Pool {
+    /// Returns the next lane to get a turn. Retries go first, but may take only half of the pool.
+    fn begin(&mut self, max_turns: usize, now: Instant) -> Option<LaneId> {
+        if self.turns >= max_turns {
+            return None;
+        }
+        let is_due = self.earned_retries > 0 || self.next_retry.is_none_or(|due| due <= now);
+        let may_retry = is_due && self.retries < max_turns.div_ceil(2);
+        let id = match may_retry.then(|| self.failed.pop_front()).flatten() {
+            Some(id) => {
+                self.retries += 1;
+                self.earned_retries = self.earned_retries.saturating_sub(1);
+                self.next_retry = Some(now + RETRY_INTERVAL);
+                id
+            }
+            None => self.fresh.pop_front()?,
+        };
+        self.turns += 1;
+        Some(id)
+    }
+
+    fn end(&mut self, was_retry: bool, end: &TurnEnd) {
+        self.turns = self.turns.saturating_sub(1);
+        self.retries = self.retries.saturating_sub(usize::from(was_retry));
+        if !matches!(end, TurnEnd::Failed(_)) {
+            self.earned_retries = (self.earned_retries + RETRIES_PER_SUCCESS).min(self.failed.len());
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.turns == 0 && self.fresh.is_empty() && self.failed.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,373 @@
+//! Carries out the waiting effects of one agent. The effects to one target form a *lane*, and a *turn* is one attempt
+//! to carry out a lane's effects. The turns of different lanes run concurrently.
+//!
+//! ```text
+//!   read the outbox linearizably --> for each lane: send its effects in order --> settle: remove the finished effects
+//! ```
+//!
+//! A call to a sink may take minutes, and the shard may get another leader meanwhile. That leader must not repeat the
+//! call. So the calling node first stores a *claim* on the effect. The new leader waits until the effect is done, the
+//! claim has expired, or the calling node has died.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use raft_fleet::Fleet;
+use raft_fleet::batched_comm::PeerState;
+use raft_kv::{KvError, LedShard, PROGRAM, fingerprint, run_blocking};
+use rafted_value::Backoff;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::Agents;
+use super::command_execution::{CommandExecution, EffectName};
+use super::effect_schedule::{LaneId, TurnEnd};
+use crate::agent::effect::{Delivery, EffectKind, EncodedCommand, NotDelivered, SINK_TRAIT_PATIENCE};
+use crate::agent::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, OUTGOING_FORMS, Origin, Process,
+};
+use crate::agent::module_registry::panic_message;
+use crate::agent::outbox::{EffectId, OutboxEpoch, PendingEffect};
+use crate::config::AgentsConfig;
+use crate::error::AgentError;
+use crate::id::AgentId;
+
+/// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
+/// time*, a shard's own clock, which advances only with the shard's log entries.
+pub(super) const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
+/// How far a shard's log time may fall behind the current time. Beyond this lag, the leader proposes a *tick*, a log
+/// entry that advances the log time.
+const MAX_LAG: Duration = Duration::from_secs(2);
+/// The timeout for one attempt to send a command to an agent.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this time, a turn begins no further effect. It settles the finished effects, and lets other lanes go first.
+const TURN_LENGTH: Duration = Duration::from_secs(1);
+/// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pauses between the attempts to store a sink's answer.
+const ANSWER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// A claim lasts this much longer than the sink's patience. This covers the rest of the turn: its earlier effects, the
+/// sink's answer, and the settling.
+const CLAIM_MARGIN: Duration = SETTLE_TIMEOUT.saturating_mul(3);
+/// The maximum length of the reason in a dead letter, in characters.
+const MAX_REASON_CHARS: usize = 1_000;
+
+/// The result of a turn.
+pub(super) struct TurnReport {
+    pub(super) lane: LaneId,
+    pub(super) end: TurnEnd,
+    /// Set if the target may now have a deduplication record of the sender: the epoch of the sender's outbox, and the
+    /// last log time at which the target accepts the effects of this turn.
+    pub(super) record: Option<(OutboxEpoch, u64)>,
+    /// The sender's epochs before this one are over: none of their effects waits.
+    pub(super) over_before: OutboxEpoch,
+}
+
+impl TurnReport {
+    pub(super) fn new(lane: LaneId, end: TurnEnd) -> Self {
+        Self { lane, end, record: None, over_before: OutboxEpoch::FIRST }
+    }
+}
+
+/// An agent whose outbox was just read.
+struct Sender<'a> {
+    agents: &'a Agents,
+    config: &'a AgentsConfig,
+    id: AgentId,
+    epoch: OutboxEpoch,
+    /// The last log time at which targets accept the effects that were read.
+    use_by: u64,
+    /// The claims that had not expired when the outbox was read.
+    claims: Vec<Claim>,
+}
+
+/// A turn that has ended, and whose effects are not settled yet.
+struct Unsettled {
+    report: TurnReport,
+    done: Vec<u64>,
+    dead: Vec<(u64, String)>,
+}
+
+/// How an effect was carried out.
+enum Carried {
+    /// The effect still has to be settled.
+    Done,
+    /// The sink's answer has run, which has also removed the effect.
+    Answered,
+}
+
+/// Runs one turn of each lane, and sends one report for each. All lanes must belong to the same agent.
+pub(super) async fn run_turns(
+    agents: Agents,
+    config: Arc<AgentsConfig>,
+    shard: LedShard<AgentCell>,
+    lanes: Vec<LaneId>,
+    reports: mpsc::UnboundedSender<TurnReport>,
+) {
+    // Ignore the error: without a receiver, the node is stopping.
+    let report = |report| drop(reports.send(report));
+    let Some(agent) = lanes.first().map(|lane| lane.agent.clone()) else { return };
+    let (sender, mut waiting) = match Sender::read(&agents, &config, shard, &agent).await {
+        Ok(read) => read,
+        Err((end, over_before)) => {
+            return lanes
+                .into_iter()
+                .for_each(|lane| report(TurnReport { over_before, ..TurnReport::new(lane, end.clone()) }));
+        }
+    };
+    let (ended, mut unsettled) = mpsc::unbounded_channel();
+    let turn = |lane: LaneId| {
+        let effects = waiting.extract_if(.., |effect| effect.kind.has_target(&lane.target)).collect();
+        sender.run_turn(lane, effects)
+    };
+    let turns: FuturesUnordered<_> = lanes.into_iter().map(turn).collect();
+    drop(waiting);
+    let sending = turns.for_each(move |turn| std::future::ready(drop(ended.send(turn))));
+    // Settle each turn as soon as it ends, so that it does not wait for a slow lane. Turns that end while a command is
+    // in flight share the next command.
+    let settling = async {
+        let mut turns = Vec::new();
+        while unsettled.recv_many(&mut turns, usize::MAX).await > 0 {
+            sender.settle(&mut turns).await;
+            turns.drain(..).for_each(|turn| report(turn.report));
+        }
+    };
+    tokio::join!(sending, settling);
+}
+
+impl<'a> Sender<'a> {
+    /// Reads an agent's waiting effects. If there are none, or the read fails, returns how the turns end, and the value
+    /// for [`TurnReport::over_before`].
+    async fn read(
+        agents: &'a Agents,
+        config: &'a AgentsConfig,
+        shard: LedShard<AgentCell>,
+        agent: &Arc<str>,
+    ) -> Result<(Self, Vec<PendingEffect>), (TurnEnd, OutboxEpoch)> {
+        let gone = || (TurnEnd::Finished, OutboxEpoch::FIRST);
+        let (to_read, key) = (shard.clone(), agent.clone());
+        let read =
+            move || to_read.read(|shard, context| Some((context.log_time(), shard.value(&key)?.claims().to_vec())));
+        // Stop if the agent was deleted, or has moved to another shard.
+        let (log_time, mut claims) = run_blocking(read).await.flatten().ok_or_else(gone)?;
+        // Log time does not advance in a shard without writes. An effect's deadline is computed from that log time, so
+        // without a tick, the targets would reject the effect as expired.
+        if log_time.saturating_add(MAX_LAG) < shard.latest_log_time() {
+            let _ = shard.propose_tick(0).await;
+        }
+        let (log_time, outbox) = match agents.inner.keyspace.query(agent, AgentQuery::Effects).await {
+            Ok(AgentAnswer::Effects { log_time, outbox }) => (log_time, outbox),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => return Err(gone()),
+            Err(error) => return Err((TurnEnd::Failed(error.to_string()), OutboxEpoch::FIRST)),
+        };
+        let outbox = outbox.filter(|outbox| !outbox.waiting.is_empty());
+        let outbox = outbox.ok_or((TurnEnd::Finished, OutboxEpoch { log_time, index: 0 }))?;
+        let id = AgentId::from_stored(agent).map_err(|_| gone())?;
+        claims.retain(|claim| claim.until > log_time);
+        let use_by = log_time.saturating_add(millis(EFFECT_LIFETIME));
+        Ok((Self { agents, config, id, epoch: outbox.epoch, use_by, claims }, outbox.waiting))
+    }
+
+    /// Carries out the effects of one lane, in order.
+    async fn run_turn(&self, lane: LaneId, effects: Vec<PendingEffect>) -> Unsettled {
+        let report = TurnReport { over_before: self.epoch, ..TurnReport::new(lane, TurnEnd::Finished) };
+        let mut turn = Unsettled { report, done: Vec::new(), dead: Vec::new() };
+        let Some(first) = effects.first().map(|effect| self.effect_id(effect.serial)) else { return turn };
+        // Claiming the first effect is enough, because another node would begin with that effect, too.
+        let is_claimed = match self.claim(&turn.report.lane, first).await {
+            Ok(is_claimed) => is_claimed,
+            Err(end) => {
+                turn.report.end = end;
+                return turn;
+            }
+        };
+        turn.report.record = (!turn.report.lane.is_to_sink()).then_some((self.epoch, self.use_by));
+        let began = Instant::now();
+        for effect in effects {
+            let serial = effect.serial;
+            turn.report.end = match began.elapsed() < TURN_LENGTH {
+                false => TurnEnd::More,
+                true => match self.carry_out(effect).await {
+                    Ok(Carried::Done) => {
+                        turn.done.push(serial);
+                        continue;
+                    }
+                    Err(NotDelivered::Never(reason)) => {
+                        let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+                        let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
+                        tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
+                        turn.dead.push((serial, reason));
+                        continue;
+                    }
+                    // The answer may have removed the claimed effect, so the next effect needs a new turn.
+                    Ok(Carried::Answered) => TurnEnd::More,
+                    Err(NotDelivered::Later(reason)) => {
+                        let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
+                        tracing::debug!(agent, target, reason, "effect not carried out; will retry");
+                        if is_claimed && serial == first.serial {
+                            // If the release fails, the claim expires.
+                            let _ = self.send_claim(first, Duration::ZERO, None).await;
+                        }
+                        TurnEnd::Failed(reason.chars().take(MAX_REASON_CHARS).collect())
+                    }
+                },
+            };
+            break;
+        }
+        turn
+    }
+
+    /// Claims an effect if it goes to a slow sink. Returns whether a claim was needed. A quick sink gets no claim, which
+    /// saves a log entry for each turn.
+    async fn claim(&self, lane: &LaneId, effect: EffectId) -> Result<bool, TurnEnd> {
+        let patience = self.patience(&lane.target).filter(|patience| *patience > SINK_TRAIT_PATIENCE);
+        let (Some(patience), Some(fleet)) = (patience, self.agents.fleet()) else { return Ok(false) };
+        if !self.agents.inner.nodes.published().writes_forms(OUTGOING_FORMS) {
+            return Ok(false);
+        }
+        let holder = self.claims.iter().find(|claim| claim.effect == effect).map(|claim| claim.process.clone());
+        if holder.as_ref().is_some_and(|holder| is_running_peer(fleet, holder)) {
+            return Err(TurnEnd::Claimed);
+        }
+        match self.send_claim(effect, patience + CLAIM_MARGIN, holder).await {
+            Ok(AgentReply::Claimed(true)) => Ok(true),
+            Ok(_) => Err(TurnEnd::Claimed),
+            Err(error) => Err(TurnEnd::Failed(error.to_string())),
+        }
+    }
+
+    async fn send_claim(
+        &self,
+        effect: EffectId,
+        time: Duration,
+        replaces: Option<Process>,
+    ) -> Result<AgentReply, KvError> {
+        let own = |fleet: &Fleet| Process { node: fleet.name().to_string(), instance: fleet.endpoint().instance() };
+        // Only nodes carry out effects, so there is always a fleet.
+        let Some(process) = self.agents.fleet().map(own) else { return Ok(AgentReply::Claimed(false)) };
+        let request = Box::new(ClaimRequest { effect, process, millis: millis(time), replaces });
+        self.agents.inner.keyspace.command(self.id.as_stored(), AgentCommand::Claim(request)).await
+    }
+
+    async fn carry_out(&self, PendingEffect { serial, hops, kind }: PendingEffect) -> Result<Carried, NotDelivered> {
+        let client = client_name(self.id.as_stored(), self.epoch);
+        match kind {
+            EffectKind::Command { quota, module, key, version, command } => {
+                let id = AgentId::new(quota, module, key).map_err(|error| NotDelivered::Never(error.to_string()))?;
+                let module = self.agents.inner.registered(&id).map_err(not_delivered)?;
+                let name = EffectName { client, serial, origin: Origin { hops, use_by: self.use_by } };
+                let sending = CommandExecution::new(&self.agents.inner, (&id, module), command, None, COMMAND_TIMEOUT);
+                sending.into_effect(&self.id, version, name).run().await.map(|_| Carried::Done).map_err(not_delivered)
+            }
+            EffectKind::Deliver { sink, payload } => {
+                let id = format!("{}:{serial}", client.trim_start_matches(PROGRAM));
+                match self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await? {
+                    Some(answer) => self.answer(&sink, serial, answer).await.map(|()| Carried::Answered),
+                    None => Ok(Carried::Done),
+                }
+            }
+        }
+    }
+
+    /// Calls a sink, and returns its answer.
+    async fn call_sink(&self, name: &str, delivery: Delivery) -> Result<Option<EncodedCommand>, NotDelivered> {
+        let Some((sink, patience)) = self.agents.inner.registry.sink_of(name).zip(self.patience(name)) else {
+            return Err(NotDelivered::Later(format!("no sink {name:?} is registered on this node")));
+        };
+        let call = AssertUnwindSafe(async { (sink.call)(self.agents, delivery).await }).catch_unwind();
+        match tokio::time::timeout(patience, call).await {
+            Ok(Ok(answer)) => answer?.0.transpose().map_err(NotDelivered::Never),
+            Ok(Err(panic)) => Err(NotDelivered::Later(format!("the sink panicked: {}", panic_message(&*panic)))),
+            Err(_) => Err(NotDelivered::Later(format!("the sink took longer than {patience:?}; see --sink-patience"))),
+        }
+    }
+
+    /// Sends a sink's answer to the agent. Retries for a while, because otherwise the sink would be called again.
+    async fn answer(&self, sink: &str, serial: u64, answer: EncodedCommand) -> Result<(), NotDelivered> {
+        let (inner, EncodedCommand { module, version, bytes }) = (&self.agents.inner, answer);
+        if module != self.id.module() {
+            return Err(NotDelivered::Never(format!(
+                "the sink's answer is a command of the module {module:?}, but must be one of {:?}",
+                self.id.module()
+            )));
+        }
+        let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
+        inner.nodes.require_forms(OUTGOING_FORMS, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
+        let (deadline, mut backoff) = (Instant::now() + SETTLE_TIMEOUT, ANSWER_BACKOFF);
+        loop {
+            let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
+            match sending.into_answer(sink, version, self.effect_id(serial)).run().await.map_err(not_delivered) {
+                Ok(_) => return Ok(()),
+                Err(NotDelivered::Later(_)) if Instant::now() < deadline => tokio::time::sleep(backoff.step()).await,
+                Err(NotDelivered::Later(reason)) => return Err(NotDelivered::Later(format!("its answer: {reason}"))),
+                Err(NotDelivered::Never(reason)) => {
+                    return Err(NotDelivered::Never(format!("the sink was called, but its answer failed: {reason}")));
+                }
+            }
+        }
+    }
+
+    /// Removes the finished effects of these turns from the outbox, and updates the turns' reports.
+    async fn settle(&self, turns: &mut [Unsettled]) {
+        let done: Vec<u64> = turns.iter().flat_map(|turn| turn.done.clone()).collect();
+        let dead: Vec<(u64, String)> = turns.iter().flat_map(|turn| turn.dead.clone()).collect();
+        if done.is_empty() && dead.is_empty() {
+            return;
+        }
+        metrics::counter!("dist_agent_dead_letters_total").increment(dead.len() as u64);
+        let settle = AgentCommand::Settle { epoch: self.epoch, done, dead };
+        let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
+        for Unsettled { report, .. } in turns {
+            match &settled {
+                Ok(AgentReply::Settled { all: true }) => report.over_before.index += 1,
+                Ok(_) => {}
+                Err(error) => report.end = TurnEnd::Failed(error.to_string()),
+            }
+        }
+    }
+
+    /// The time limit for one call of a sink; `None` if this node has no sink of this name.
+    fn patience(&self, name: &str) -> Option<Duration> {
+        let sink = self.agents.inner.registry.sink_of(name)?;
+        Some(self.config.sink_patience(name).unwrap_or(sink.patience))
+    }
+
+    fn effect_id(&self, serial: u64) -> EffectId {
+        EffectId { epoch: self.epoch, serial }
+    }
+}
+
+/// Whether the process is another node that is connected to this one.
+fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
+    fleet.endpoint().peers().iter().any(|peer| {
+        let is_connected = matches!(peer.state, PeerState::Up { .. } | PeerState::Suspect { .. });
+        is_connected && peer.name.as_str() == process.node && peer.instance == Some(process.instance)
+    })
+}
+
+/// Decides whether a command that failed is tried again.
+fn not_delivered(error: AgentError) -> NotDelivered {
+    match error {
+        AgentError::Id(_)
+        | AgentError::Malformed { .. }
+        | AgentError::QuotaNotFound { .. }
+        | AgentError::AgentFailed { .. }
+        | AgentError::TooLarge { .. } => NotDelivered::Never(error.to_string()),
+        _ => NotDelivered::Later(error.to_string()),
+    }
+}
+
+/// Returns the client name that targets use to deduplicate the effects from one outbox.
+pub(super) fn client_name(sender: &str, epoch: OutboxEpoch) -> String {
+    let text = format!("{sender} {} {}", epoch.log_time, epoch.index);
+    // Combine two 64-bit fingerprints, so that a collision is practically impossible.
+    let (first, second) = (fingerprint(text.as_bytes()), fingerprint(format!("effects of {text}").as_bytes()));
+    format!("{PROGRAM}{first:016x}{second:016x}")
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,281 @@
+//! Listeners, which receive the messages that an agent tells ([`Outcome::tell`](crate::Outcome::tell)).
+//!
+//! ```text
+//!   the agent's feed, in its shard <--- one watch --- a hub in this process <--- any number of listeners
+//! ```
+//!
+//! A *hub* keeps a copy of one agent's feed up to date. It exists as long as it has listeners.
+
+use std::collections::HashMap;
+use std::marker::PhantomData;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raft_kv::Watch;
+use rafted_value::awaited;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::AbortHandle;
+
+use super::feed_copy::{CopiedMessage, FeedCopy};
+use super::{Agents, unexpected_answer};
+use crate::agent::feed::Position;
+use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, OUTGOING_FORMS};
+use crate::agent::telling::{self, Tells};
+use crate::config::DEFAULT_TIMEOUT;
+use crate::error::AgentError;
+use crate::id::AgentId;
+
+/// The maximum number of agents that have listeners in one process. Each such agent costs a watch at its shard's leader.
+const MAX_LISTENED_AGENTS: usize = 1_024;
+/// The pause after a hub has failed to read its agent.
+const RETRY: Duration = Duration::from_millis(250);
+/// The retry delay that is suggested if a process has reached [`MAX_LISTENED_AGENTS`].
+const FULL_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Receives the messages of one agent. Created by [`AgentHandle::listen`](crate::AgentHandle::listen).
+#[derive(Debug)]
+pub struct Listener<A> {
+    listener: EncodedListener,
+    agent: PhantomData<fn() -> A>,
+}
+
+/// The result of [`Listener::next`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Received<M> {
+    /// The agent's next message.
+    Message(M),
+    /// Messages may be missing, because the agent no longer keeps them. Query the agent to learn its state. The listener
+    /// continues with the oldest message that is kept.
+    Missed,
+}
+
+impl<A: Tells> Listener<A> {
+    /// Waits for the next message. Messages arrive once and in order, even if nodes fail. After an error, call this
+    /// method again to continue. If you drop the future, no message is lost.
+    pub async fn next(&mut self) -> Result<Received<A::Message>, AgentError> {
+        let message = self.listener.next().await?;
+        Ok(message.and_then(|message| telling::read(&message.told)).map_or(Received::Missed, Received::Message))
+    }
+
+    /// The position after the last message that this listener has returned. A new listener can continue there, in any
+    /// process.
+    pub fn position(&self) -> Position {
+        self.listener.position
+    }
+}
+
+/// A request to listen to an agent, which is sent when it is awaited.
+#[must_use = "listening begins when the request is awaited"]
+pub struct ListenRequest<A: Tells> {
+    pub(super) agents: Agents,
+    pub(super) id: AgentId,
+    pub(super) after: Option<Position>,
+    pub(super) timeout: Duration,
+    pub(super) agent: PhantomData<fn() -> A>,
+}
+
+impl<A: Tells> ListenRequest<A> {
+    /// Sets how long the request may take until listening begins. The default is [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    async fn run(self) -> Result<Listener<A>, AgentError> {
+        let listener = self.agents.listen_encoded(&self.id, self.after, self.timeout).await?;
+        Ok(Listener { listener, agent: PhantomData })
+    }
+}
+
+awaited!(ListenRequest<A: Tells> => Result<Listener<A>, AgentError>);
+
+/// A listener that does not decode its messages.
+#[derive(Debug)]
+pub(crate) struct EncodedListener {
+    pub(crate) position: Position,
+    state: watch::Receiver<HubState>,
+    /// The value of [`HubState::failures`] when this listener last returned an error, or when it began.
+    failures: u64,
+    _hub: Arc<Hub>,
+}
+
+/// The hubs of a process, by the address of their agent.
+#[derive(Debug, Default)]
+pub(super) struct Hubs(Arc<Mutex<HashMap<String, Weak<Hub>>>>);
+
+#[derive(Debug)]
+struct Hub {
+    agent: String,
+    state: watch::Receiver<HubState>,
+    /// New listeners ask here for a fresh read. The channel needs no limit, because each listener asks once.
+    joining: mpsc::UnboundedSender<Joiner>,
+    task: AbortHandle,
+    hubs: Hubs,
+}
+
+/// Gets the end of the agent's feed, from a read that began after the listener had asked.
+type Joiner = oneshot::Sender<Result<Position, AgentError>>;
+
+#[derive(Debug)]
+struct HubState {
+    copy: FeedCopy,
+    /// The number of reads that have failed.
+    failures: u64,
+    /// The error of the last read, if it has failed.
+    error: Option<AgentError>,
+}
+
+impl Agents {
+    /// Begins to listen after the position `after`, or after the agent's last message.
+    pub(crate) async fn listen_encoded(
+        &self,
+        id: &AgentId,
+        after: Option<Position>,
+        timeout: Duration,
+    ) -> Result<EncodedListener, AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        self.inner.nodes.require_forms(OUTGOING_FORMS, "listening to an agent", timeout).await?;
+        let hub = self.inner.hubs.hub_of(self, id)?;
+        // Wait for a fresh read. The listener may have got its position from another node, and that position may be
+        // ahead of this hub's copy.
+        let (joiner, joined) = oneshot::channel();
+        // If the hub's task has ended, `joined` fails.
+        let _ = hub.joining.send(joiner);
+        let Ok(Ok(end)) = tokio::time::timeout_at(deadline, joined).await else {
+            return Err(AgentError::NotHappened { reason: format!("the agent {id} could not be read in {timeout:?}") });
+        };
+        let (end, state) = (end?, hub.state.clone());
+        let failures = state.borrow().failures;
+        Ok(EncodedListener { position: after.unwrap_or(end), state, failures, _hub: hub })
+    }
+
+    /// The number of agents that have listeners in this process.
+    #[cfg(feature = "node")]
+    pub(crate) fn listened_agents(&self) -> usize {
+        self.inner.hubs.0.lock().len()
+    }
+}
+
+impl EncodedListener {
+    /// Waits for the next message. `None` means that messages may be missing.
+    pub(crate) async fn next(&mut self) -> Result<Option<Arc<CopiedMessage>>, AgentError> {
+        loop {
+            if let Some(message) = self.try_next() {
+                return Ok(message);
+            }
+            let failure = {
+                let state = self.state.borrow();
+                state.error.clone().filter(|_| std::mem::replace(&mut self.failures, state.failures) != state.failures)
+            };
+            failure.map_or(Ok(()), Err)?;
+            let stopped = |_| AgentError::NotHappened { reason: "this process has stopped listening".to_owned() };
+            self.state.changed().await.map_err(stopped)?;
+        }
+    }
+
+    /// Like [`Self::next`], but returns `None` instead of waiting.
+    pub(crate) fn try_next(&mut self) -> Option<Option<Arc<CopiedMessage>>> {
+        let (position, message) = self.state.borrow_and_update().copy.after(self.position)?;
+        self.position = position;
+        Some(message)
+    }
+}
+
+impl Hubs {
+    /// Returns the agent's hub, and starts it if necessary.
+    fn hub_of(&self, agents: &Agents, id: &AgentId) -> Result<Arc<Hub>, AgentError> {
+        let mut hubs = self.0.lock();
+        if let Some(hub) = hubs.get(id.as_stored()).and_then(Weak::upgrade) {
+            return Ok(hub);
+        }
+        if hubs.len() >= MAX_LISTENED_AGENTS {
+            let reason = format!("this process listens to {MAX_LISTENED_AGENTS} agents, the maximum: ask another node");
+            return Err(AgentError::Overloaded { reason, retry_after: FULL_RETRY_AFTER });
+        }
+        let (publish, state) = watch::channel(HubState { copy: FeedCopy::EMPTY, failures: 0, error: None });
+        let (joining, joiners) = mpsc::unbounded_channel();
+        let task =
+            tokio::spawn(HubTask { agents: agents.clone(), id: id.clone(), publish }.run(joiners)).abort_handle();
+        let hub = Arc::new(Hub { agent: id.stored(), state, joining, task, hubs: Self(self.0.clone()) });
+        hubs.insert(id.stored(), Arc::downgrade(&hub));
+        Ok(hub)
+    }
+}
+
+impl Drop for Hub {
+    fn drop(&mut self) {
+        self.task.abort();
+        let mut hubs = self.hubs.0.lock();
+        // A new listener may already have started another hub for this agent.
+        if hubs.get(&self.agent).is_some_and(|hub| hub.strong_count() == 0) {
+            hubs.remove(&self.agent);
+        }
+    }
+}
+
+/// Keeps a hub's copy up to date.
+struct HubTask {
+    agents: Agents,
+    id: AgentId,
+    publish: watch::Sender<HubState>,
+}
+
+impl HubTask {
+    async fn run(self, mut asking: mpsc::UnboundedReceiver<Joiner>) {
+        let mut joiners = Vec::new();
+        loop {
+            joiners.extend(std::iter::from_fn(|| asking.try_recv().ok()));
+            let opened = self.open().await;
+            let end = opened.as_ref().map(|_| self.publish.borrow().copy.end()).map_err(Clone::clone);
+            // Ignore the errors: such a listener has stopped waiting.
+            joiners.drain(..).for_each(|joiner| drop(joiner.send(end.clone())));
+            let followed = match opened {
+                Ok(Some(watch)) => tokio::select! {
+                    followed = self.wait_for_news(watch) => followed,
+                    Some(joiner) = asking.recv() => Ok(joiners.push(joiner)),
+                },
+                other => other.map(drop),
+            };
+            if let Err(error) = followed {
+                self.publish.send_modify(|state| (state.failures, state.error) = (state.failures + 1, Some(error)));
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+
+    /// Reads the messages that follow the copy. If there are none, returns a watch that waits for them.
+    async fn open(&self) -> Result<Option<Watch<AgentCell>>, AgentError> {
+        let inner = &self.agents.inner;
+        let incarnation = inner.quotas.incarnation(self.id.quota(), DEFAULT_TIMEOUT).await?;
+        let Position { epoch, number } = self.publish.borrow().copy.end();
+        let query = AgentQuery::Told { incarnation, after: Box::new((epoch, number)) };
+        let mut watch = inner.keyspace.watch(self.id.as_stored(), query)?;
+        Ok((!self.read(&mut watch).await?).then_some(watch))
+    }
+
+    async fn wait_for_news(&self, mut watch: Watch<AgentCell>) -> Result<(), AgentError> {
+        while !self.read(&mut watch).await? {}
+        Ok(())
+    }
+
+    /// Adds the watch's next answer to the copy. Returns whether the copy has changed. In that case, the watch asks for
+    /// an outdated position, and must be replaced.
+    async fn read(&self, watch: &mut Watch<AgentCell>) -> Result<bool, AgentError> {
+        let news = match watch.next().await?.value {
+            Some((AgentAnswer::Told(news), _)) => Some(news),
+            Some((AgentAnswer::NotFound { newer: true }, _)) => {
+                self.agents.inner.quotas.forget(self.id.quota());
+                let reason = format!("the quota {:?} was just deleted and created again", self.id.quota());
+                return Err(AgentError::NotHappened { reason });
+            }
+            Some((AgentAnswer::NotFound { .. }, _)) | None => None,
+            Some(_) => return Err(unexpected_answer()),
+        };
+        Ok(self.publish.send_if_modified(|state| {
+            state.error = None;
+            state.copy.update(news.as_deref())
+        }))
+    }
+}

@@ -1,0 +1,133 @@
+//! The stream of an agent's messages, as server-sent events. The id of an event is the listener's position. When a
+//! client reconnects, it sends the id of its last event, as browsers do, and the stream continues there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use serde::Deserialize;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+
+use super::codec;
+use crate::agent::feed::Position;
+use crate::agents::{CopiedMessage, EncodedListener};
+use crate::node::http::Shared;
+use crate::node::http::error::{ApiError, Code};
+use crate::node::http::events::LAST_EVENT_ID;
+use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
+use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
+use crate::node::http::state::Serving;
+use crate::node::json::codec::ShowMessage;
+
+/// A listener that is behind gets several events in one write, until the write has this size.
+const MAX_WRITE_BYTES: usize = 16 << 10;
+
+/// How long a browser waits before it reconnects. Its default is several seconds.
+const RECONNECT_AFTER: Duration = Duration::from_millis(500);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::node::http) struct ListenQuery {
+    after: Option<String>,
+}
+
+struct MessageStream {
+    listener: EncodedListener,
+    show: ShowMessage,
+    /// Changes to `None` when the node stops.
+    serving: watch::Receiver<Option<Arc<Serving>>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+pub(in crate::node::http) async fn listen(
+    State(shared): State<Shared>,
+    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiQuery(asked): ApiQuery<ListenQuery>,
+    options: Options,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let serving = shared.serving()?;
+    let id = id?;
+    codec(&shared, id.module())?;
+    let show = shared.codecs.messages(id.module()).ok_or_else(|| {
+        let module = id.module();
+        ApiError::invalid(format!("the module {module:?} has no listeners: build the node with .listeners() for it"))
+    })?;
+    let last_event = headers.get(LAST_EVENT_ID).map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+    let after = [last_event, asked.after].into_iter().flatten().find(|after| !after.trim().is_empty());
+    let after = after.map(|after| after.parse::<Position>()).transpose();
+    let after = after.map_err(|error| ApiError::invalid(error.to_string()))?;
+    let permit = shared.listeners.enter()?;
+    let listener = serving.agents.listen_encoded(&id, after, options.timeout()).await?;
+    let ready =
+        format!("retry: {}\nevent: ready\nid: {}\ndata: {{}}\n\n", RECONNECT_AFTER.as_millis(), listener.position);
+    let messages = MessageStream { listener, show, serving: shared.serving.clone(), _permit: permit };
+    let messages = stream::unfold(messages, |mut messages| async move { Some((messages.next().await?, messages)) });
+    Ok(respond_encoded(stream::iter([ready.into()]).chain(messages)))
+}
+
+/// Limits the number of listeners on a node.
+pub(crate) struct ListenerLimit {
+    permits: Arc<tokio::sync::Semaphore>,
+    max: usize,
+}
+
+impl ListenerLimit {
+    pub(crate) fn new(max: usize) -> Self {
+        Self { permits: Arc::new(tokio::sync::Semaphore::new(max)), max }
+    }
+
+    /// The number of listeners.
+    pub(in crate::node::http) fn count(&self) -> usize {
+        self.max - self.permits.available_permits()
+    }
+
+    fn enter(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        self.permits.clone().try_acquire_owned().map_err(|_| {
+            let message = format!(
+                "this node has reached its limit of {} listeners: ask another node, or raise --max-listeners and the \
+                 limit on open files",
+                self.max
+            );
+            ApiError::new(Code::OVERLOADED, message)
+        })
+    }
+}
+
+impl MessageStream {
+    /// Returns the next events. Returns `None` if the node stops or cannot read the agent. The client then reconnects,
+    /// perhaps to a node that can.
+    async fn next(&mut self) -> Option<Bytes> {
+        let first = tokio::select! {
+            next = self.listener.next() => next.ok()?,
+            _ = self.serving.wait_for(Option::is_none) => return None,
+            () = tokio::time::sleep(KEEP_ALIVE) => return Some(Bytes::from_static(b":\n\n")),
+        };
+        let (first, mut all) = (self.event(first), Vec::new());
+        while first.len().max(all.len()) < MAX_WRITE_BYTES
+            && let Some(more) = self.listener.try_next()
+        {
+            if all.is_empty() {
+                all.extend_from_slice(&first);
+            }
+            all.extend_from_slice(&self.event(more));
+        }
+        Some(if all.is_empty() { first } else { all.into() })
+    }
+
+    /// Returns the event for the message that the listener has just returned.
+    fn event(&self, message: Option<Arc<CopiedMessage>>) -> Bytes {
+        let position = self.listener.position;
+        let missed = || Bytes::from(format!("event: missed\nid: {position}\ndata: {{}}\n\n"));
+        let Some(message) = message else { return missed() };
+        // The JSON contains no line breaks, so it fits into a single `data` line.
+        let encode = || {
+            (self.show)(&message.told).map_or_else(missed, |json| format!("id: {position}\ndata: {json}\n\n").into())
+        };
+        message.event.get_or_init(encode).clone()
+    }
+}
