@@ -305,12 +305,12 @@ fn write_file(path: &Path, content: &[u8], secret: bool) -> io::Result<()> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, if secret { 0o600 } else { 0o644 });
     #[cfg(not(unix))]
     let _ = secret;
+    // If `open` fails, do not delete the file: it may belong to another process.
     let mut file = options.open(path)?;
     let written = file.write_all(content).and_then(|()| file.sync_all());
     drop(file);
     if written.is_err() {
-        // Delete an incomplete file, because it would be mistaken for a complete one. If `open` failed above, the
-        // function has returned without deleting anything, because the file may then belong to another process.
+        // Delete an incomplete file, because it would be mistaken for a complete one.
         let _ = fs::remove_file(path);
     }
     written

@@ -193,7 +193,7 @@ fn describe(object: &str, history: &[Operation], at: usize, plan: Plan) -> Resul
     let (others, seed) = (history.len() - part.len(), plan.seed);
     let lines: Vec<_> = part.iter().map(|operation| format!("  {operation}")).collect();
     Ok(format!(
-        "{object}: these cannot be ordered, whatever became of the {others} others (seed {seed}):\n{}{}",
+        "{object}: these operations have no valid order, regardless of the other {others} (seed {seed}):\n{}{}",
         lines.join("\n"),
         save(object, history, plan)?
     ))
@@ -260,7 +260,7 @@ mod tests {
         assert!(lines[2..].iter().all(|line| kept.contains(line.trim_start())), "{error}");
         let expected = [
             "1 histories are not linearizable:",
-            "register-1: these cannot be ordered, whatever became of the 397 others (seed 7):",
+            "register-1: these operations have no valid order, regardless of the other 397 (seed 7):",
             "      0.000990 to     0.000995 s  client 0   write 99: done",
             "      0.001010 to     0.001015 s  client 0   write 101: done",
             "      0.001016 to     0.001019 s  client 1   read: 99",

@@ -23,8 +23,8 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// A node's report that has not arrived completely yet.
 #[derive(Debug, Default)]
 struct PartialReport {
-    /// The stamps (ids) of earlier views of the node list. The other node skips the slots that this node already owned
-    /// in all of these views. If `since` is empty, the other node reports all slots.
+    /// The stamps (ids) of earlier views of the node list. They keep the report short: if we owned a slot in every one
+    /// of these views, the reporting node leaves that slot out. If `since` is empty, all slots are reported.
     since: Vec<u64>,
     /// The position from which the report continues.
     next: Option<Cursor>,
@@ -59,8 +59,8 @@ fn runs(report: &SlotReport) -> impl Iterator<Item = Run> {
 /// Appends a later part of a slot's report. Each part carries the slot's *history*, which says which registrations the
 /// reporting node has seen. If a registration is in the history but has no record, it counts as ended. This function
 /// keeps the first part's history, and ignores the later one. The reason is that a name may have been registered
-/// between the two parts. Its registration could be in the later history while its record is missing from the report.
-/// The registration would then wrongly count as ended.
+/// between the two parts. The later history then lists the registration. But if its record belongs in the first part,
+/// which was already sent, the record never arrives. The registration would then wrongly count as ended.
 fn append(part: &mut SlotReport, rest: SlotReport) {
     if let Some(state) = rest.state {
         part.state.get_or_insert_default().records.append(state.records);
