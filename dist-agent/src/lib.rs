@@ -124,4 +124,5 @@ pub use serde;
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/agents.md")]
+#[doc = include_str!("../../docs/push.md")]
 struct RepositoryPages;

@@ -100,3 +100,6 @@ pub(super) fn store(context: &Context<'_>, cell: AgentCell, reply: AgentReply) -
         None => cell.end_agent(context, Outgoing::of(&cell), reply),
     }
 }
+
+#[cfg(test)]
+mod tests;

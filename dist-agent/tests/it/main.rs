@@ -34,6 +34,8 @@ mod first_steps;
 mod forgotten_versions;
 mod joining;
 #[cfg(unix)]
+mod listening;
+#[cfg(unix)]
 mod failing_disk;
 mod metrics_over_http;
 mod numbers_over_http;
@@ -45,6 +47,7 @@ mod replacing;
 mod resizing_over_http;
 mod settings_by_file;
 mod slow_agents;
+mod slow_sinks;
 #[cfg(unix)]
 mod starting;
 mod stopping;

@@ -124,6 +124,8 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
         "dist-agent",
         &[
             "agent/replicated_state.rs",
+            "agent/settling.rs",
+            "agent/feed.rs",
             "budget/state.rs",
             "budget/holds.rs",
             "quotas/state.rs",
@@ -131,7 +133,8 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "quotas/state/hash_set.rs",
             "agent.rs",
             "agents/request_counts.rs",
-            "agents/retry_schedule.rs",
+            "agents/effect_schedule.rs",
+            "agents/feed_copy.rs",
             "node/http/readiness.rs",
             "node/measuring/history.rs",
             "agent/timers.rs",

@@ -1,0 +1,189 @@
+//! Tests listeners, in the library and over HTTP.
+
+use std::io::{BufRead as _, BufReader};
+use std::time::Duration;
+
+use dist_agent::{Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages};
+use raft_kv::Policy;
+
+use crate::in_process::{Node, Site, cluster, eventually, registry};
+use crate::support::{Cluster, until};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+messages! {
+    /// Tells consecutive numbers, beginning with 0.
+    pub struct Crier { next: u64 }
+    pub enum CrierCommand { Cry { count: u64 }, CryAndEnd }
+}
+
+impl Tells for Crier {
+    type Message = u64;
+}
+
+impl Agent for Crier {
+    const MODULE: &'static str = "crier";
+    type Command = CrierCommand;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn handle_command(_: &AgentId, state: Option<&Self>, command: CrierCommand) -> Outcome<Self, ()> {
+        let first = state.map_or(0, |crier| crier.next);
+        match command {
+            CrierCommand::Cry { count } => {
+                (first..first + count).fold(Outcome::set(Self { next: first + count }, ()), Outcome::tell)
+            }
+            CrierCommand::CryAndEnd => Outcome::remove(()).tell(first),
+        }
+    }
+
+    fn handle_query(&self, _: &AgentId, (): ()) {}
+}
+
+fn crier(node: &Node) -> AgentHandle<Crier> {
+    node.agents.agent::<Crier>("default", "square").unwrap()
+}
+
+async fn cry(node: &Node, count: u64) {
+    crier(node).command(CrierCommand::Cry { count }).timeout(TIMEOUT).await.unwrap();
+}
+
+async fn next(listener: &mut Listener<Crier>) -> Received<u64> {
+    tokio::time::timeout(TIMEOUT, listener.next()).await.unwrap().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn listeners_get_each_message_once_while_shards_split_and_the_leader_dies() {
+    const MESSAGES: u64 = 90;
+    let site = Site::new(3, 1);
+    let mut nodes = site.start_all(|_| registry::<Crier>()).await;
+    let client = site.client("web").await;
+    let mut listener = client.agent::<Crier>("default", "square").unwrap().listen(None).await.unwrap();
+    let following = tokio::spawn(async move {
+        for number in 0..MESSAGES {
+            assert_eq!(next(&mut listener).await, Received::Message(number));
+        }
+    });
+    // This listener begins again for each message, on changing nodes.
+    let mut position = crier(&nodes[0]).listen(None).await.unwrap().position();
+    for number in 0..MESSAGES {
+        if number == 10 {
+            nodes[0].kv.set_policy("agents", Policy::new().with_shards(4..=4).unwrap()).await.unwrap();
+        }
+        if number == 60 {
+            let shards = async || nodes[0].kv.keyspace_info("agents").await.map(|info| info.shards).ok();
+            eventually("the shard is split", Some(4), shards).await;
+            let group = nodes[0].kv.shard_of("agents", "default/crier/square").unwrap();
+            let leads = |node: &Node| node.kv.fleet().led_groups().iter().any(|led| *led.name == *group);
+            eventually("the shard has a leader", true, async || nodes.iter().any(leads)).await;
+            nodes.remove(nodes.iter().position(leads).unwrap()).crash().await;
+        }
+        cry(&nodes[0], 1).await;
+        let node = &nodes[number as usize % nodes.len()];
+        let mut again = crier(node).listen(Some(position)).timeout(TIMEOUT).await.unwrap();
+        assert_eq!(next(&mut again).await, Received::Message(number));
+        position = again.position();
+    }
+    following.await.unwrap();
+    client.shutdown().await;
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_ended_agent() {
+    let nodes = cluster::<Crier>(1, 1).await;
+    let node = &nodes[0];
+    cry(node, 2).await;
+    let (mut slow, mut from_start) =
+        (crier(node).listen(None).await.unwrap(), crier(node).listen(Some(Position::START)).await.unwrap());
+    assert_eq!(next(&mut from_start).await, Received::Message(0));
+    cry(node, 1_001).await;
+    // A new listener waits for a fresh read, so afterwards the process has all messages.
+    let mut new = crier(node).listen(None).await.unwrap();
+    assert_eq!((next(&mut slow).await, next(&mut slow).await), (Received::Missed, Received::Message(3)));
+
+    crier(node).command(CrierCommand::CryAndEnd).await.unwrap();
+    assert!(matches!(crier(node).query(()).await, Err(AgentError::AgentNotFound { .. })));
+    assert_eq!(next(&mut new).await, Received::Message(1_003));
+    // If the agent is created again within a minute, its messages continue without a gap.
+    cry(node, 1).await;
+    assert_eq!(next(&mut new).await, Received::Message(0));
+    let position = new.position();
+    crier(node).end().await.unwrap();
+    cry(node, 1).await;
+    for mut listener in [new, crier(node).listen(Some(position)).await.unwrap()] {
+        assert_eq!((next(&mut listener).await, next(&mut listener).await), (Received::Missed, Received::Message(0)));
+    }
+    let no_quota = node.agents.agent::<Crier>("none", "k").unwrap().listen(None).await;
+    assert!(matches!(no_quota, Err(AgentError::QuotaNotFound { .. })), "{no_quota:?}");
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_listens_to_at_most_1024_agents_and_only_after_an_upgrade_is_released() {
+    let nodes = Site::new(1, 1).upgraded().start_all(|_| registry::<Crier>()).await;
+    let listen = |key: usize| nodes[0].agents.agent::<Crier>("default", &key.to_string()).unwrap().listen(None);
+    cry(&nodes[0], 1).await;
+    assert!(listen(0).await.unwrap_err().to_string().contains("ctl upgrade release"));
+    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    let mut listeners =
+        futures_util::future::try_join_all((0..1_024).map(|key| listen(key).into_future())).await.unwrap();
+    assert!(matches!(listen(1_024).await, Err(AgentError::Overloaded { .. })));
+    assert!(listen(0).await.is_ok(), "another listener of the same agent needs no watch");
+    listeners.pop();
+    assert!(listen(1_024).await.is_ok());
+    drop(listeners);
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[test]
+fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
+    let mut cluster = Cluster::start(1, true, &["--max-listeners", "3", "--max-open-requests", "2"]);
+    let client = cluster.client(0).clone();
+    let config = ureq::Agent::config_builder().timeout_recv_body(Some(TIMEOUT)).proxy(None).build();
+    let agent = ureq::Agent::from(config);
+    let listen = |query: &str, last: &str| {
+        let url = format!("http://{}/v1/agents/default/log/l/listen{query}", client.address);
+        let response = agent.get(url).header("Last-Event-ID", last).call().unwrap();
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        let mut lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
+        move || lines.by_ref().take_while(|line| !line.is_empty()).collect::<Vec<_>>()
+    };
+    let append =
+        |value: &str| client.post("/v1/agents/default/log/l/command", format!(r#"{{"append": {value}}}"#)).expect(200);
+
+    let mut first = listen("", "");
+    assert_eq!(first(), ["retry: 500", "event: ready", "id: 0", "data: {}"]);
+    append(r#""a\nb""#);
+    append(&format!("\"{}\"", "x".repeat(40_000)));
+    append("7");
+    let (one, too_large, three) = (first(), first(), first());
+    assert_eq!((&*one[1], &*too_large[0]), (r#"data: {"index":0,"value":"a\nb"}"#, "event: missed"));
+    let (mut resumed, mut from_start) = (listen("?after=0", &too_large[1]["id: ".len()..]), listen("?after=0", ""));
+    assert_eq!((resumed().remove(2), resumed()), (too_large[1].clone(), three));
+    assert_eq!((from_start().remove(2), from_start()), ("id: 0".to_owned(), one));
+
+    let path = "/v1/agents/default/log/l/listen";
+    client.get(path).expect_error(429, "overloaded");
+    client.get(&format!("{path}?after=yesterday")).expect_error(400, "invalid_request");
+    client.get("/v1/agents/default/counter/c/listen").expect_error(400, "invalid_request");
+    let gauges = || {
+        let metrics = String::from_utf8(client.get("/metrics").body).unwrap();
+        metrics.lines().filter(|line| line.starts_with("dist_agent_listen")).collect::<Vec<_>>().join(", ")
+    };
+    assert_eq!(gauges(), "dist_agent_listeners 3, dist_agent_listened_agents 1");
+    drop((resumed, from_start));
+    until(TIMEOUT, "closed listeners free their slots", || {
+        gauges().starts_with("dist_agent_listeners 1,").then_some(())
+    });
+    cluster.nodes[0].process().signal("TERM");
+    assert_eq!(first(), [""; 0]);
+    cluster.nodes[0].process().wait(Duration::from_secs(4));
+}

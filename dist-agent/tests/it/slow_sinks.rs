@@ -1,0 +1,258 @@
+//! Tests sinks that are slow or down, the answers of sinks, and dead letters.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use dist_agent::{
+    Agent, AgentHandle, AgentId, Caller, Effect, Moment, NotDelivered, Outcome, Registry, SinkAnswer, messages,
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::in_process::{Node, Site, eventually};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const MINUTE: Duration = Duration::from_secs(60);
+
+messages! {
+    /// Records the notes that it gets, each with its caller.
+    pub struct Clerk { notes: Vec<String> }
+    pub enum ClerkCommand {
+        /// Sends each text to the sink `model`, and notes it at the clerk `also`.
+        Ask { texts: Vec<String>, also: Option<String> },
+        /// Sends the numbers below `count` to the clerk `k` of the quota `late`, and ends.
+        Leave { count: u32 },
+        /// Only agents and sinks may send this command.
+        Note(String),
+    }
+}
+
+impl Agent for Clerk {
+    const MODULE: &'static str = "clerk";
+    type Command = ClerkCommand;
+    type Reply = ();
+    type Query = ();
+    type Answer = Vec<String>;
+
+    fn allows(caller: &Caller, command: &ClerkCommand) -> bool {
+        !matches!(command, ClerkCommand::Note(_)) || matches!(caller, Caller::Agent(_) | Caller::Sink(_))
+    }
+
+    fn handle_command_from(
+        caller: &Caller,
+        _: Moment,
+        _: &AgentId,
+        state: Option<&Self>,
+        command: ClerkCommand,
+    ) -> Outcome<Self, ()> {
+        let note =
+            |quota: &str, key: &str, text: String| Effect::command::<Self>(quota, key, &ClerkCommand::Note(text));
+        match command {
+            ClerkCommand::Ask { texts, also } => texts.into_iter().fold(Outcome::keep(()), |outcome, text| {
+                let outcome = outcome.effect(Effect::deliver("model", text.clone()));
+                also.iter().fold(outcome, |outcome, key| outcome.effect(note("default", key, text.clone())))
+            }),
+            ClerkCommand::Leave { count } => {
+                (0..count).fold(Outcome::remove(()), |outcome, at| outcome.effect(note("late", "k", at.to_string())))
+            }
+            ClerkCommand::Note(text) => {
+                assert_ne!(text, "poison");
+                let mut notes = state.map(|clerk| clerk.notes.clone()).unwrap_or_default();
+                notes.push(format!("{text} from {caller}"));
+                Outcome::set(Self { notes }, ())
+            }
+        }
+    }
+
+    fn handle_query(&self, _: &AgentId, (): ()) -> Vec<String> {
+        self.notes.clone()
+    }
+}
+
+/// A sink that takes `takes`, and answers with the payload. It records the node and the id of each call.
+#[derive(Clone, Default)]
+struct Model {
+    takes: Duration,
+    is_down: Arc<AtomicBool>,
+    calls: Arc<Mutex<Vec<(usize, String)>>>,
+}
+
+impl Model {
+    fn registry(&self, node: usize) -> Registry {
+        let (mut registry, model) = (crate::in_process::registry::<Clerk>(), self.clone());
+        let call = move |_, delivery: dist_agent::Delivery| {
+            let model = model.clone();
+            async move {
+                model.calls.lock().push((node, delivery.id));
+                sleep(model.takes).await;
+                match model.is_down.load(Ordering::Relaxed) {
+                    true => Err(NotDelivered::Later("it is down".to_owned())),
+                    false => Ok(SinkAnswer::command::<Clerk>(&ClerkCommand::Note(
+                        String::from_utf8(delivery.payload).unwrap(),
+                    ))),
+                }
+            }
+        };
+        registry.sink_fn("model", 2 * MINUTE, call).unwrap();
+        registry
+    }
+
+    fn calls(&self) -> Vec<(usize, String)> {
+        self.calls.lock().clone()
+    }
+}
+
+fn clerk(node: &Node, key: &str) -> AgentHandle<Clerk> {
+    node.agents.agent::<Clerk>("default", key).unwrap()
+}
+
+async fn ask(node: &Node, key: &str, texts: &[&str], also: Option<&str>) {
+    let texts = texts.iter().map(|text| (*text).to_owned()).collect();
+    clerk(node, key)
+        .command(ClerkCommand::Ask { texts, also: also.map(str::to_owned) })
+        .timeout(TIMEOUT)
+        .await
+        .unwrap();
+}
+
+async fn notes(node: &Node, key: &str) -> Vec<String> {
+    clerk(node, key).query(()).timeout(TIMEOUT).await.unwrap_or_default()
+}
+
+/// Returns the Raft group of all agents, and the index of the node that leads it.
+fn leader(node: &Node) -> (String, Option<usize>) {
+    let group = node.kv.shard_of("agents", "any").unwrap().to_string();
+    let leader = node.kv.fleet().groups().into_iter().find(|info| info.name == group).and_then(|info| info.leader);
+    (group, leader.map(|name| name.as_str()[1..].parse::<usize>().unwrap() - 1))
+}
+
+async fn stop(nodes: Vec<Node>) {
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
+    for takes in [Duration::ZERO, MINUTE] {
+        let model = Model { takes, is_down: Arc::new(true.into()), ..Model::default() };
+        let nodes = Site::new(1, 1).start_all(|node| model.registry(node)).await;
+        // More agents wait for the sink than it may have calls.
+        for number in 0..300 {
+            ask(&nodes[0], &format!("other{number}"), &["x"], None).await;
+        }
+        for count in 1..=10 {
+            let begun = Instant::now();
+            ask(&nodes[0], "boss", &["x"], Some("healthy")).await;
+            eventually("the note arrives", count, async || notes(&nodes[0], "healthy").await.len()).await;
+            assert!(begun.elapsed() < Duration::from_millis(100), "note {count} took {:?}", begun.elapsed());
+            sleep(Duration::from_millis(500)).await;
+        }
+        assert_eq!(notes(&nodes[0], "healthy").await[0], "x from the agent default/clerk/boss");
+        assert!(takes.is_zero() || model.calls().len() == 256, "{} calls", model.calls().len());
+        stop(nodes).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_call_is_repeated_only_after_its_node_has_died_and_its_answer_runs_once() {
+    let model = Model { takes: Duration::from_secs(20), ..Model::default() };
+    let mut nodes = Site::new(3, 1).start_all(|node| model.registry(node)).await;
+    ask(&nodes[0], "ann", &["one", "two"], None).await;
+    eventually("the sink is called", 1, async || model.calls().len()).await;
+
+    let (first, group) = (model.calls()[0].0, leader(&nodes[0]).0);
+    let second = (first + 1) % 3;
+    let preferred = BTreeMap::from([(group, format!("n{}", second + 1))]);
+    eventually("the leadership moves", Some(second), async || {
+        nodes.iter().for_each(|node| node.kv.fleet().prefer_leaders(preferred.clone()));
+        leader(&nodes[second]).1
+    })
+    .await;
+    assert_eq!(notes(&nodes[0], "ann").await, [""; 0], "the first call still runs");
+    eventually("the next effect is called", 2, async || model.calls().len()).await;
+    let calls = model.calls();
+    assert_ne!(calls[0].1, calls[1].1, "the first call was repeated");
+
+    let killed = Instant::now();
+    nodes.remove(calls[1].0).crash().await;
+    eventually("the call is repeated", 3, async || model.calls().len()).await;
+    assert!(killed.elapsed() < Duration::from_secs(5), "{:?}", killed.elapsed());
+    let expected = ["one", "two"].map(|text| format!("{text} from the sink \"model\""));
+    eventually("both answers arrive", expected.to_vec(), async || notes(&nodes[0], "ann").await).await;
+    assert_eq!(model.calls()[2..].iter().map(|(_, id)| id).collect::<Vec<_>>(), [&calls[1].1]);
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_does_not_revive_an_ended_agent_and_one_that_fails_makes_a_dead_letter() {
+    let model = Model { takes: Duration::from_secs(2), ..Model::default() };
+    let nodes = Site::new(1, 1).start_all(|node| model.registry(node)).await;
+    let node = &nodes[0];
+    ask(node, "ended", &["late"], None).await;
+    eventually("the sink is called", 1, async || model.calls().len()).await;
+    clerk(node, "ended").end().await.unwrap();
+    ask(node, "ann", &["poison", "fine"], None).await;
+    eventually("the second answer arrives", 1, async || notes(node, "ann").await.len()).await;
+    let letters = node.agents.dead_letters(clerk(node, "ann").id(), TIMEOUT).await.unwrap();
+    assert!(letters.len() == 1 && letters[0].reason.starts_with("the sink was called, but its answer"), "{letters:?}");
+    assert_eq!((notes(node, "ended").await, model.calls().len()), (vec![], 3));
+
+    let refused = clerk(node, "ann").command(ClerkCommand::Note("forged".into())).await.unwrap_err();
+    assert!(refused.is_forbidden() && refused.to_string().contains("the program may not"), "{refused}");
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_dead_letters_of_an_ended_agent_are_listed_and_sent_once_while_its_leader_is_killed() {
+    const LETTERS: u32 = 100;
+    let mut nodes = Site::new(3, 1).start_all(|node| Model::default().registry(node)).await;
+    for key in ["gone", "dropped"] {
+        clerk(&nodes[0], key).command(ClerkCommand::Leave { count: LETTERS }).timeout(TIMEOUT).await.unwrap();
+    }
+    let listed = async |node: &Node| {
+        let page = node.agents.with_dead_letters("default", None, None, 100, TIMEOUT).await.unwrap();
+        assert!(page.agents.iter().all(|agent| agent.last_reason.contains("\"late\" does not exist")), "{page:?}");
+        page.agents.into_iter().map(|agent| (agent.id.key().to_owned(), agent.letters)).collect::<Vec<_>>()
+    };
+    let both = ["dropped", "gone"].map(|key| (key.to_owned(), u64::from(LETTERS)));
+    eventually("the letters are listed", both.to_vec(), async || listed(&nodes[1]).await).await;
+    assert_eq!(nodes[2].agents.drop_dead_letters(clerk(&nodes[2], "dropped").id(), TIMEOUT).await, Ok(100));
+
+    nodes[0].agents.quotas().put("late", None, TIMEOUT).await.unwrap();
+    let dying = nodes.remove(leader(&nodes[0]).1.unwrap());
+    let id = clerk(&nodes[0], "gone").id().clone();
+    let kill = async {
+        // By now, the leader has both requests, and has answered neither.
+        sleep(Duration::from_millis(12)).await;
+        dying.crash().await;
+    };
+    let send = |at: usize| nodes[at].agents.send_dead_letters(&id, TIMEOUT);
+    let (one, other, ()) = tokio::join!(send(0), send(1), kill);
+    assert_eq!(one.unwrap().sent + other.unwrap().sent, 100);
+    let expected: Vec<_> = (0..LETTERS).map(|at| format!("{at} from the agent default/clerk/gone")).collect();
+    let target = nodes[0].agents.agent::<Clerk>("late", "k").unwrap();
+    eventually("each letter arrives once", Some(expected), async || target.query(()).await.ok()).await;
+    let all = async || nodes[0].agents.list("default", None, None, 10, TIMEOUT).await.unwrap().agents;
+    eventually("nothing is left of the ended agents", vec![], all).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn answers_and_commands_for_agents_only_wait_for_the_release_of_an_upgrade() {
+    let model = Model::default();
+    let nodes = Site::new(1, 1).upgraded().start_all(|node| model.registry(node)).await;
+    let node = &nodes[0];
+    ask(node, "ann", &["hi"], Some("bob")).await;
+    eventually("the sink is called again", true, async || model.calls().len() > 1).await;
+    let forged = clerk(node, "bob").command(ClerkCommand::Note("forged".into())).await.unwrap_err();
+    let letters = node.agents.send_dead_letters(clerk(node, "ann").id(), TIMEOUT).await.unwrap_err();
+    assert!([forged, letters].iter().all(|error| error.to_string().ends_with("`ctl upgrade status`")));
+    assert_eq!((notes(node, "ann").await, notes(node, "bob").await), (vec![], vec![]));
+    node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    let both = async || (notes(node, "ann").await.len(), notes(node, "bob").await.len());
+    eventually("the answer and the note arrive", (1, 1), both).await;
+    stop(nodes).await;
+}
