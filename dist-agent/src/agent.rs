@@ -132,6 +132,8 @@ pub trait Agent: Wire {
     /// [`AgentError::is_forbidden`](crate::AgentError::is_forbidden) is `true`. Over HTTP, the error is 403
     /// `forbidden`.
     ///
+    /// This method runs in the process that receives the command from its caller, and must return quickly.
+    ///
     /// ```
     /// # use dist_agent::Caller;
     /// # enum TicketCommand { Assign { to: String }, Comment(String) }

@@ -25,8 +25,8 @@ pub enum Caller {
         /// The client's role. Without `--tokens`, every client is an admin.
         role: Role,
     },
-    /// The command does not name its sender. Earlier releases of dist-agent send such commands. All commands are
-    /// unnamed while the cluster can still be rolled back to one of those releases.
+    /// The command does not name its sender. Earlier releases of dist-agent send such commands. While the cluster can
+    /// still be rolled back to one of those releases, `handle_command_from` gets this caller for every command.
     Unknown,
 }
 

@@ -28,7 +28,7 @@ use crate::agent::versions::known_types::KnownTypes;
 use crate::agent::{Agent, Moment, StateChange};
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
-use crate::error::{NOT_ALLOWED, UPGRADE_FIRST};
+use crate::error::{AgentError, NOT_ALLOWED};
 use crate::id::{AgentId, IdError, check_name};
 
 /// The modules that a node knows. All nodes of a cluster need the same modules.
@@ -354,6 +354,10 @@ pub(crate) trait Module: Send + Sync {
     fn forms(&self) -> u32;
     /// Whether a command in the newest format runs even while a node of the cluster is at its data limit.
     fn runs_when_full(&self, command: &[u8]) -> bool;
+    /// Returns an error unless the module allows this command from this caller. The process that sends the command
+    /// makes this check, because it always knows the caller. Replicas do not repeat it: an older log entry has no caller,
+    /// and must have the same result in every program.
+    fn check_caller(&self, id: &AgentId, command: (u32, &[u8]), caller: &Caller) -> Result<(), AgentError>;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
@@ -440,6 +444,18 @@ impl<A: Agent> Module for TypedModule<A> {
         read_command::<A>(A::VERSION, command).is_ok_and(|command| A::runs_when_full(&command))
     }
 
+    fn check_caller(&self, id: &AgentId, (version, command): (u32, &[u8]), caller: &Caller) -> Result<(), AgentError> {
+        // A command that cannot be read passes. It is refused later, with a more helpful error.
+        let allows = || read_command::<A>(version, command).ok().is_none_or(|command| A::allows(caller, &command));
+        match catch_panic(id, allows) {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                Err(AgentError::Malformed { module: A::MODULE.to_owned(), reason: format!("{caller} {NOT_ALLOWED}") })
+            }
+            Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }),
+        }
+    }
+
     fn oldest(&self) -> u32 {
         oldest_read(A::VERSION, |version| read_command::<A>(version, &[]).map(drop))
     }
@@ -462,9 +478,6 @@ impl<A: Agent> Module for TypedModule<A> {
         let written = state.map_or(version, |state| state.version.max(version));
         let state = state.map(read::<A>).transpose()?;
         catch_panic(id, || {
-            if !A::allows(caller, &command) {
-                return Err(not_allowed(caller));
-            }
             let outcome = A::handle_command_from(caller, moment, id, state.as_ref(), command);
             match A::invalid_command(&outcome.reply) {
                 Some(reason) => Err(HandlerError::Malformed(reason.to_owned())),
@@ -525,17 +538,6 @@ impl<A: Agent> Module for TypedModule<A> {
     fn types(&self) -> Vec<ModuleType> {
         conversions::types::<A>()
     }
-}
-
-/// The error for a command that [`Agent::allows`] has refused.
-fn not_allowed(caller: &Caller) -> HandlerError {
-    HandlerError::Malformed(match caller {
-        Caller::Unknown => format!(
-            "the agent accepts this command only from certain callers. Callers are known only if they run the current \
-             release of dist-agent, and the upgrade to it is released; {UPGRADE_FIRST}"
-        ),
-        caller => format!("{caller} {NOT_ALLOWED}"),
-    })
 }
 
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`

@@ -165,8 +165,10 @@ pub(crate) fn take_outgoing(
 ) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
     let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
-    // Older formats cannot store messages. No listener misses them, because listening needs the newer formats, too.
-    let Some(told) = handled.told.take().filter(|_| written_version(context) >= TELLS_SINCE) else {
+    // Older formats cannot store messages, so drop them. Listening is refused while the cluster writes those formats. A
+    // log entry may still have an older format just after that. If the agent has a feed by then, keep its messages.
+    let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
+    let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
     };
     let feed = match cell.and_then(AgentCell::feed) {

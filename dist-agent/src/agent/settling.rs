@@ -36,10 +36,14 @@ pub(super) fn answer(
     let Some((cell, outbox)) = current.and_then(|cell| Some((cell, cell.outbox.as_deref()?))) else {
         return refuse(Refusal::TooLate);
     };
-    if !outbox.waits(effect) || cell.activation.incarnation < incarnation {
+    if !outbox.waits(effect) {
         return refuse(Refusal::TooLate);
     }
     let settled = with_outbox(cell, outbox.settled(context, &[effect.serial], Vec::new()));
+    // The agent's quota was deleted and created again. The answer must not create an agent in the new quota.
+    if cell.activation.incarnation < incarnation {
+        return store(context, settled, AgentReply::Refused(Refusal::TooLate));
+    }
     match run(Some(&settled)) {
         Outcome { next: Next::Keep, reply: reply @ AgentReply::Ran { .. }, .. } => store(context, settled, reply),
         outcome => outcome,

@@ -159,6 +159,7 @@ impl<'a> CommandExecution<'a> {
     }
 
     async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
+        self.module.check_caller(self.id, (self.version, &self.command), &self.caller)?;
         let published = self.agents.nodes.published();
         if !published.writes_forms(self.module.forms()) || published.check_room().is_err() {
             // Box this rarely needed future. Otherwise it would enlarge the future of every command.

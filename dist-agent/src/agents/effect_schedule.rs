@@ -26,8 +26,9 @@ const MAX_TURNS_TO_AGENTS: usize = 256;
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The pauses after the failed turns of a lane.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-/// While all its turns fail, a pool retries only one lane in this interval. So a target that is down gets few requests,
-/// however many agents wait for it.
+/// While all its turns fail, a sink's pool retries only one lane in this interval. So a sink that is down gets few
+/// requests, however many agents wait for it. The pool of agents has no such limit, because its lanes have different
+/// targets.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target is back.
 const RETRIES_PER_SUCCESS: usize = 2;
@@ -174,7 +175,11 @@ impl EffectSchedule {
         }
         let mut begun = Vec::new();
         for (name, pool) in &mut self.pools {
-            while let Some(id) = pool.begin(max_turns(&self.config, name), now) {
+            let (max_turns, retry_interval) = match &**name {
+                AGENTS_POOL => (MAX_TURNS_TO_AGENTS, Duration::ZERO),
+                sink => (self.config.sink_concurrency(sink) as usize, RETRY_INTERVAL),
+            };
+            while let Some(id) = pool.begin(max_turns, retry_interval, now) {
                 if let Some(lane) = self.lanes.get_mut(&id) {
                     lane.state = LaneState::HasTurn { has_news: false };
                     begun.push((id, lane.group.clone()));
@@ -241,13 +246,9 @@ impl EffectSchedule {
     }
 }
 
-fn max_turns(config: &AgentsConfig, pool: &str) -> usize {
-    if pool == AGENTS_POOL { MAX_TURNS_TO_AGENTS } else { config.sink_concurrency(pool) as usize }
-}
-
 impl Pool {
     /// Returns the next lane to get a turn. Retries go first, but may take only half of the pool.
-    fn begin(&mut self, max_turns: usize, now: Instant) -> Option<LaneId> {
+    fn begin(&mut self, max_turns: usize, retry_interval: Duration, now: Instant) -> Option<LaneId> {
         if self.turns >= max_turns {
             return None;
         }
@@ -257,7 +258,7 @@ impl Pool {
             Some(id) => {
                 self.retries += 1;
                 self.earned_retries = self.earned_retries.saturating_sub(1);
-                self.next_retry = Some(now + RETRY_INTERVAL);
+                self.next_retry = Some(now + retry_interval);
                 id
             }
             None => self.fresh.pop_front()?,

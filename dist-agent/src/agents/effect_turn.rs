@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use super::Agents;
 use super::command_execution::{CommandExecution, EffectName};
 use super::effect_schedule::{LaneId, TurnEnd};
+use super::replies::TOO_MANY_EFFECTS;
 use crate::agent::effect::{Delivery, EffectKind, EncodedCommand, NotDelivered, SINK_TRAIT_PATIENCE};
 use crate::agent::message::{
     AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, OUTGOING_FORMS, Origin, Process,
@@ -91,12 +92,10 @@ struct Unsettled {
     dead: Vec<(u64, String)>,
 }
 
-/// How an effect was carried out.
-enum Carried {
-    /// The effect still has to be settled.
-    Done,
-    /// The sink's answer has run, which has also removed the effect.
-    Answered,
+impl Unsettled {
+    fn has(&self, serial: u64) -> bool {
+        self.done.contains(&serial) || self.dead.iter().any(|(dead, _)| *dead == serial)
+    }
 }
 
 /// Runs one turn of each lane, and sends one report for each. All lanes must belong to the same agent.
@@ -187,34 +186,41 @@ impl<'a> Sender<'a> {
         turn.report.record = (!turn.report.lane.is_to_sink()).then_some((self.epoch, self.use_by));
         let began = Instant::now();
         for effect in effects {
+            if began.elapsed() >= TURN_LENGTH {
+                turn.report.end = TurnEnd::More;
+                break;
+            }
             let serial = effect.serial;
-            turn.report.end = match began.elapsed() < TURN_LENGTH {
-                false => TurnEnd::More,
-                true => match self.carry_out(effect).await {
-                    Ok(Carried::Done) => {
-                        turn.done.push(serial);
-                        continue;
-                    }
-                    Err(NotDelivered::Never(reason)) => {
-                        let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
-                        let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
-                        tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
-                        turn.dead.push((serial, reason));
-                        continue;
-                    }
-                    // The answer may have removed the claimed effect, so the next effect needs a new turn.
-                    Ok(Carried::Answered) => TurnEnd::More,
-                    Err(NotDelivered::Later(reason)) => {
-                        let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
-                        tracing::debug!(agent, target, reason, "effect not carried out; will retry");
-                        if is_claimed && serial == first.serial {
-                            // If the release fails, the claim expires.
-                            let _ = self.send_claim(first, Duration::ZERO, None).await;
-                        }
-                        TurnEnd::Failed(reason.chars().take(MAX_REASON_CHARS).collect())
-                    }
-                },
+            let result = match self.carry_out(effect).await {
+                Ok(None) => {
+                    turn.done.push(serial);
+                    continue;
+                }
+                Ok(Some(answer)) => self.answer(&mut turn, serial, answer).await,
+                Err(error) => Err(error),
             };
+            let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
+            match result {
+                // The answer has removed the claimed effect, so the next effect needs a new turn.
+                Ok(()) => turn.report.end = TurnEnd::More,
+                Err(NotDelivered::Never(reason)) => {
+                    let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+                    tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
+                    turn.dead.push((serial, reason));
+                    // Continue only if the claimed effect is still unsettled.
+                    if !is_claimed || turn.has(first.serial) {
+                        continue;
+                    }
+                    turn.report.end = TurnEnd::More;
+                }
+                Err(NotDelivered::Later(reason)) => {
+                    tracing::debug!(agent, target, reason, "effect not carried out; will retry");
+                    if is_claimed && serial == first.serial {
+                        self.release(first).await;
+                    }
+                    turn.report.end = TurnEnd::Failed(reason.chars().take(MAX_REASON_CHARS).collect());
+                }
+            }
             break;
         }
         turn
@@ -235,8 +241,18 @@ impl<'a> Sender<'a> {
         match self.send_claim(effect, patience + CLAIM_MARGIN, holder).await {
             Ok(AgentReply::Claimed(true)) => Ok(true),
             Ok(_) => Err(TurnEnd::Claimed),
-            Err(error) => Err(TurnEnd::Failed(error.to_string())),
+            Err(error) => {
+                if error.is_unknown() {
+                    self.release(effect).await;
+                }
+                Err(TurnEnd::Failed(error.to_string()))
+            }
         }
+    }
+
+    /// Releases this process's claim, so that a new leader need not wait for it. If that fails, the claim expires.
+    async fn release(&self, effect: EffectId) {
+        let _ = self.send_claim(effect, Duration::ZERO, None).await;
     }
 
     async fn send_claim(
@@ -249,10 +265,17 @@ impl<'a> Sender<'a> {
         // Only nodes carry out effects, so there is always a fleet.
         let Some(process) = self.agents.fleet().map(own) else { return Ok(AgentReply::Claimed(false)) };
         let request = Box::new(ClaimRequest { effect, process, millis: millis(time), replaces });
-        self.agents.inner.keyspace.command(self.id.as_stored(), AgentCommand::Claim(request)).await
+        self.agents
+            .inner
+            .keyspace
+            .command(self.id.as_stored(), AgentCommand::Claim(request))
+            .timeout(SETTLE_TIMEOUT)
+            .await
     }
 
-    async fn carry_out(&self, PendingEffect { serial, hops, kind }: PendingEffect) -> Result<Carried, NotDelivered> {
+    /// Carries out an effect. Returns the sink's answer, if there is one.
+    async fn carry_out(&self, effect: PendingEffect) -> Result<Option<EncodedCommand>, NotDelivered> {
+        let PendingEffect { serial, hops, kind } = effect;
         let client = client_name(self.id.as_stored(), self.epoch);
         match kind {
             EffectKind::Command { quota, module, key, version, command } => {
@@ -260,14 +283,11 @@ impl<'a> Sender<'a> {
                 let module = self.agents.inner.registered(&id).map_err(not_delivered)?;
                 let name = EffectName { client, serial, origin: Origin { hops, use_by: self.use_by } };
                 let sending = CommandExecution::new(&self.agents.inner, (&id, module), command, None, COMMAND_TIMEOUT);
-                sending.into_effect(&self.id, version, name).run().await.map(|_| Carried::Done).map_err(not_delivered)
+                sending.into_effect(&self.id, version, name).run().await.map(|_| None).map_err(not_delivered)
             }
             EffectKind::Deliver { sink, payload } => {
                 let id = format!("{}:{serial}", client.trim_start_matches(PROGRAM));
-                match self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await? {
-                    Some(answer) => self.answer(&sink, serial, answer).await.map(|()| Carried::Answered),
-                    None => Ok(Carried::Done),
-                }
+                self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await
             }
         }
     }
@@ -286,7 +306,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Sends a sink's answer to the agent. Retries for a while, because otherwise the sink would be called again.
-    async fn answer(&self, sink: &str, serial: u64, answer: EncodedCommand) -> Result<(), NotDelivered> {
+    async fn answer(&self, turn: &mut Unsettled, serial: u64, answer: EncodedCommand) -> Result<(), NotDelivered> {
         let (inner, EncodedCommand { module, version, bytes }) = (&self.agents.inner, answer);
         if module != self.id.module() {
             return Err(NotDelivered::Never(format!(
@@ -296,14 +316,24 @@ impl<'a> Sender<'a> {
         }
         let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
         inner.nodes.require_forms(OUTGOING_FORMS, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
+        // The answer removes its effect, so settle the earlier effects first. Otherwise, after a crash, the sink would get
+        // the earlier effects again, but not this one.
+        self.settle(std::slice::from_mut(turn)).await;
+        if let TurnEnd::Failed(reason) = &turn.report.end {
+            return Err(NotDelivered::Later(reason.clone()));
+        }
         let (deadline, mut backoff) = (Instant::now() + SETTLE_TIMEOUT, ANSWER_BACKOFF);
         loop {
             let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
-            match sending.into_answer(sink, version, self.effect_id(serial)).run().await.map_err(not_delivered) {
+            let sent = sending.into_answer(&turn.report.lane.target, version, self.effect_id(serial)).run().await;
+            match sent.map_err(not_delivered) {
                 Ok(_) => return Ok(()),
                 Err(NotDelivered::Later(_)) if Instant::now() < deadline => tokio::time::sleep(backoff.step()).await,
-                Err(NotDelivered::Later(reason)) => return Err(NotDelivered::Later(format!("its answer: {reason}"))),
-                Err(NotDelivered::Never(reason)) => {
+                // An outbox may be full of effects that wait behind this one. Retrying would then never help.
+                Err(NotDelivered::Later(reason)) if !reason.contains(TOO_MANY_EFFECTS) => {
+                    return Err(NotDelivered::Later(format!("its answer: {reason}")));
+                }
+                Err(NotDelivered::Later(reason) | NotDelivered::Never(reason)) => {
                     return Err(NotDelivered::Never(format!("the sink was called, but its answer failed: {reason}")));
                 }
             }
@@ -312,8 +342,8 @@ impl<'a> Sender<'a> {
 
     /// Removes the finished effects of these turns from the outbox, and updates the turns' reports.
     async fn settle(&self, turns: &mut [Unsettled]) {
-        let done: Vec<u64> = turns.iter().flat_map(|turn| turn.done.clone()).collect();
-        let dead: Vec<(u64, String)> = turns.iter().flat_map(|turn| turn.dead.clone()).collect();
+        let done: Vec<u64> = turns.iter_mut().flat_map(|turn| std::mem::take(&mut turn.done)).collect();
+        let dead: Vec<(u64, String)> = turns.iter_mut().flat_map(|turn| std::mem::take(&mut turn.dead)).collect();
         if done.is_empty() && dead.is_empty() {
             return;
         }
@@ -322,7 +352,9 @@ impl<'a> Sender<'a> {
         let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
         for Unsettled { report, .. } in turns {
             match &settled {
-                Ok(AgentReply::Settled { all: true }) => report.over_before.index += 1,
+                Ok(AgentReply::Settled { all: true }) => {
+                    report.over_before = OutboxEpoch { index: self.epoch.index + 1, ..self.epoch }
+                }
                 Ok(_) => {}
                 Err(error) => report.end = TurnEnd::Failed(error.to_string()),
             }

@@ -6,11 +6,14 @@ use super::{malformed, not_found, other_version, read_answer, unexpected_answer}
 use crate::agent::message::{AgentAnswer, AgentReply, Refusal};
 use crate::agent::module_registry::Module;
 use crate::agent::outbox::MAX_EFFECTS;
-use crate::error::{AgentError, UPGRADE_FIRST};
+use crate::error::AgentError;
 use crate::id::AgentId;
 
 /// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
 const EFFECTS_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// A part of the `reason` in [`AgentError::Overloaded`] if a command's effects do not fit into its agent's outbox.
+pub(super) const TOO_MANY_EFFECTS: &str = "has too many effects waiting";
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
@@ -21,13 +24,9 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
             reason: format!("the command ran, but its reply cannot be read: {error}"),
         }),
         AgentReply::Failed(reason) => Err(AgentError::AgentFailed { reason }),
-        // The agent needs to know its caller, which it will once the upgrade is released.
-        AgentReply::Refused(Refusal::Malformed(reason)) if reason.ends_with(UPGRADE_FIRST) => {
-            Err(AgentError::NotHappened { reason })
-        }
         AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
         AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
-            reason: format!("the agent {id} has too many effects waiting: at most {MAX_EFFECTS} are allowed"),
+            reason: format!("the agent {id} {TOO_MANY_EFFECTS}: at most {MAX_EFFECTS} are allowed"),
             retry_after: EFFECTS_RETRY_AFTER,
         }),
         AgentReply::Refused(Refusal::TooLate) => {

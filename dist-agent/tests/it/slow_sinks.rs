@@ -59,6 +59,9 @@ impl Agent for Clerk {
             }
             ClerkCommand::Note(text) => {
                 assert_ne!(text, "poison");
+                if text == "flood" {
+                    return (0..256).fold(Outcome::keep(()), |outcome, _| outcome.effect(Effect::deliver("model", "")));
+                }
                 let mut notes = state.map(|clerk| clerk.notes.clone()).unwrap_or_default();
                 notes.push(format!("{text} from {caller}"));
                 Outcome::set(Self { notes }, ())
@@ -157,7 +160,7 @@ async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_call_is_repeated_only_after_its_node_has_died_and_its_answer_runs_once() {
+async fn a_slow_call_is_repeated_only_after_its_node_has_died() {
     let model = Model { takes: Duration::from_secs(20), ..Model::default() };
     let mut nodes = Site::new(3, 1).start_all(|node| model.registry(node)).await;
     ask(&nodes[0], "ann", &["one", "two"], None).await;
@@ -183,6 +186,34 @@ async fn a_slow_call_is_repeated_only_after_its_node_has_died_and_its_answer_run
     let expected = ["one", "two"].map(|text| format!("{text} from the sink \"model\""));
     eventually("both answers arrive", expected.to_vec(), async || notes(&nodes[0], "ann").await).await;
     assert_eq!(model.calls()[2..].iter().map(|(_, id)| id).collect::<Vec<_>>(), [&calls[1].1]);
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn if_a_node_is_cut_off_during_its_call_two_answers_arrive_and_one_runs() {
+    let (site, model) = (Site::new(3, 1), Model { takes: Duration::from_secs(15), ..Model::default() });
+    let nodes = site.start_all(|node| model.registry(node)).await;
+    ask(&nodes[0], "ann", &["one"], None).await;
+    eventually("the sink is called", 1, async || model.calls().len()).await;
+    let mut others: Vec<_> = nodes.iter().map(|node| node.kv.fleet().address()).collect();
+    let calling = others.remove(model.calls()[0].0);
+    site.net().partition(&[&[calling], &others]);
+    eventually("the call is repeated", 2, async || model.calls().len()).await;
+    site.net().heal_all();
+    // By the end of this pause, both calls have returned.
+    sleep(model.takes + Duration::from_secs(2)).await;
+    assert_eq!((notes(&nodes[0], "ann").await.len(), model.calls().len()), (1, 2));
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_whose_effects_never_fit_becomes_a_dead_letter() {
+    let model = Model::default();
+    let nodes = Site::new(1, 1).start_all(|node| model.registry(node)).await;
+    ask(&nodes[0], "ann", &["flood", "next"], None).await;
+    eventually("the next answer arrives", 1, async || notes(&nodes[0], "ann").await.len()).await;
+    let letters = nodes[0].agents.dead_letters(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
+    assert!(letters[0].reason.contains("too many effects") && model.calls().len() == 2, "{letters:?}");
     stop(nodes).await;
 }
 
@@ -241,7 +272,7 @@ async fn the_dead_letters_of_an_ended_agent_are_listed_and_sent_once_while_its_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_and_commands_for_agents_only_wait_for_the_release_of_an_upgrade() {
+async fn before_an_upgrade_is_released_callers_are_checked_and_answers_wait() {
     let model = Model::default();
     let nodes = Site::new(1, 1).upgraded().start_all(|node| model.registry(node)).await;
     let node = &nodes[0];
@@ -249,8 +280,9 @@ async fn answers_and_commands_for_agents_only_wait_for_the_release_of_an_upgrade
     eventually("the sink is called again", true, async || model.calls().len() > 1).await;
     let forged = clerk(node, "bob").command(ClerkCommand::Note("forged".into())).await.unwrap_err();
     let letters = node.agents.send_dead_letters(clerk(node, "ann").id(), TIMEOUT).await.unwrap_err();
-    assert!([forged, letters].iter().all(|error| error.to_string().ends_with("`ctl upgrade status`")));
-    assert_eq!((notes(node, "ann").await, notes(node, "bob").await), (vec![], vec![]));
+    assert!(forged.is_forbidden() && letters.to_string().ends_with("`ctl upgrade status`"), "{forged}; {letters}");
+    assert_eq!(notes(node, "bob").await, ["hi from an unknown caller"]);
+    assert_eq!(notes(node, "ann").await, [""; 0]);
     node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
     let both = async || (notes(node, "ann").await.len(), notes(node, "bob").await.len());
     eventually("the answer and the note arrive", (1, 1), both).await;

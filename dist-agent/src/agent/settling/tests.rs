@@ -142,6 +142,14 @@ fn an_answer_runs_only_while_its_effect_waits() {
 }
 
 #[test]
+fn an_answer_to_an_agent_of_a_deleted_quota_only_removes_its_effect() {
+    let mut key = Key::new(AgentCell::VERSION);
+    let (answers, command) = (Some(key.check_out()), UserCommand { incarnation: 2, ..user(&CartCommand::Add) });
+    let reply = key.apply(Call { caller: Caller::Sink("stock".into()), answers, command }.into());
+    assert_eq!((reply, key.cell), (AgentReply::Refused(Refusal::TooLate), None));
+}
+
+#[test]
 fn a_claim_holds_until_it_is_released_expires_or_is_taken_from_a_dead_process() {
     let mut key = Key::new(AgentCell::VERSION);
     let effect = key.check_out();
