@@ -28,6 +28,7 @@ mod state_store;
 mod local_node;
 mod agents;
 mod quotas;
+mod blob;
 mod agent;
 mod caller;
 mod error;

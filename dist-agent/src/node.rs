@@ -24,7 +24,7 @@ pub(crate) mod cli;
 mod https_client;
 mod backup;
 mod settings;
-mod blob;
+mod key_headers;
 mod own_name;
 mod timestamp;
 mod json;

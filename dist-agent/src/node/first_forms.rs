@@ -11,9 +11,9 @@ use raft_kv::{Keyspaces, Shard};
 use rafted_value::{Forms, PieceReader, PieceWriter, Value, decode, encode};
 
 use super::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
-use super::blob::Blob;
 use crate::agent::message::AgentCell;
 use crate::agents::CELL_VERSION;
+use crate::blob::Blob;
 use crate::quotas::state::QuotaGroup;
 
 /// Pairs of a data format version ("forms") and samples that were stored in that version.

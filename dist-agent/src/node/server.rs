@@ -11,7 +11,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::blob::Blob;
 use super::certificates::{self, CertificateError};
 use super::host_names::{UnknownHost, address_of};
 use super::http::auth::follow;
@@ -31,6 +30,7 @@ use super::threads;
 use crate::agent::module_registry::Registry;
 use crate::agents::NodeOwner;
 use crate::agents::data_limit::Size;
+use crate::blob::Blob;
 use crate::config::ConfigError;
 use crate::local_node::LocalNode;
 

@@ -8,7 +8,8 @@ use axum::http::{HeaderMap, HeaderName};
 use super::error::ApiError;
 use super::request::{Options, text};
 use super::state::Serving;
-use crate::node::blob::{EXPIRES_HEADER, EXPIRY_FORMS, LIFETIMES};
+use crate::blob::{EXPIRY_FORMS, LIFETIMES};
+use crate::node::key_headers::EXPIRES_HEADER;
 
 pub(super) const HEADER: HeaderName = HeaderName::from_static(EXPIRES_HEADER);
 

@@ -11,8 +11,8 @@ use super::Shared;
 use super::error::{ApiError, Code};
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json, paged};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
+use crate::blob::Blob;
 use crate::id::check_name;
-use crate::node::blob::Blob;
 
 /// Lists the keyspaces by name.
 pub(super) async fn list(

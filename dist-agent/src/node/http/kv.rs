@@ -12,8 +12,9 @@ use super::error::{ApiError, Code};
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, paged};
 use super::{Shared, expiry};
 use crate::agent::message::AGENTS_KEYSPACE;
+use crate::blob::{Blob, BlobCommand};
 use crate::id::{MAX_KEY_BYTES, check_name};
-use crate::node::blob::{Blob, BlobCommand, from_etag, to_etag};
+use crate::node::key_headers::{from_etag, to_etag};
 use crate::node::own_name::own_name;
 
 #[derive(Deserialize)]

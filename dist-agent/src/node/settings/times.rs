@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raft_fleet::FleetConfig;
 
+use crate::blob::LIFETIMES;
 use crate::config::AgentsConfig;
-use crate::node::blob::LIFETIMES;
 
 /// How long a Raft group must be without commands before it hibernates (stops sending messages). `None` means never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

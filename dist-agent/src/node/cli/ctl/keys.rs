@@ -10,8 +10,8 @@ use ureq::http::Method;
 
 use super::requests::request;
 use super::{Answer, Client, CtlError, encode, input, write_out};
-use crate::node::blob::EXPIRES_HEADER;
 use crate::node::cli::table::Table;
+use crate::node::key_headers::EXPIRES_HEADER;
 use crate::node::settings::{JsonArgs, KeyspaceCommand, OnceArgs, ValueArgs};
 
 /// Prints a value as raw bytes. This ignores `--output`, because a value need not be text.

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
 use crate::agents::Agents;
+use crate::blob::Blob;
 use crate::node::backup::Block;
-use crate::node::blob::Blob;
 use crate::node::http::{Admission, SharedState, router};
 use crate::node::json::codec::Codecs;
 

@@ -14,10 +14,6 @@ use rafted_value::{Context, LogTime};
 pub(crate) const LIFETIMES: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(10 * 365 * 24 * 3_600);
 
-/// The HTTP header that makes a key expire. Older nodes ignore it. Newer nodes repeat it in their answer, so that the
-/// client can see that the key will expire.
-pub(crate) const EXPIRES_HEADER: &str = "x-expires-in-ms";
-
 /// The first set of data formats in which keys can expire.
 pub(crate) const EXPIRY_FORMS: u32 = 3;
 
@@ -139,19 +135,6 @@ impl OlderForm<Blob> for BlobV1 {
     }
 }
 
-/// Formats the version of a key's value as an ETag, including the quotes.
-pub(crate) fn to_etag(version: u64) -> String {
-    format!("\"{version:x}\"")
-}
-
-/// Parses an ETag into a version. Returns `None` if [`to_etag`] cannot produce this text, in which case no value
-/// matches the ETag.
-pub(crate) fn from_etag(etag: &str) -> Option<u64> {
-    let digits = etag.strip_prefix('"')?.strip_suffix('"')?;
-    let version = u64::from_str_radix(digits, 16).ok()?;
-    (to_etag(version) == etag).then_some(version)
-}
-
 #[cfg(test)]
 mod tests {
     use raft_kv::{HashRange, Precondition, Run, Shard, ShardCommand, ShardId, ShardReply, Step};
@@ -223,15 +206,5 @@ mod tests {
         assert_eq!(Blob::command(Some(&blob), "k", BlobCommand::Delete), Outcome::remove(true));
         assert_eq!(Blob::command(None, "k", BlobCommand::Delete), Outcome::remove(false));
         assert_eq!(blob.query("k", ()), b"old");
-    }
-
-    #[test]
-    fn tags_read_back_and_foreign_ones_are_none() {
-        for version in [0, 0x1234, u64::MAX] {
-            assert_eq!(from_etag(&to_etag(version)), Some(version));
-        }
-        for foreign in ["", "\"", "\"\"", "1", "\"x\"", "W/\"1\"", "\"1", "\"+1\"", "\"01\"", "\"1\" "] {
-            assert_eq!(from_etag(foreign), None, "{foreign:?}");
-        }
     }
 }
