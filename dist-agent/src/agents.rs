@@ -35,6 +35,7 @@ mod dead_letters;
 #[cfg(feature = "node")]
 mod backup;
 mod ending;
+pub(crate) mod keys;
 mod command_execution;
 mod remembered_keys;
 pub(crate) mod node_versions;

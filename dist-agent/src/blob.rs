@@ -14,6 +14,9 @@ use rafted_value::{Context, LogTime};
 pub(crate) const LIFETIMES: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(10 * 365 * 24 * 3_600);
 
+/// The maximum size of a value.
+pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
+
 /// The first set of data formats in which keys can expire.
 pub(crate) const EXPIRY_FORMS: u32 = 3;
 

@@ -41,6 +41,7 @@ pub use crate::agent::hook::{AgentHook, Change};
 pub use crate::agent::telling::Tells;
 pub use crate::agent::timers::OnTick;
 pub use crate::agent::{Agent, Moment, Outcome};
+pub use crate::agents::keys::Keys;
 pub use crate::agents::{AgentHandle, Agents, Listener, Received};
 pub use crate::builder::AgentsBuilder;
 pub use crate::caller::{Caller, Role};
@@ -63,6 +64,7 @@ pub use {raft_fleet, raft_kv};
 
 /// Types for requests to agents: the requests themselves, their settings and their results.
 pub mod requests {
+    pub use crate::agents::keys::{KeyDeleteRequest, KeyPutRequest, KeyValue};
     pub use crate::agents::{
         AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, Cost, DeadEffect,
         DeadLetterPage, DeadLetterSummary, LettersSent, ListenRequest, TypedWatch,
@@ -85,6 +87,7 @@ pub mod wire {
 pub mod errors {
     pub use crate::agent::feed::PositionError;
     pub use crate::agent::module_registry::RegisterError;
+    pub use crate::agents::keys::KeysError;
     pub use crate::builder::StartError;
     pub use crate::config::ConfigError;
     pub use crate::error::IdempotencyKeyError;

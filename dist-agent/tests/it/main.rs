@@ -33,6 +33,7 @@ mod examples;
 mod first_steps;
 mod forgotten_versions;
 mod joining;
+mod keys;
 #[cfg(unix)]
 mod listening;
 #[cfg(unix)]

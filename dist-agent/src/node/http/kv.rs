@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Json, Response};
-use raft_kv::{Keyspace, KvError, Precondition, fingerprint};
+use raft_kv::{KeyedValue as _, Keyspace, KvError, Precondition, fingerprint};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -12,8 +12,9 @@ use super::error::{ApiError, Code};
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, paged};
 use super::{Shared, expiry};
 use crate::agent::message::AGENTS_KEYSPACE;
+use crate::agents::keys::{KeysError, check_key};
 use crate::blob::{Blob, BlobCommand};
-use crate::id::{MAX_KEY_BYTES, check_name};
+use crate::id::check_name;
 use crate::node::key_headers::{from_etag, to_etag};
 use crate::node::own_name::own_name;
 
@@ -160,10 +161,7 @@ pub(super) async fn read(
 
 fn open_for(shared: &Shared, keyspace: &str, key: &str) -> Result<Keyspace<Blob>, ApiError> {
     let keyspace = open(shared, keyspace)?;
-    if key.is_empty() || key.len() > MAX_KEY_BYTES {
-        let message = format!("a key of {} bytes was given, but 1 to {MAX_KEY_BYTES} bytes are allowed", key.len());
-        return Err(ApiError::invalid(message));
-    }
+    check_key(key)?;
     Ok(keyspace)
 }
 
@@ -263,6 +261,18 @@ fn etag(version: u64) -> Result<HeaderValue, ApiError> {
     HeaderValue::from_str(&to_etag(version)).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))
 }
 
+impl From<KeysError> for ApiError {
+    fn from(error: KeysError) -> Self {
+        match error {
+            KeysError::Invalid(reason) => Self::invalid(reason),
+            KeysError::TooLarge { .. } => Self::new(Code::TOO_LARGE, error.to_string()),
+            KeysError::ConditionFailed { .. } => Self::new(Code::PRECONDITION_FAILED, error.to_string()),
+            KeysError::Refused(error) => error.into(),
+            KeysError::Keyspace(error) => error.into(),
+        }
+    }
+}
+
 impl From<KvError> for ApiError {
     fn from(error: KvError) -> Self {
         let message = error.to_string();
@@ -276,6 +286,12 @@ impl From<KvError> for ApiError {
                 let program = own_name();
                 let message = format!("there is no keyspace {name}: create it by `{program} ctl keyspace put {name}`");
                 return Self::new(Code::KEYSPACE_NOT_FOUND, message);
+            }
+            KvError::WrongType { keyspace, type_name, expected } if expected == Blob::NAME => {
+                return Self::invalid(format!(
+                    "the keyspace {keyspace} has values of the type {type_name}, not plain bytes: only Rust code that \
+                     knows this type can read and write its keys"
+                ));
             }
             KvError::AlreadyExists { .. } => Code::ALREADY_EXISTS,
             KvError::FixedShards { .. } => Code::INVALID_REQUEST,

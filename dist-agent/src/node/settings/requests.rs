@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use crate::blob::MAX_VALUE_BYTES;
 use crate::error::IdempotencyKey;
 
 /// The maximum size of a request body. Requests that restore a backup may be larger.
-pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = MAX_VALUE_BYTES;
 
 /// A request to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
