@@ -342,6 +342,9 @@ pub(crate) enum CtlCommand {
     Backup {
         /// The backup file to write
         file: PathBuf,
+        /// Leave out these keyspaces. A backup cannot hold a keyspace that has a value type of your own program
+        #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
+        without: Vec<String>,
     },
     /// Restores a backup. If the restore is interrupted, run it again
     Restore {

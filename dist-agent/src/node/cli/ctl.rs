@@ -206,7 +206,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Upgrade(command) => upgrade::run(client, *command),
         CtlCommand::Recover { apply: None, .. } => recovery::plan(client),
         CtlCommand::Recover { apply: Some(file), .. } => recovery::apply(client, file),
-        CtlCommand::Backup { file } => return backup::save(client, file),
+        CtlCommand::Backup { file, without } => return backup::save(client, file, without),
         CtlCommand::Restore { file, check: true, .. } => backup::check(client, file),
         CtlCommand::Restore { file, replace, .. } => backup::restore(client, file, *replace),
         CtlCommand::Events => match events::print(client, args.output)? {},

@@ -50,6 +50,9 @@ const KEYS_AT_ONCE: usize = 256;
 #[serde(deny_unknown_fields)]
 pub(super) struct BackupQuery {
     cursor: Option<String>,
+    /// The keyspaces to leave out, separated by commas.
+    #[serde(default)]
+    without: String,
 }
 
 /// The cursor of a backup: the block that comes next.
@@ -98,7 +101,7 @@ pub(super) async fn read(
         Some(text) => serde_json::from_str(&text).map_err(|_| ApiError::wrong_cursor())?,
     };
     let late = |_| ApiError::new(Code::NO_LEADER, "the shards did not answer before the request's deadline");
-    let reading = tokio::time::timeout(options.timeout(), block(&serving, position, &options));
+    let reading = tokio::time::timeout(options.timeout(), block(&serving, position, &asked.without, &options));
     let (block, next) = reading.await.map_err(late)??;
     let mut response = ([(header::CONTENT_TYPE, "application/octet-stream")], block.to_bytes()).into_response();
     if let Some(next) = next {
@@ -114,13 +117,16 @@ pub(super) async fn read(
 async fn block(
     serving: &Serving,
     position: NextBlock,
+    without: &str,
     options: &Options,
 ) -> Result<(Block, Option<NextBlock>), ApiError> {
     match position {
         NextBlock::Quotas { after } => quotas(serving, after, options).await,
         NextBlock::Keyspace { after } => {
-            let found = serving.kv.keyspaces_after(after.as_deref(), 1).await?;
-            let Some(keyspace) = found.into_iter().next() else { return Ok((Block::End, None)) };
+            let without: Vec<&str> = without.split(',').map(str::trim).collect();
+            let found = serving.kv.keyspaces_after(after.as_deref(), without.len() + 1).await?;
+            let found = found.into_iter().find(|keyspace| !without.contains(&keyspace.name.as_str()));
+            let Some(keyspace) = found else { return Ok((Block::End, None)) };
             let name = keyspace.name;
             let policy = to_json(&keyspace.policy)?;
             let next = first_block(&name, &keyspace.type_name)?;
@@ -183,8 +189,7 @@ async fn scan_keys(
 }
 
 /// Returns the cursor of a keyspace's first block of keys or agents. Fails if the keyspace has a custom value type,
-/// because this program cannot back up such values. A node that runs a different program may have created such a
-/// keyspace.
+/// because a backup cannot hold such values.
 fn first_block(keyspace: &str, type_name: &str) -> Result<NextBlock, ApiError> {
     match (keyspace, type_name) {
         (_, Blob::NAME) => Ok(NextBlock::Keys { keyspace: keyspace.to_owned(), from: None }),
@@ -192,7 +197,7 @@ fn first_block(keyspace: &str, type_name: &str) -> Result<NextBlock, ApiError> {
         _ => {
             let message = format!(
                 "the keyspace {keyspace:?} has the type {type_name:?}, and a backup can hold only agents and plain \
-                 keys: save the keyspace with the program that created it, and move it to another cluster"
+                 keys: to save all other data, run `ctl backup FILE --without {keyspace}`"
             );
             Err(ApiError::new(Code::WRONG_STATE, message))
         }

@@ -73,7 +73,13 @@ pub(super) async fn put(
     check_name("keyspace", &keyspace)?;
     let policy = read_policy(&options.json(body).await?)?;
     let type_name = if keyspace == AGENTS_KEYSPACE { AgentCell::NAME } else { Blob::NAME };
-    match kv.put_keyspace(&keyspace, type_name, policy).timeout(options.timeout()).await? {
+    let put = |type_name: &str| kv.put_keyspace(&keyspace, type_name, policy.clone()).timeout(options.timeout());
+    let outcome = match put(type_name).await {
+        // The keyspace exists, and has a value type of the program. Change its policy, and keep its type.
+        Err(KvError::WrongType { type_name, .. }) => put(&type_name).await,
+        outcome => outcome,
+    };
+    match outcome? {
         PutOutcome::Created => Ok(StatusCode::CREATED),
         PutOutcome::Changed => Ok(StatusCode::NO_CONTENT),
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dist_agent_dev::client::escaped;
 use dist_agent_dev::signals;
 use serde::Serialize;
 use serde_json::json;
@@ -54,17 +55,20 @@ struct Totals {
 }
 
 /// Writes a backup. If the backup goes to standard output, prints the summary on standard error, and returns `None`.
-pub(super) fn save(client: &Client, file: &Path) -> Result<Option<Answer>, CtlError> {
+pub(super) fn save(client: &Client, file: &Path, without: &[String]) -> Result<Option<Answer>, CtlError> {
     let failed = |error: io::Error| file_error(file, &error);
     let output = own_output(file).map_err(failed)?;
     let is_output = output.is_some();
     let stream = if is_output { output } else { stream(file).map_err(failed)? };
     let (counts, too_large) = match stream {
-        Some(stream) => write(client, file, stream)?,
-        None => replace(client, &resolve_links(file))?,
+        Some(stream) => write(client, file, stream, without)?,
+        None => replace(client, &resolve_links(file), without)?,
     };
-    let json = json!({"file": file.display().to_string(), "saved": counts, "too_large": too_large});
-    let text = format!("{} are in {}\n", counts.text(), file.display());
+    let json = json!({"file": file.display().to_string(), "saved": counts, "too_large": too_large, "without": without});
+    let mut text = format!("{} are in {}\n", counts.text(), file.display());
+    if !without.is_empty() {
+        text += &format!("left out because of --without: {}\n", without.join(", "));
+    }
     let failure = (!too_large.is_empty()).then(|| CtlError::NotRestorable(too_large.join("; ")));
     if is_output {
         eprint!("{text}");
@@ -113,7 +117,7 @@ fn resolve_links(file: &Path) -> PathBuf {
 }
 
 /// Writes the backup to a temporary file, and then renames it to `file`. So `file` never contains a partial backup.
-fn replace(client: &Client, file: &Path) -> Result<(Counts, Vec<String>), CtlError> {
+fn replace(client: &Client, file: &Path, without: &[String]) -> Result<(Counts, Vec<String>), CtlError> {
     let mut partial = OsString::from(file);
     partial.push(".partial");
     let partial = PathBuf::from(partial);
@@ -121,7 +125,7 @@ fn replace(client: &Client, file: &Path) -> Result<(Counts, Vec<String>), CtlErr
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;
     let out = File::create(&partial).map_err(failed)?;
-    let saved = write(client, &partial, out).and_then(|saved| {
+    let saved = write(client, &partial, out, without).and_then(|saved| {
         fs::rename(&partial, file).map_err(|error| file_error(file, &error))?;
         Ok(saved)
     });
@@ -129,12 +133,17 @@ fn replace(client: &Client, file: &Path) -> Result<(Counts, Vec<String>), CtlErr
 }
 
 /// Writes all blocks. Returns the counts of saved items, and a list of the agents that are too large to be restored.
-fn write(client: &Client, path: &Path, out: File) -> Result<(Counts, Vec<String>), CtlError> {
+fn write(client: &Client, path: &Path, out: File, without: &[String]) -> Result<(Counts, Vec<String>), CtlError> {
     let failed = |error: io::Error| file_error(path, &error);
     let mut out = BufWriter::new(out);
     out.write_all(&backup::head()).map_err(failed)?;
     let (mut counts, mut progress) = (Counts::default(), Progress::new("saved"));
-    let (mut next_path, mut too_large) = ("/v1/backup".to_owned(), Vec::new());
+    // Older nodes refuse the parameter `without`, so send it only if it is needed.
+    let (first_path, separator) = match without {
+        [] => ("/v1/backup".to_owned(), '?'),
+        names => (format!("/v1/backup?without={}", escaped(&names.join(","))), '&'),
+    };
+    let (mut next_path, mut too_large) = (first_path.clone(), Vec::new());
     loop {
         let Answered { headers, body, .. } = retry_for_a_while(|| client.send(&Method::GET, &next_path, None))?;
         let block = Block::from_bytes(&body).map_err(|error| file_error(Path::new("a node's answer"), &error))?;
@@ -151,7 +160,7 @@ fn write(client: &Client, path: &Path, out: File) -> Result<(Counts, Vec<String>
         let next = headers.get(NEXT_CURSOR).and_then(|next| next.to_str().ok());
         let next =
             next.ok_or_else(|| file_error(Path::new("a node's answer"), &"the next block's cursor is missing"))?;
-        next_path = format!("/v1/backup?cursor={next}");
+        next_path = format!("{first_path}{separator}cursor={next}");
     }
     let file = out.into_inner().map_err(|error| failed(error.into_error()))?;
     match file.sync_all() {
