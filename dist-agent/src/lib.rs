@@ -48,10 +48,8 @@ pub use crate::caller::{Caller, Role};
 pub use crate::config::AgentsConfig;
 pub use crate::error::AgentError;
 pub use crate::id::AgentId;
-#[cfg(all(feature = "node", feature = "workers"))]
-pub use crate::node::NodeHandle;
 #[cfg(feature = "node")]
-pub use crate::node::{Node, NodeBuilder, modules};
+pub use crate::node::{Node, NodeBuilder, NodeHandle, axum, modules};
 pub use crate::quotas::client::{QuotaLimits, Quotas};
 #[cfg(feature = "workers")]
 pub use crate::state_store::AgentStateStore;
@@ -130,3 +128,8 @@ pub use serde;
 #[doc = include_str!("../../docs/agents.md")]
 #[doc = include_str!("../../docs/push.md")]
 struct RepositoryPages;
+
+/// Runs the examples in `docs/own-server.md` as doctests.
+#[cfg(all(doctest, feature = "node"))]
+#[doc = include_str!("../../docs/own-server.md")]
+struct OwnServerPage;

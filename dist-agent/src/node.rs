@@ -3,15 +3,20 @@
 //! this order:
 //!
 //! ```text
-//!   start: HTTP port --> fleet --> keyspaces --> (wait to join the cluster) --> agents --> serving --> workers
-//!   stop:  report "not ready" --> workers --> HTTP finishes open requests --> agents --> keyspaces --> fleet
+//!   start: HTTP port --> fleet --> keyspaces --> (wait to join the cluster) --> agents --> serving --> own code
+//!   stop:  report "not ready" --> own code --> HTTP finishes open requests --> agents --> keyspaces --> fleet
 //! ```
+//!
+//! *Own code* stands for the tasks and the workers that the program has added.
 
 pub mod modules;
 #[cfg(feature = "workers")]
 mod workers;
+#[cfg(test)]
+mod own_code_tests;
 mod program;
 mod server;
+mod own_code;
 mod http;
 mod measuring;
 mod certificates;
@@ -45,11 +50,13 @@ use crate::agent::telling::Tells;
 use crate::agents::Agents;
 
 use self::current_task::{TrackedSink, track_sink};
-use self::http::live_workers::Begin;
 use self::json::codec::Codecs;
 pub use self::json::codec::HttpAgent;
-#[cfg(feature = "workers")]
-pub use self::workers::NodeHandle;
+pub use self::own_code::NodeHandle;
+use self::own_code::OwnCode;
+
+/// The web framework for the routes of [`NodeBuilder::router`], in the version that the node uses.
+pub use axum;
 
 /// The entry point for a program that runs a node with your own agents.
 ///
@@ -69,9 +76,8 @@ pub struct Node {}
 pub struct NodeBuilder {
     modules: RegistryBuilder,
     codecs: Codecs,
-    /// The function that starts the live workers. The function is not `Sync`, so the mutex is needed to make the
-    /// builder `Sync`.
-    begin: Mutex<Option<Begin>>,
+    /// The program's functions are not `Sync`, so the mutex is needed to make the builder `Sync`.
+    own: Mutex<OwnCode>,
     has_built_in_modules: bool,
 }
 
@@ -182,12 +188,11 @@ impl NodeBuilder {
         program::main(self)
     }
 
-    fn parts(mut self) -> Result<(Arc<Registry>, Codecs, Option<Begin>), RegisterError> {
+    fn parts(mut self) -> Result<(Arc<Registry>, Codecs, OwnCode), RegisterError> {
         if self.has_built_in_modules && !self.modules.has_name(<modules::Budget as crate::agent::Agent>::MODULE) {
             self = self.agent::<modules::Budget>().show_state::<modules::Budget>();
         }
-        let begin = self.begin.into_inner();
-        Ok((self.modules.build()?, self.codecs, begin))
+        Ok((self.modules.build()?, self.codecs, self.own.into_inner()))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The HTTP server of a node: its routes, and the middleware that all routes share.
 
+pub(crate) mod own_routes;
 pub(crate) mod readiness;
 pub(crate) mod plain_page;
 mod about;
@@ -228,13 +229,21 @@ async fn common_layer(
     request: Request,
     next: Next,
 ) -> Response {
-    let answer = |request| count(request, |request| admission::admit(State(admission), request, next));
-    let mut response = unread::read_rest(request, answer).await;
+    around(&shared, request, |request| admission::admit(State(admission), request, next)).await
+}
+
+/// The steps of [`common_layer`] other than admission. The routes of the program have these steps, too.
+async fn around<F: Future<Output = Response>>(
+    shared: &SharedState,
+    request: Request,
+    answer: impl FnOnce(Request) -> F,
+) -> Response {
+    let mut response = unread::read_rest(request, |request| count(request, answer)).await;
     // Make proxies and browsers revalidate every answer, because an answer may be outdated immediately. Without this
     // header, they may decide on their own to cache an answer. Some of them decide by the status code. Others cache an
     // answer if its path ends in a file extension, which can happen because a path may end in a user's key.
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache"));
-    if *shared.is_stopping.borrow() {
+    if *shared.is_stopping.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         // Close the connection. Proxies and load balancers already direct their new connections to other nodes, but
         // they would keep using their existing connections to this node.
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -28,7 +28,7 @@ use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
 use super::threads;
 use super::traces::Traces;
 
-/// The timeout for stopping a node. The node's workers are stopped first, and the timeout starts only after that.
+/// The timeout for stopping a node. The program's tasks and workers are stopped first, and the timeout starts only after that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default log filter. Third-party libraries log only problems. openraft warns about every late heartbeat, and
@@ -59,12 +59,12 @@ fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error
     let traces = Traces::start(&args.name);
     start_logging(args.log_format, &traces);
     traces.log_status();
-    let (registry, codecs, begin) = builder.parts()?;
+    let (registry, codecs, own) = builder.parts()?;
     let metrics = start_metrics()?;
     let runtime = threads::runtime(args.threads)?;
     let mut gathering = JoinSet::new();
     gathering.spawn_on(gather_samples(metrics.clone()), runtime.handle());
-    let parts = ServerParts { registry, codecs, begin, metrics: Some(metrics) };
+    let parts = ServerParts { registry, codecs, own, metrics: Some(metrics) };
     let code = runtime.block_on(run(args, parts)).unwrap_or_else(|error| fail(&error));
     // Do not wait for tasks that still run.
     runtime.shutdown_background();
@@ -94,12 +94,14 @@ async fn run(args: &NodeArgs, parts: ServerParts) -> Result<ExitCode, Box<dyn Er
             () = tokio::time::sleep(args.stop_delay) => None,
         };
     }
-    let code = match ended.unwrap_or(Ok(())) {
+    let mut code = match ended.unwrap_or(Ok(())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     };
     let stopping = async {
-        running.end_workers().await;
+        for error in running.end_own_code().await {
+            code = fail(&error);
+        }
         tokio::time::timeout(STOP_TIMEOUT, running.stop()).await
     };
     tokio::select! {

@@ -1,12 +1,11 @@
-//! Starts and stops the parts of a node in the right order: its HTTP server, its agents and its workers.
+//! Starts and stops the parts of a node in the right order: its HTTP server, its agents and the program's own code.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
-use raft_kv::KeyedTypes;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -15,7 +14,7 @@ use super::certificates::{self, CertificateError};
 use super::host_names::{UnknownHost, address_of};
 use super::http::auth::follow;
 use super::http::connections;
-use super::http::live_workers::{self, Begin, LiveWorkers};
+use super::http::own_routes::OwnRoutes;
 use super::http::peers;
 use super::http::readiness::Readiness;
 use super::http::sampling;
@@ -24,13 +23,13 @@ use super::http::{Admission, Shared, SharedState, router};
 use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
 use super::measuring::memory_limit::memory_limit;
+use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
 use super::settings::toml_file::FileError;
 use super::settings::{HttpArgs, NodeArgs};
 use super::threads;
 use crate::agent::module_registry::Registry;
 use crate::agents::NodeOwner;
 use crate::agents::data_limit::Size;
-use crate::blob::Blob;
 use crate::config::ConfigError;
 use crate::local_node::LocalNode;
 
@@ -66,16 +65,16 @@ pub(crate) enum ServerError {
     /// The node is not part of its cluster any more.
     #[error("this node is stopping: {0}")]
     Failed(String),
-    /// The node's live workers (supervised async tasks) did not start.
-    #[error("this node is stopping, because its workers did not start: {0}")]
-    Workers(String),
+    /// The code that the program has added to the node failed.
+    #[error(transparent)]
+    OwnCode(#[from] OwnCodeError),
 }
 
 /// The parts of a node that its program provides.
 pub(crate) struct ServerParts {
     pub(crate) registry: Arc<Registry>,
     pub(crate) codecs: Codecs,
-    pub(crate) begin: Option<Begin>,
+    pub(crate) own: OwnCode,
     pub(crate) metrics: Option<PrometheusHandle>,
 }
 
@@ -84,11 +83,12 @@ pub(crate) struct Server {
     node: LocalNode,
     serving: watch::Sender<Option<Arc<Serving>>>,
     http: JoinHandle<()>,
+    #[cfg(test)]
+    pub(super) http_address: SocketAddr,
     stop_http: watch::Sender<bool>,
     shared: Shared,
     starting: JoinHandle<Result<(), ServerError>>,
-    /// The workers, once they have started.
-    workers: Arc<OnceLock<Arc<dyn LiveWorkers>>>,
+    own_tasks: OwnTasks,
     /// The node's background tasks. They are aborted when the server is dropped.
     _tasks: JoinSet<()>,
 }
@@ -97,6 +97,7 @@ impl Server {
     /// Starts a node. It joins its cluster in the background, and then serves requests.
     pub(crate) async fn start(args: &NodeArgs, parts: ServerParts) -> Result<Self, ServerError> {
         let config = args.agents()?;
+        let types = parts.own.types()?;
         warn_of_useless_limit(args.max_data);
         let identity = certificates::identity(args)?;
         let (tls, admission) = (certificates::https(args)?, admission(&args.http)?);
@@ -112,10 +113,12 @@ impl Server {
             watch::channel(Some("this node has not checked its replicas yet".to_owned()));
         let shared =
             SharedState::new(parts.codecs, watch_serving, watch_not_ready, parts.metrics, args.http.max_listeners);
-        let http = tokio::spawn(connections::serve(listener, tls, router(shared.clone(), admission), stopping));
+        let own_routes = OwnRoutes::new(shared.clone(), admission.clone());
+        let routes = router(shared.clone(), admission);
+        let routes = if parts.own.has_routes() { own_routes.beside(routes) } else { routes };
+        let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));
         let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
         let builder = with_attributes(builder, args, http_address);
-        let types = KeyedTypes::new().with::<Blob>();
         let node = LocalNode::start(builder, types, parts.registry, config).await?;
         let fleet = node.kv().fleet();
         let threads = if threads::are_several(args.threads) { "several" } else { "one" };
@@ -129,24 +132,35 @@ impl Server {
             certificates: certificates::own_files(args).into_iter().collect(),
         };
         tasks.spawn(sampling::run(shared.clone(), files));
-        let (serves, begin, workers) = (serving.clone(), parts.begin, Arc::new(OnceLock::new()));
-        let (starting_node, began) = (node.clone(), workers.clone());
+        let (own_tasks, mut own_start) = parts.own.spawn();
+        let (serves, starting_node) = (serving.clone(), node.clone());
         let starting = tokio::spawn(async move {
             let agents = starting_node.agents(NodeOwner::Caller).await?;
-            let serving = Arc::new(Serving { agents, kv: starting_node.kv().clone() });
-            serves.send_replace(Some(serving.clone()));
+            let serving = Serving { agents, kv: starting_node.kv().clone() };
+            let handle = own_start.handle(serving.clone());
+            own_routes.set(own_start.router(&handle)?);
+            serves.send_replace(Some(Arc::new(serving)));
             tracing::info!("the node serves requests");
-            if let Some(begin) = begin {
+            if let Some(workers_started) = own_start.begin(handle) {
                 not_ready_reason.send_replace(Some("its workers are starting".to_owned()));
-                let workers = begin(Serving::clone(&serving)).await.map_err(ServerError::Workers)?;
-                tokio::spawn(live_workers::answer(serving.fleet().clone(), workers.clone()));
-                let _ = began.set(workers);
+                // If the workers fail to start, their task reports the error.
+                let Ok(()) = workers_started.await else { return Ok(()) };
             }
-            drop(serving);
             follow_replicas(&serves, &not_ready_reason).await;
             Ok(())
         });
-        Ok(Self { node, serving, http, stop_http, shared, starting, workers, _tasks: tasks })
+        Ok(Self {
+            node,
+            serving,
+            http,
+            #[cfg(test)]
+            http_address,
+            stop_http,
+            shared,
+            starting,
+            own_tasks,
+            _tasks: tasks,
+        })
     }
 
     /// Waits until the node cannot continue. Returns `Ok` if the node has left its cluster because it was drained.
@@ -158,6 +172,7 @@ impl Server {
                 failure => Err(ServerError::Failed(failure.to_string())),
             },
             refused = refused(&mut self.starting) => Err(refused),
+            failed = self.own_tasks.failed() => Err(failed.into()),
         }
     }
 
@@ -171,20 +186,18 @@ impl Server {
         self.shared.announce_stop();
     }
 
-    /// Stops the live workers, if there are any, while the node still serves. They save their states and move to other
-    /// nodes. Call this before [`Server::stop`].
-    pub(crate) async fn end_workers(&mut self) {
+    /// Stops the program's tasks and live workers while the node still serves. Workers save their states and move to
+    /// other nodes. Returns the errors of the tasks that fail meanwhile. Call this before [`Server::stop`].
+    pub(crate) async fn end_own_code(&mut self) -> Vec<OwnCodeError> {
         tracing::info!("the node is stopping");
         self.shared.announce_stop();
-        // Abort the startup task first, and wait until it has finished. Otherwise, it could still start workers, or
+        // Abort the startup task first, and wait until it has finished. Otherwise, it could still start tasks, or
         // report that the node serves.
         self.starting.abort();
         if !self.starting.is_finished() {
             let _ = (&mut self.starting).await;
         }
-        if let Some(workers) = self.workers.get() {
-            workers.end().await;
-        }
+        self.own_tasks.end().await
     }
 
     /// Stops the node. The node accepts no more requests, finishes the requests in flight, and hands its leaderships

@@ -5,16 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleet_workers::{Failure, GroupOverview, RegistryOverview, Workers};
-use parking_lot::Mutex;
-use raft_fleet::Fleet;
-use rafted_value::BoxFuture;
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use super::NodeBuilder;
-use super::http::live_workers::{Begin, LiveWorkers};
-use super::http::state::Serving;
+use super::http::live_workers::{self, LiveWorkers};
+use super::own_code::{NodeHandle, OwnCodeError, outcome_of};
 use super::timestamp::rfc3339;
-use crate::agents::Agents;
 use crate::id::IdError;
 use crate::state_store::AgentStateStore;
 
@@ -24,24 +21,7 @@ const END_GRACE: Duration = Duration::from_secs(10);
 /// The maximum length of a failure message in the list of workers, in characters.
 const MAX_FAILURE_CHARS: usize = 300;
 
-/// The node on which live workers run; see [`NodeBuilder::workers`].
-#[derive(Debug, Clone)]
-pub struct NodeHandle {
-    serving: Serving,
-}
-
 impl NodeHandle {
-    /// This node's handle to its cluster, for [`WorkersBuilder::fleet`](fleet_workers::WorkersBuilder::fleet) and
-    /// [`Workers::registry`].
-    pub fn fleet(&self) -> &Fleet {
-        self.serving.fleet()
-    }
-
-    /// The agents of the cluster.
-    pub fn agents(&self) -> &Agents {
-        &self.serving.agents
-    }
-
     /// Returns a store that saves the states of workers in agents, so that the states survive crashes. These agents
     /// belong to the given quota (tenant).
     pub fn state_store(&self, quota: &str) -> Result<Arc<AgentStateStore>, IdError> {
@@ -89,17 +69,24 @@ impl NodeBuilder {
         mut self,
         begin: impl FnOnce(NodeHandle) -> F + Send + 'static,
     ) -> Self {
-        if self.begin.get_mut().is_none() {
+        if self.own.get_mut().workers.is_none() {
             self.modules.add(AgentStateStore::register);
         }
-        let begin: Begin = Box::new(|serving| {
-            let beginning = begin(NodeHandle { serving });
-            Box::pin(async move {
-                let workers = beginning.await.map_err(|failure| failure.to_string())?;
-                Ok(Arc::new(workers) as Arc<dyn LiveWorkers>)
-            })
-        });
-        self.begin = Mutex::new(Some(begin));
+        let (started, has_started) = oneshot::channel();
+        let task = |node: NodeHandle| async move {
+            let (stopping, handle) = (node.stopping(), node.clone());
+            let workers = tokio::select! {
+                begun = outcome_of(async { begin(handle).await }) => begun.map_err(OwnCodeError::Workers)?,
+                () = stopping => return Ok(()),
+            };
+            tokio::spawn(live_workers::answer(node.fleet().clone(), Arc::new(workers.clone())));
+            // Ignore the error: it means that the node is stopping.
+            let _ = started.send(());
+            node.stopping().await;
+            workers.shutdown().grace(END_GRACE).await;
+            Ok(())
+        };
+        self.own.get_mut().workers = Some((Box::new(|node| Box::pin(task(node))), has_started));
         self
     }
 }
@@ -109,10 +96,6 @@ impl LiveWorkers for Workers {
         let overview = self.overview();
         let registries = overview.registries.iter().map(registry_row);
         overview.groups.iter().map(group_row).chain(registries).collect()
-    }
-
-    fn end(&self) -> BoxFuture<()> {
-        self.shutdown().grace(END_GRACE).into_future()
     }
 }
 
@@ -146,24 +129,20 @@ fn registry_row(registry: &RegistryOverview) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
     use super::*;
-    use crate::node::server::{Server, ServerError, ServerParts};
-    use crate::node::settings::{Command, CommandLine};
+    use crate::node::own_code_tests::TestNode;
 
-    const TIMEOUT: Duration = Duration::from_secs(40);
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test]
     async fn a_node_whose_workers_do_not_start_stops_with_their_error() {
-        let line = "dist-agent node --name n1 --memory --listen 127.0.0.1:0 --http 127.0.0.1:0";
-        let Command::Node(args) = CommandLine::try_parse_from(line.split(' ')).unwrap().command else { panic!() };
         let builder = NodeBuilder::default().workers(|_| async { Err("the gateway is closed".into()) });
-        let (registry, codecs, begin) = builder.parts().unwrap();
-        let mut running = Server::start(&args, ServerParts { registry, codecs, begin, metrics: None }).await.unwrap();
-        let ended = tokio::time::timeout(TIMEOUT, running.ended()).await.unwrap();
-        assert!(matches!(&ended, Err(ServerError::Workers(why)) if why == "the gateway is closed"), "{ended:?}");
-        running.end_workers().await;
-        running.stop().await;
+        let error = TestNode::start(builder, "").await.failure().await;
+        assert_eq!(error, "this node is stopping, because its workers did not start: the gateway is closed");
+    }
+
+    #[tokio::test]
+    async fn a_node_is_not_ready_while_its_workers_start_and_can_stop_meanwhile() {
+        let node = TestNode::start(NodeBuilder::default().workers(|_| std::future::pending()), "").await;
+        node.until("GET /readyz", "its workers are starting").await;
+        assert_eq!(node.stop().await, [""; 0]);
     }
 }

@@ -105,7 +105,17 @@ fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
     of_path.find(|(its_method, _, _)| its_method == method).map_or(Some(otherwise), |(_, _, role)| *role)
 }
 
-/// The state for admitting requests: the known clients, and the limit on open requests.
+/// The routes of the program leave `--max-open-requests` / this number of requests to the node's routes. Otherwise,
+/// clients without a token could lock the operator out.
+const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
+
+/// An extension of each request to a route of the program. It has the client, or the error for a handler that requires
+/// one.
+#[derive(Clone)]
+pub(super) struct Authenticated(pub(super) Result<Caller, ApiError>);
+
+/// The state for admitting requests: the known clients, and the limit on open requests. Clones share the limit.
+#[derive(Clone)]
 pub(crate) struct Admission {
     /// The list of clients. With `None`, there is no authentication, and every client is an admin.
     clients: Option<watch::Receiver<Arc<Clients>>>,
@@ -129,11 +139,7 @@ impl Admission {
     }
 
     async fn check(&self, request: &mut Request, needed: Role) -> Result<OwnedSemaphorePermit, ApiError> {
-        require_one_host_header(request)?;
-        refuse_cross_site_writes(request)?;
-        if self.clients.is_none() && !self.has_any_host {
-            refuse_dns_rebinding(request)?;
-        }
+        self.check_site(request, !request.method().is_safe())?;
         if let Some(clients) = &self.clients {
             let clients = clients.borrow().clone();
             let names = request.extensions().get::<CertifiedNames>();
@@ -147,6 +153,50 @@ impl Admission {
                 authorize(&client, request, needed).await?;
             }
         }
+        self.permit()
+    }
+
+    /// Checks a request to a route of the program. Such a route is public, so the client need not be known.
+    fn check_public(&self, request: &mut Request) -> Result<OwnedSemaphorePermit, ApiError> {
+        // A WebSocket begins with a GET, but the page that opens it can then send anything.
+        self.check_site(request, !request.method().is_safe() || request.headers().contains_key(header::UPGRADE))?;
+        let reserved = self.max_open / RESERVED_FOR_NODE_DIVISOR;
+        if self.permits.available_permits() <= reserved as usize {
+            let message = format!(
+                "this node has reached its limit of {} open requests for this route; ask another node",
+                self.max_open - reserved
+            );
+            return Err(ApiError::new(Code::OVERLOADED, message));
+        }
+        let caller = self.caller_of_public(request);
+        request.extensions_mut().insert(Authenticated(caller));
+        self.permit()
+    }
+
+    fn caller_of_public(&self, request: &Request) -> Result<Caller, ApiError> {
+        let Some(clients) = &self.clients else { return Ok(Caller::Client { name: None, role: Role::Admin }) };
+        let clients = clients.borrow().clone();
+        let client = identify(&clients, request.headers(), request.extensions().get())?;
+        require_role(client, if request.method().is_safe() { Role::Read } else { Role::Write })?;
+        if client.quotas.is_some() {
+            return Err(forbidden(client, ONLY_QUOTAS));
+        }
+        Ok(Caller::Client { name: Some(client.name.clone()), role: client.role })
+    }
+
+    /// Refuses requests that a web page of another site may have caused.
+    fn check_site(&self, request: &Request, may_write: bool) -> Result<(), ApiError> {
+        require_one_host_header(request)?;
+        if may_write {
+            refuse_cross_site_writes(request)?;
+        }
+        if self.clients.is_none() && !self.has_any_host {
+            refuse_dns_rebinding(request)?;
+        }
+        Ok(())
+    }
+
+    fn permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         self.permits.clone().try_acquire_owned().map_err(|_| {
             let message =
                 format!("this node has reached its limit of {} open requests; ask another node", self.max_open);
@@ -182,6 +232,18 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     }
 }
 
+/// Answers a request to a route of the program if it is admitted.
+pub(super) async fn admit_public<F: Future<Output = Response>>(
+    admission: &Admission,
+    mut request: Request,
+    answer: impl FnOnce(Request) -> F,
+) -> Response {
+    match admission.check_public(&mut request) {
+        Ok(permit) => answer(request).await.map(|body| Body::new(OpenRequestBody { body, _permit: permit })),
+        Err(error) => error.into_response(),
+    }
+}
+
 /// Rejects a request with several `Host` headers, because a proxy in front of the node may use a different one than the
 /// node does (RFC 9112, 3.2). From HTTP/1.1 on, a request without the header is rejected, too.
 fn require_one_host_header(request: &Request) -> Result<(), ApiError> {
@@ -208,7 +270,7 @@ fn refuse_cross_site_writes(request: &Request) -> Result<(), ApiError> {
             page.is_some_and(|(_, page)| Some(page) == host(request))
         }),
     };
-    if request.method().is_safe() || is_from_here {
+    if is_from_here {
         return Ok(());
     }
     Err(ApiError::new(Code::FORBIDDEN, "cross-site requests from a browser may only read"))
@@ -278,13 +340,7 @@ fn token(value: &[u8]) -> Option<Cow<'_, [u8]>> {
 }
 
 async fn authorize(client: &ApiClient, request: &mut Request, needed: Role) -> Result<(), ApiError> {
-    let forbidden = |reason: String| {
-        let who = &client.name;
-        Err(ApiError::new(Code::FORBIDDEN, format!("access is denied to the client {who:?}, {reason}")))
-    };
-    if client.role < needed {
-        return forbidden(format!("which has the role {}: the route requires {}", client.role, needed));
-    }
+    require_role(client, needed)?;
     if client.quotas.is_none() {
         return Ok(());
     }
@@ -293,9 +349,22 @@ async fn authorize(client: &ApiClient, request: &mut Request, needed: Role) -> R
     let quota = path.iter().flatten().find(|(name, _)| *name == "quota").map(|(_, quota)| quota);
     match quota {
         Some(quota) if client.has_quota(quota) => Ok(()),
-        Some(quota) => forbidden(format!("which may not use the quota {quota:?}")),
-        None => forbidden("which is limited to quotas: it may use only /v1/agents/QUOTA and /v1/quotas/QUOTA".into()),
+        Some(quota) => Err(forbidden(client, &format!("which may not use the quota {quota:?}"))),
+        None => Err(forbidden(client, ONLY_QUOTAS)),
     }
+}
+
+const ONLY_QUOTAS: &str = "which is limited to quotas: it may use only /v1/agents/QUOTA and /v1/quotas/QUOTA";
+
+fn require_role(client: &ApiClient, needed: Role) -> Result<(), ApiError> {
+    if client.role < needed {
+        return Err(forbidden(client, &format!("which has the role {}: the route requires {needed}", client.role)));
+    }
+    Ok(())
+}
+
+fn forbidden(client: &ApiClient, reason: &str) -> ApiError {
+    ApiError::new(Code::FORBIDDEN, format!("access is denied to the client {:?}, {reason}", client.name))
 }
 
 /// The body of an answer. The request counts as open until this body has been sent completely.

@@ -143,9 +143,15 @@ async fn wait_after(error: &io::Error) {
 }
 
 async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, router: Router, stopping: watch::Receiver<bool>) {
-    let (socket, watch) = Socket::new(stream);
+    let (socket, watch, dropped) = Socket::new(stream);
+    let served = async {
+        encrypt((socket, watch.clone()), tls, router, stopping).await;
+        // After an upgrade, such as to a WebSocket, a handler owns the socket. Wait until the handler drops it, so that
+        // the connection counts towards the limit, and a stopping node waits for it.
+        let _ = dropped.await;
+    };
     tokio::select! {
-        () = encrypt((socket, watch.clone()), tls, router, stopping) => {}
+        () = served => {}
         () = watch.broken() => tracing::debug!("an HTTP client has disconnected"),
     }
 }
@@ -172,7 +178,7 @@ async fn encrypt(
     }
 }
 
-async fn serve_http<S: AsyncRead + AsyncWrite + Unpin>(
+async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     (stream, watch): (S, SocketWatch),
     names: Option<CertifiedNames>,
     router: Router,
@@ -190,7 +196,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin>(
     let stream = TokioIo::new(timer.count_reads(stream));
     let mut http = http1::Builder::new();
     http.timer(timer.clone()).header_read_timeout(IDLE_TIMEOUT).half_close(true).max_buf_size(BUFFER_BYTES);
-    let mut connection = std::pin::pin!(http.serve_connection(stream, service));
+    let mut connection = std::pin::pin!(http.serve_connection(stream, service).with_upgrades());
     let mut ended = tokio::select! {
         ended = connection.as_mut() => Some(ended),
         () = stopped(&mut stopping) => None,

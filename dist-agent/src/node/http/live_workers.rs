@@ -12,13 +12,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raft_fleet::batched_comm::{Address, CallError, SendError};
 use raft_fleet::{Fleet, NodeInfo, NodeState};
-use rafted_value::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-
-use super::state::Serving;
 
 /// The mailbox that receives the requests to list a node's workers.
 const MAILBOX: &str = "dist-agent.workers";
@@ -43,12 +40,7 @@ pub(crate) trait LiveWorkers: Send + Sync {
     /// Returns one row for each worker group and for each registry (a set of named workers). The rows do not include
     /// the node's name.
     fn rows(&self) -> Vec<Value>;
-    /// Stops the workers within a bounded time.
-    fn end(&self) -> BoxFuture<()>;
 }
-
-/// A function that starts the workers. It is called when the node begins to serve requests.
-pub(crate) type Begin = Box<dyn FnOnce(Serving) -> BoxFuture<Result<Arc<dyn LiveWorkers>, String>> + Send>;
 
 /// A sort key and its row.
 pub(crate) type WorkerRow = (String, Value);

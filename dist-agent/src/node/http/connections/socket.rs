@@ -17,6 +17,7 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 /// The interval of TCP keepalive probes on a silent connection. The probes detect that the client's process has exited.
@@ -32,6 +33,8 @@ pub(super) struct Socket {
     stream: Arc<TcpStream>,
     /// The timer for [`UNREAD_TIMEOUT`]. It is set while a write is blocked.
     unread: Option<Pin<Box<Sleep>>>,
+    /// Never sends. The receiver gets an error when the socket is dropped.
+    _alive: oneshot::Sender<()>,
 }
 
 /// A second handle to the socket. It reports when the connection breaks.
@@ -39,14 +42,16 @@ pub(super) struct Socket {
 pub(super) struct SocketWatch(Arc<TcpStream>);
 
 impl Socket {
-    pub(super) fn new(stream: TcpStream) -> (Self, SocketWatch) {
+    /// Also returns a future that completes when the socket is dropped.
+    pub(super) fn new(stream: TcpStream) -> (Self, SocketWatch, oneshot::Receiver<()>) {
         // Ignore errors. Without these socket options, the connection is only slower, or a disconnect is detected
         // later.
         let _ = stream.set_nodelay(true);
         let probes = TcpKeepalive::new().with_time(PROBE_EVERY).with_interval(PROBE_EVERY);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
         let stream = Arc::new(stream);
-        (Self { stream: stream.clone(), unread: None }, SocketWatch(stream))
+        let (alive, dropped) = oneshot::channel();
+        (Self { stream: stream.clone(), unread: None, _alive: alive }, SocketWatch(stream), dropped)
     }
 
     /// Applies [`UNREAD_TIMEOUT`] to the result of a write: fails if writes have been blocked for that long.

@@ -1,0 +1,228 @@
+//! Serves the routes of the program on the node's HTTP port.
+//!
+//! ```text
+//!   request --> a path of the node? -- yes --> the node's router, which requires a role
+//!                                   -- no ---> the program's router, which is public
+//! ```
+//!
+//! The two routers are separate, so a route or a layer of the program never sees a request for the node.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{FromRequestParts, OptionalFromRequestParts, Request, State};
+use axum::http::request::Parts;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use hyper::service::Service as _;
+use hyper_util::service::TowerToHyperService;
+
+use super::admission::{self, Admission, Authenticated};
+use super::error::{ApiError, Code};
+use super::{Shared, around, sse};
+use crate::agents::keys::KeysError;
+use crate::caller::Caller;
+use crate::error::AgentError;
+
+/// The paths of the node. A test compares them, and [`NODE_PREFIXES`], with the node's routes.
+const NODE_PATHS: [&str; 5] = ["/", "/healthz", "/readyz", "/metrics", "/v1"];
+
+/// The node keeps all paths that begin like this, because later versions may add routes there.
+const NODE_PREFIXES: [&str; 2] = ["/v1/", "/dashboard/"];
+
+/// How long a handler waits for the next part of a request's body. Without this limit, silent clients could keep their
+/// requests open forever.
+const BODY_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The place for the program's router, which exists only once the node has joined its cluster. Clones share the place.
+#[derive(Clone)]
+pub(crate) struct OwnRoutes {
+    router: Arc<OnceLock<Router>>,
+    admission: Arc<Admission>,
+    shared: Shared,
+}
+
+impl OwnRoutes {
+    pub(crate) fn new(shared: Shared, admission: Admission) -> Self {
+        Self { router: Arc::default(), admission: Arc::new(admission), shared }
+    }
+
+    /// Returns a router that passes each request either to `node_router` or to the program's router.
+    pub(crate) fn beside(&self, node_router: Router) -> Router {
+        let starting = self.with_layer(Router::new().fallback(async || not_ready()));
+        let own = self.router.clone();
+        Router::new().fallback(move |request: Request| {
+            let router = if is_node_path(request.uri().path()) { &node_router } else { own.get().unwrap_or(&starting) };
+            TowerToHyperService::new(router.clone()).call(request)
+        })
+    }
+
+    /// Begins to serve the program's routes.
+    pub(crate) fn set(&self, router: Router) {
+        // `set` cannot fail, because a node starts only once.
+        let _ = self.router.set(self.with_layer(router));
+    }
+
+    fn with_layer(&self, router: Router) -> Router {
+        router.layer(from_fn_with_state((self.admission.clone(), self.shared.clone()), own_layer))
+    }
+}
+
+/// Returns an error if a route of the program has a path of the node. Requests would never reach such a route.
+pub(crate) fn check_paths(router: &Router) -> Result<(), String> {
+    match paths(router).into_iter().filter(|path| is_node_path(path)).min() {
+        None => Ok(()),
+        Some(path) => Err(format!(
+            "the route {path:?} has a path of the node; the node keeps {} and all paths that begin with {}, so choose \
+             another path, such as \"/app\"",
+            NODE_PATHS.join(", "),
+            NODE_PREFIXES.join(" or ")
+        )),
+    }
+}
+
+fn is_node_path(path: &str) -> bool {
+    NODE_PATHS.contains(&path) || NODE_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
+}
+
+/// Returns the path patterns of a router. axum exposes them only in its debug output, as `RouteId(7): "/tickets"`. If
+/// that format changes, a test fails. The node's paths stay safe even then, because [`OwnRoutes::beside`] does not
+/// depend on this function.
+fn paths(router: &Router) -> Vec<String> {
+    let printed = format!("{router:?}");
+    let routes = printed.split(", fallback_router: ").next().unwrap_or_default();
+    let path = |entry: &str| {
+        let quoted = entry.trim_start_matches(|letter: char| letter.is_ascii_digit()).strip_prefix("): \"")?;
+        Some(quoted.split_once('"')?.0.to_owned())
+    };
+    routes.split("RouteId(").filter_map(path).collect()
+}
+
+/// Unlike the error of `/v1`, this error does not say why the node is waiting, because the client may be anybody.
+fn not_ready() -> ApiError {
+    ApiError::new(Code::NOT_READY, "this node is starting or stopping; retry, or ask another node")
+}
+
+/// The middleware for every request to the program's router.
+async fn own_layer(
+    State((admission, shared)): State<(Arc<Admission>, Shared)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_stream = sse::is_requested(request.headers());
+    let answer = async |request: Request| {
+        if shared.serving.borrow().is_none() {
+            return not_ready().into_response();
+        }
+        let handled = AssertUnwindSafe(next.run(request.map(with_pause_timeout))).catch_unwind().await;
+        // The panic's message may hold secrets, and the client may be anybody.
+        let panicked = "the handler of this route panicked; the node's standard error has the message";
+        handled.unwrap_or_else(|_| ApiError::new(Code::INTERNAL, panicked).into_response())
+    };
+    let response = around(&shared, request, |request| admission::admit_public(&admission, request, answer)).await;
+    if is_stream { sse::retry_on_temporary_error(response) } else { response }
+}
+
+/// Makes a request's body fail if the client sends nothing for [`BODY_PAUSE_TIMEOUT`].
+fn with_pause_timeout(body: Body) -> Body {
+    if body.is_end_stream() {
+        return body;
+    }
+    let parts = stream::try_unfold(body.into_data_stream(), |mut parts| async move {
+        let late = |_| axum::Error::new(format!("the client sent nothing for {BODY_PAUSE_TIMEOUT:?}"));
+        let part = tokio::time::timeout(BODY_PAUSE_TIMEOUT, parts.next()).await.map_err(late)?.transpose()?;
+        Ok::<_, axum::Error>(part.map(|part| (part, parts)))
+    });
+    Body::from_stream(parts.fuse())
+}
+
+/// In a route of [`NodeBuilder::router`](crate::NodeBuilder::router), a `Caller` argument requires a client from the
+/// file `--tokens`. Without a valid token or certificate, the answer is 401, and the handler does not run.
+///
+/// `GET`, `HEAD` and `OPTIONS` need the role `read`, and methods that write need `write`. A client with a lower role
+/// gets 403. So does a client that is limited to certain quotas, because the node cannot know which quotas the route
+/// uses. On a node without `--tokens`, every client is an admin without a name.
+impl<S: Send + Sync> FromRequestParts<S> for Caller {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
+        caller(parts).map_err(IntoResponse::into_response)
+    }
+}
+
+/// An `Option<Caller>` argument is `None` for each request that a `Caller` argument would refuse.
+impl<S: Send + Sync> OptionalFromRequestParts<S> for Caller {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Option<Self>, Self::Rejection> {
+        Ok(caller(parts).ok())
+    }
+}
+
+fn caller(parts: &Parts) -> Result<Caller, ApiError> {
+    match parts.extensions.get() {
+        Some(Authenticated(caller)) => caller.clone(),
+        None => Err(ApiError::new(Code::INTERNAL, "a Caller is known only in the routes of NodeBuilder::router")),
+    }
+}
+
+/// Answers with the status and the JSON body that `/v1` has for this error. The body includes the error's message.
+impl IntoResponse for AgentError {
+    fn into_response(self) -> Response {
+        ApiError::from(self).into_response()
+    }
+}
+
+/// Answers with the status and the JSON body that `/v1/kv` has for this error. The body includes the error's message.
+impl IntoResponse for KeysError {
+    fn into_response(self) -> Response {
+        ApiError::from(self).into_response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use bytes::Bytes;
+    use tokio::sync::watch;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::node::http::{SharedState, router};
+    use crate::node::json::codec::Codecs;
+
+    #[test]
+    fn every_route_of_the_node_has_a_path_that_the_node_keeps() {
+        let shared = SharedState::new(Codecs::default(), watch::channel(None).1, watch::channel(None).1, None, 10);
+        let paths = paths(&router(shared, Admission::new(None, 10)));
+        assert!(paths.len() > 30 && paths.iter().all(|path| is_node_path(path)), "{paths:?}");
+    }
+
+    #[test]
+    fn only_routes_with_paths_of_the_node_are_refused() {
+        let with = |path| Router::new().route(path, get(|| async {})).fallback(|| async {});
+        for path in ["/", "/healthz", "/v1", "/v1/mine", "/v1/kv/{name}", "/v1/{*rest}", "/dashboard/mine"] {
+            assert!(check_paths(&with(path)).unwrap_err().contains(&format!("{path:?}")), "{path}");
+        }
+        for path in ["/app", "/app/v1/x", "/v10", "/v2/x", "/dashboard", "/metrics/mine", "/{page}", "/{*rest}"] {
+            assert_eq!(check_paths(&with(path)), Ok(()), "{path}");
+        }
+        assert!(check_paths(&Router::new().nest("/v1", with("/mine"))).is_err());
+        assert_eq!(check_paths(&Router::new().nest("/app", with("/"))), Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_fails_when_its_client_is_silent() {
+        let parts = stream::iter([Ok::<_, axum::Error>(Bytes::from("a"))]).chain(stream::pending());
+        let (body, began) = (with_pause_timeout(Body::from_stream(parts)), Instant::now());
+        let error = axum::body::to_bytes(body, 100).await.unwrap_err();
+        assert_eq!(
+            (error.to_string().as_str(), began.elapsed()),
+            ("the client sent nothing for 30s", BODY_PAUSE_TIMEOUT)
+        );
+    }
+}

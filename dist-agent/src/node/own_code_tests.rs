@@ -1,0 +1,371 @@
+//! Tests the tasks, routes and value types of a program, on a real node with a real HTTP port.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use clap::Parser as _;
+use futures_util::FutureExt as _;
+use hyper_util::rt::TokioIo;
+use raft_kv::{KeyedTypes, KeyedValue, Policy};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+use super::NodeBuilder;
+use super::own_code::{NodeHandle, RUN_STOP_TIMEOUT};
+use crate::blob::Blob;
+use crate::caller::Caller;
+use crate::error::AgentError;
+use crate::node::modules::{Counter, CounterCommand};
+use crate::node::server::{Server, ServerError, ServerParts};
+use crate::node::settings::{Command, CommandLine};
+
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+pub(super) struct TestNode {
+    server: Server,
+    address: String,
+}
+
+impl TestNode {
+    async fn try_start(builder: NodeBuilder, flags: &str) -> Result<Self, ServerError> {
+        let line = format!("dist-agent node --name n1 --memory --listen 127.0.0.1:0 --http 127.0.0.1:0 {flags}");
+        let Command::Node(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
+            panic!()
+        };
+        let (registry, codecs, own) = builder.parts().unwrap();
+        let server = Server::start(&args, ServerParts { registry, codecs, own, metrics: None }).await?;
+        Ok(Self { address: server.http_address.to_string(), server })
+    }
+
+    pub(super) async fn start(builder: NodeBuilder, flags: &str) -> Self {
+        Self::try_start(builder, flags).await.unwrap()
+    }
+
+    async fn ready(builder: NodeBuilder, flags: &str) -> Self {
+        let node = Self::start(builder, flags).await;
+        node.until("GET /readyz", "200 OK").await;
+        node
+    }
+
+    /// Sends a request. `request` has the method and the path, and then one header in each line.
+    async fn open(&self, request: &str, body: &str) -> TcpStream {
+        let (first, headers) = request.split_once('\n').unwrap_or((request, ""));
+        let host = if headers.contains("host:") { "" } else { "host: node\r\n" };
+        let close = if headers.contains("connection:") { "" } else { "connection: close\r\n" };
+        let headers: String = headers.lines().map(|header| format!("{header}\r\n")).collect();
+        let text = format!("{first} HTTP/1.1\r\n{host}{close}{headers}content-length: {}\r\n\r\n{body}", body.len());
+        let mut stream = TcpStream::connect(&self.address).await.unwrap();
+        stream.write_all(text.as_bytes()).await.unwrap();
+        stream
+    }
+
+    async fn send(&self, request: &str, body: &str) -> String {
+        read_all(self.open(request, body).await).await
+    }
+
+    /// Checks the status of the answer, and that the answer contains `text`.
+    async fn expect(&self, request: &str, body: &str, status: u16, text: &str) {
+        let answer = self.send(request, body).await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(text), "{request}: {answer}");
+    }
+
+    /// Repeats a request until its answer contains `text`.
+    pub(super) async fn until(&self, request: &str, text: &str) {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let answer = self.send(request, "").await;
+            if answer.contains(text) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{request}: {answer}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Waits until the node fails, and returns the message.
+    pub(super) async fn failure(mut self) -> String {
+        let error = timeout(TIMEOUT, self.server.ended()).await.unwrap().unwrap_err();
+        self.stop().await;
+        error.to_string()
+    }
+
+    /// Stops the node, and returns the errors of its tasks.
+    pub(super) async fn stop(mut self) -> Vec<String> {
+        let errors = timeout(TIMEOUT, self.server.end_own_code()).await.unwrap();
+        self.server.stop().await;
+        errors.iter().map(ToString::to_string).collect()
+    }
+}
+
+async fn read_all(mut stream: TcpStream) -> String {
+    let mut answer = Vec::new();
+    timeout(TIMEOUT, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
+    String::from_utf8_lossy(&answer).into_owned()
+}
+
+fn with_routes(routes: Router<NodeHandle>) -> NodeBuilder {
+    NodeBuilder::default().agent::<Counter>().router(|node| routes.with_state(node))
+}
+
+#[tokio::test]
+async fn tasks_begin_when_the_node_serves_and_can_use_it_while_it_stops() {
+    let (events, mut seen) = mpsc::unbounded_channel();
+    let builder = NodeBuilder::default().agent::<Counter>().run(|_| async { Ok(()) }).run(|node| async move {
+        let counter = node.agents().agent::<Counter>("default", "c")?;
+        events.send(counter.command(CounterCommand::Add(1)).await?)?;
+        node.stopping().await;
+        events.send(counter.command(CounterCommand::Add(1)).await?)?;
+        node.stopping().await;
+        Err("the last report is lost".into())
+    });
+    let mut node = TestNode::ready(builder, "").await;
+    assert_eq!(seen.recv().await, Some(1));
+    assert!(node.server.ended().now_or_never().is_none(), "a task that returns Ok does not stop the node");
+    let errors = node.stop().await;
+    assert!(matches!(&errors[..], [error] if error.ends_with("failed: the last report is lost")), "{errors:?}");
+    assert_eq!(seen.recv().await, Some(2));
+}
+
+#[tokio::test]
+async fn an_error_or_a_panic_of_a_task_stops_the_node() {
+    let failing = NodeBuilder::default().run(|_| async { Err("no licence".into()) });
+    let panicking = NodeBuilder::default().run(|_| async { panic!("no tea") });
+    for (builder, end) in [(failing, "run failed: no licence"), (panicking, "run failed: it panicked: no tea")] {
+        let error = TestNode::start(builder, "").await.failure().await;
+        assert!(error.ends_with(end), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_task_that_ignores_the_stop_is_cancelled_after_the_timeout() {
+    let (alive, cancelled) = oneshot::channel::<()>();
+    let builder = NodeBuilder::default().run(|_| async move {
+        let _alive = alive;
+        std::future::pending().await
+    });
+    let mut node = TestNode::ready(builder, "").await;
+    tokio::time::pause();
+    let began = Instant::now();
+    assert!(node.server.end_own_code().await.is_empty());
+    assert!((RUN_STOP_TIMEOUT..RUN_STOP_TIMEOUT * 2).contains(&began.elapsed()), "{:?}", began.elapsed());
+    tokio::time::resume();
+    assert!(cancelled.now_or_never().is_some());
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_that_waits_for_its_cluster_answers_503_and_runs_no_task() {
+    let tls = tempfile::tempdir().unwrap();
+    // The seed is a socket of this test, which never answers.
+    let seed = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let builder = with_routes(Router::new().route("/app", get("here"))).run(|_| async { Err("it ran".into()) });
+    let flags = format!("--dev-tls {} --seed {}", tls.path().display(), seed.local_addr().unwrap());
+    let node = TestNode::start(builder, &flags).await;
+    node.expect("GET /app", "", 503, "not_ready").await;
+    node.expect("GET /app\naccept: text/event-stream", "", 200, "retry: 1000").await;
+    node.expect("GET /healthz", "", 200, "ok").await;
+    assert_eq!(node.stop().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_route_that_cannot_be_served_stops_the_node() {
+    let route = |path| Router::new().route(path, get("here"));
+    let twice = with_routes(route("/app")).router(move |node| route("/app").with_state(node));
+    for (builder, text) in [(with_routes(route("/v1/mine")), "\"/v1/mine\" has a path of the node"), (twice, "/app")] {
+        let error = TestNode::start(builder, "").await.failure().await;
+        assert!(error.contains("NodeBuilder::router") && error.contains(text), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn own_routes_are_public_unless_they_ask_for_the_caller() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let client = |(name, rest)| format!("[[client]]\nname='{name}'\ntoken='the-long-token-of-{name}'\n{rest}\n");
+    let clients = [("ann", "role='write'"), ("bob", "role='read'"), ("acme", "role='admin'\nquotas=['acme']")];
+    std::fs::write(&file, clients.map(client).concat()).unwrap();
+    let who = async |caller: Caller| caller.to_string();
+    let routes = Router::new()
+        .route("/who", get(who).post(who))
+        .route("/maybe", get(async |caller: Option<Caller>| format!("known: {}", caller.is_some())))
+        .route("/{*rest}", get("any page"));
+    let node = TestNode::ready(with_routes(routes), &format!("--tokens {}", file.path().display())).await;
+    let table = [
+        ("GET /maybe", "", 200, "known: false"),
+        ("GET /maybe", "a-stranger", 200, "known: false"),
+        ("GET /maybe", "bob", 200, "known: true"),
+        ("GET /who", "", 401, "unauthenticated"),
+        ("GET /who", "a-stranger", 401, "unauthenticated"),
+        ("GET /who", "bob", 200, "\"bob\" with the role read"),
+        ("POST /who", "bob", 403, "requires write"),
+        ("POST /who", "ann", 200, "\"ann\" with the role write"),
+        ("GET /who", "acme", 403, "limited to quotas"),
+        ("GET /other", "", 200, "any page"),
+        ("HEAD /other", "", 200, "content-length: 8"),
+        ("GET /%76%31/nodes", "", 200, "any page"),
+        ("GET /v1/nodes", "", 401, "unauthenticated"),
+        ("GET /metrics", "", 401, "unauthenticated"),
+        ("GET /v1/nothing", "bob", 404, "not_found"),
+        ("GET /v1/quotas/default", "bob", 200, "default"),
+    ];
+    for (request, name, status, text) in table {
+        let token =
+            if name.is_empty() { String::new() } else { format!("authorization: Bearer the-long-token-of-{name}") };
+        node.expect(&format!("{request}\nhost: desk.example.org\n{token}"), "", status, text).await;
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn own_routes_have_the_guards_and_the_errors_of_the_node() {
+    async fn add(State(node): State<NodeHandle>, caller: Caller, quota: String) -> Result<String, AgentError> {
+        let counter = node.agents().agent::<Counter>(&quota, "c")?;
+        Ok(format!("count {}", counter.command(CounterCommand::Add(1)).on_behalf_of(caller).await?))
+    }
+    async fn broken() {
+        panic!("a secret")
+    }
+    let node = TestNode::ready(with_routes(Router::new().route("/add", post(add).get(broken))), "").await;
+    node.expect("POST /add\norigin: http://node", "default", 200, "count 1").await;
+    node.expect("POST /add", "other", 404, "quota_not_found").await;
+    node.expect("POST /add\norigin: http://evil.example", "default", 403, "cross-site").await;
+    node.expect("GET /add\nupgrade: websocket\norigin: http://evil.example", "", 403, "cross-site").await;
+    node.expect("GET /add\nhost: evil.example", "", 403, "refuses host names").await;
+    node.expect("GET /nothing", "", 404, "cache-control: no-cache").await;
+    let answer = node.send("GET /add", "").await;
+    assert!(answer.starts_with("HTTP/1.1 500") && !answer.contains("secret"), "{answer}");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn own_routes_leave_room_for_the_node_and_finish_when_it_stops() {
+    let (gate, (entered, mut entries)) = (Arc::new(Semaphore::new(0)), mpsc::unbounded_channel());
+    let waiting = gate.clone();
+    let slow = get(async move || {
+        entered.send(()).unwrap();
+        waiting.acquire().await.unwrap().forget();
+        "finished"
+    });
+    let node = TestNode::ready(with_routes(Router::new().route("/slow", slow)), "--max-open-requests 4").await;
+    let mut open = Vec::new();
+    for _ in 0..3 {
+        open.push(node.open("GET /slow", "").await);
+        timeout(TIMEOUT, entries.recv()).await.unwrap();
+    }
+    node.expect("GET /slow", "", 429, "limit of 3 open requests").await;
+    node.expect("GET /v1/nodes", "", 200, "n1").await;
+    let address = node.address.clone();
+    let finish = async {
+        while TcpStream::connect(&address).await.is_ok() {
+            tokio::task::yield_now().await;
+        }
+        gate.add_permits(3);
+    };
+    tokio::join!(node.stop(), finish);
+    for stream in open {
+        assert!(read_all(stream).await.ends_with("finished"));
+    }
+}
+
+#[tokio::test]
+async fn a_connection_can_be_upgraded_and_a_stopping_node_waits_for_it() {
+    async fn upgrade(State(node): State<NodeHandle>, request: Request) -> impl axum::response::IntoResponse {
+        tokio::spawn(async move {
+            let mut socket = TokioIo::new(hyper::upgrade::on(request).await.unwrap());
+            socket.write_all(b"hello").await.unwrap();
+            node.stopping().await;
+            socket.write_all(b"bye").await.unwrap();
+            socket.read_u8().await.unwrap();
+        });
+        (StatusCode::SWITCHING_PROTOCOLS, [("connection", "upgrade"), ("upgrade", "greeting")])
+    }
+    async fn read_until(stream: &mut TcpStream, end: &str) -> String {
+        let mut text = String::new();
+        while !text.ends_with(end) {
+            text.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap().into());
+        }
+        text
+    }
+    let node = TestNode::ready(with_routes(Router::new().route("/socket", get(upgrade))), "").await;
+    let mut stream = node.open("GET /socket\nconnection: upgrade\nupgrade: greeting", "").await;
+    assert!(read_until(&mut stream, "hello").await.starts_with("HTTP/1.1 101"));
+    let mut stopping = tokio::spawn(node.stop());
+    read_until(&mut stream, "bye").await;
+    assert!(timeout(Duration::from_millis(500), &mut stopping).await.is_err(), "the node waits for the handler");
+    stream.write_u8(0).await.unwrap();
+    assert_eq!(read_all(stream).await, "");
+    stopping.await.unwrap();
+}
+
+rafted_value::messages! { struct Stock { left: u64 } }
+
+impl KeyedValue for Stock {
+    const NAME: &'static str = "stock";
+    type Command = u64;
+    type Reply = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn command(_: Option<&Self>, _: &str, left: u64) -> raft_kv::Outcome<Self, ()> {
+        raft_kv::Outcome::set(Self { left }, ())
+    }
+
+    fn query(&self, _: &str, (): ()) -> u64 {
+        self.left
+    }
+}
+
+#[tokio::test]
+async fn keyspaces_of_own_types_work_beside_plain_ones_and_a_backup_names_them() {
+    let (give, handle) = oneshot::channel();
+    let builder = NodeBuilder::default().keyspace_types(KeyedTypes::new().with::<Stock>());
+    let node =
+        TestNode::ready(builder.run(|node| async { Ok(give.send(node).map_err(|_| "the test has ended")?) }), "").await;
+    let handle = handle.await.unwrap();
+    let items = handle.kv().create_keyspace::<Stock>("items", Policy::default()).await.unwrap();
+    items.command("tea", 7).await.unwrap();
+    assert_eq!(items.query("tea", ()).await, Ok(7));
+    assert!(handle.agents().keys("items").unwrap().create().await.unwrap_err().to_string().contains("of type stock"));
+
+    let notes = handle.agents().keys("notes").unwrap();
+    notes.create().await.unwrap();
+    let version = notes.put("a", "from Rust").await.unwrap();
+    node.expect("GET /v1/kv/notes/a", "", 200, "from Rust").await;
+    node.expect(&format!("PUT /v1/kv/notes/a\nif-match: \"{version:x}\""), "over HTTP", 204, "").await;
+    assert_eq!(notes.get("a").await.unwrap().unwrap().bytes, b"over HTTP");
+
+    for request in ["GET /v1/kv/items", "GET /v1/kv/items/tea", "PUT /v1/kv/items/tea", "DELETE /v1/kv/items/tea"] {
+        node.expect(request, "", 400, "values of the type stock, not plain bytes").await;
+    }
+    node.expect("PUT /v1/keyspaces/items", r#"{"max_shards": 7}"#, 204, "").await;
+    node.expect("GET /v1/keyspaces/items", "", 200, r#""max_shards":7"#).await;
+    node.expect("GET /v1/keyspaces", "", 200, r#""type":"stock""#).await;
+    node.expect("GET /", "", 200, "items").await;
+
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("backup");
+    let backup = async |flags: &str| {
+        let line = format!("dist-agent ctl --http {} backup {} {flags}", node.address, file.display());
+        let Command::Ctl(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
+            panic!()
+        };
+        tokio::task::spawn_blocking(move || crate::node::cli::ctl::run(&args)).await.unwrap()
+    };
+    assert_eq!((backup("").await, file.exists()), (std::process::ExitCode::FAILURE, false));
+    assert_eq!(backup("--without other,items").await, std::process::ExitCode::SUCCESS);
+    let saved = String::from_utf8_lossy(&std::fs::read(&file).unwrap()).into_owned();
+    assert!(saved.contains("over HTTP") && !saved.contains("items"), "{saved:?}");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_type_with_the_name_of_a_type_of_the_node_is_refused() {
+    let builder = NodeBuilder::default().keyspace_types(KeyedTypes::new().with::<Blob>());
+    let error = TestNode::try_start(builder, "").await.err().unwrap().to_string();
+    assert!(error.contains("a type named \"blob\""), "{error}");
+}
