@@ -52,6 +52,8 @@ mod slow_sinks;
 #[cfg(unix)]
 mod starting;
 mod stopping;
+#[cfg(unix)]
+mod support_desk;
 mod test_kit;
 #[cfg(feature = "otel")]
 mod traces_over_http;
