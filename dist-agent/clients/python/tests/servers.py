@@ -7,7 +7,7 @@ import contextlib
 import json
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -22,6 +22,8 @@ class Asked:
     """The client's TCP port, which identifies the connection."""
     target: str
     """The method and the path, such as `GET /v1/kv/orders`."""
+    closed: threading.Event = field(default_factory=threading.Event)
+    """Set when the client closes a stream that stays open."""
 
 
 class Servers:
@@ -73,7 +75,14 @@ class Servers:
                 elif isinstance(answer, list):
                     self.refuse(*answer)
                 elif "events" in answer:
-                    self.send_events(answer["events"])
+                    events = (f":\n\nevent: agent\nid: 1\ndata: {json.dumps(event)}\n\n" for event in answer["events"])
+                    self.send_stream("".join(events))
+                elif "stream" in answer:
+                    self.send_stream(answer["stream"])
+                    if answer.get("stays_open"):
+                        with contextlib.suppress(OSError):
+                            self.rfile.read()
+                        servers.asked[count - 1].closed.set()
                 elif "drops" in answer:
                     self.drip(answer["drops"])
                 elif "no_content" in answer:
@@ -89,13 +98,12 @@ class Servers:
                 error = {"error": code, "message": "as the case says", "retry_after_ms": retry_after_ms}
                 self.send(status, b"<html>" if code is None else json.dumps(error).encode())
 
-            def send_events(self, events: list[Any]) -> None:
+            def send_stream(self, text: str) -> None:
                 self.send_response(200)
                 self.send_header("Content-Type", "text/event-stream")
                 self.send_header("Connection", "close")
                 self.end_headers()
-                for event in events:
-                    self.wfile.write(f":\n\nevent: agent\nid: 1\ndata: {json.dumps(event)}\n\n".encode())
+                self.wfile.write(text.encode())
 
             def drip(self, drops: int) -> None:
                 self.close_connection = True

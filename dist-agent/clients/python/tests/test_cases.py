@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import random
+from dataclasses import asdict, astuple
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,14 @@ import anyio
 import pytest
 from servers import Servers
 
-from dist_agent import AsyncClient, Client, DistAgentError
+from dist_agent import AsyncClient, Client, DistAgentError, Message, Missed
 
 CASES = json.loads((Path(__file__).parents[2] / "cases.json").read_text())["cases"]
+WRITES = ("command", "put", "send_dead_letters", "drop_dead_letters")
+
+
+def row(item: Message | Missed) -> list[Any]:
+    return [item.position] if isinstance(item, Missed) else [item.position, item.value]
 
 
 def call(client: Client, do: str, arguments: list[Any]) -> Any:
@@ -28,6 +34,17 @@ def call(client: Client, do: str, arguments: list[Any]) -> Any:
             return agent.query(query)
         case "watch", [query, count]:
             return [seen.answer for seen in itertools.islice(agent.watch(query), count)]
+        case "listen", [after, count]:
+            with agent.listen(after) as listener:
+                return [listener.position, *map(row, itertools.islice(listener, count))]
+        case "dead_letters", []:
+            return [list(astuple(letter)) for letter in agent.dead_letters()]
+        case "send_dead_letters", key:
+            return asdict(agent.send_dead_letters(key=key[0] if key else None))
+        case "drop_dead_letters", key:
+            return agent.drop_dead_letters(key=key[0] if key else None)
+        case "agents_with_dead_letters", [module]:
+            return [list(astuple(one)) for one in client.agents_with_dead_letters("acme", module)]
         case "get", [key]:
             value, etag = keyspace.get(key)
             return [value.decode(), etag]
@@ -52,6 +69,17 @@ async def call_async(client: AsyncClient, do: str, arguments: list[Any]) -> Any:
                 if len(found) == count:
                     break
             return found
+        case "listen", [after, count]:
+            async with await agent.listen(after) as listener:
+                return [listener.position, *[row(await anext(listener)) for _ in range(count)]]
+        case "dead_letters", []:
+            return [list(astuple(letter)) for letter in await agent.dead_letters()]
+        case "send_dead_letters", key:
+            return asdict(await agent.send_dead_letters(key=key[0] if key else None))
+        case "drop_dead_letters", key:
+            return await agent.drop_dead_letters(key=key[0] if key else None)
+        case "agents_with_dead_letters", [module]:
+            return [list(astuple(one)) async for one in client.agents_with_dead_letters("acme", module)]
         case "get", [key]:
             value, etag = await keyspace.get(key)
             return [value.decode(), etag]
@@ -93,14 +121,15 @@ def test_case(case: dict[str, Any], run: Any, monkeypatch: pytest.MonkeyPatch) -
         return
     assert not any("cookie" in one.headers for one in asked)
     assert "body" not in case or {one.body.decode() for one in asked} == {case["body"]}
+    assert "targets" not in case or [one.target for one in asked] == case["targets"]
     keys = {one.headers.get("idempotency-key") for one in asked}
     assert len(keys) == 1, "all attempts must have the same idempotency key"
-    assert (keys != {None}) == (do in ("command", "put"))
+    assert (keys != {None}) == (do in WRITES)
     assert "key" not in case or keys == {case["key"]}
-    has_own_key = do == "command" and len(arguments) > 1
+    has_own_key = "key" in case or (do == "command" and len(arguments) > 1)
     kept = None if keys == {None} or has_own_key else str(timeout_ms + 300_000)
     assert {one.headers.get("idempotency-keep-ms") for one in asked} == {kept}
-    # A watch has no deadline after its first event, so its later attempts may exceed the call's timeout.
-    assert do == "watch" or all(0 < int(one.headers["x-timeout-ms"]) <= timeout_ms for one in asked)
+    # A stream has no deadline after its first event, so its later attempts may exceed the call's timeout.
+    assert do in ("watch", "listen") or all(0 < int(one.headers["x-timeout-ms"]) <= timeout_ms for one in asked)
     for before, after, pause_ms in zip(asked, asked[1:], case.get("pauses_ms", [])[1:], strict=False):
         assert (after.at - before.at) * 1000 >= pause_ms - 1

@@ -6,7 +6,8 @@ import type { Answer as NodeAnswer, Lost, Problem, Send, Serial } from "./core.j
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
-import type { Conditions, Expiry, OwnKey, Request, Seen, Value } from "./requests.js";
+import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
+import type { Received, Request, Seen, SentLetters, Value } from "./requests.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -22,7 +23,10 @@ const KEPT_OWN_KEY = 24 * 3_600_000;
  */
 const KEPT_MARGIN = 60_000;
 
-/** A watch reconnects to another node if it receives nothing for this long. Nodes send a keep-alive every 15 s. */
+/**
+ * A watch or a listener reconnects to another node if it receives nothing for this long. Nodes send a keep-alive every
+ * 15 s.
+ */
 const WATCH_IDLE_TIMEOUT = 40_000;
 
 /** The settings of a `Client`. */
@@ -119,11 +123,11 @@ export class Client {
    * Returns a handle to the agent with this quota (tenant), module (agent type) and key. Sends no request, and the
    * agent need not exist yet.
    */
-  agent<Command = unknown, Reply = unknown, Query = unknown, Answer = unknown>(
+  agent<Command = unknown, Reply = unknown, Query = unknown, Answer = unknown, Message = unknown>(
     quota: string,
     module: string,
     key: string,
-  ): Agent<Command, Reply, Query, Answer> {
+  ): Agent<Command, Reply, Query, Answer, Message> {
     return new Agent(this, requests.agentPath(quota, module, key));
   }
 
@@ -138,6 +142,22 @@ export class Client {
   /** Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle. */
   keyspace(keyspace: string): Keyspace {
     return new Keyspace(this, requests.keyspacePath(keyspace));
+  }
+
+  /**
+   * Yields the agents of a quota that have dead letters. With `module`, yields only the agents of this module. The
+   * nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page.
+   */
+  async *agentsWithDeadLetters(
+    quota: string,
+    options: CallOptions & { readonly module?: string | undefined } = {},
+  ): AsyncGenerator<AgentWithDeadLetters, void, undefined> {
+    let cursor: string | undefined;
+    do {
+      const page = await this.run(requests.deadLetterPage(quota, options.module, cursor), options);
+      yield* page.agents;
+      cursor = page.next;
+    } while (cursor !== undefined);
   }
 
   /** @internal */
@@ -155,10 +175,13 @@ export class Client {
   }
 
   /** @internal */
-  async *watch<Answer>(request: Request<void>, options: CallOptions): AsyncGenerator<Seen<Answer>, void, undefined> {
+  async *stream<T>(
+    request: Request<void>,
+    events: Events<T>,
+    options: CallOptions,
+  ): AsyncGenerator<T, void, undefined> {
     const { signal } = options;
     const sending = this.prepare(request, options);
-    const changes = new requests.Changes<Answer>();
     const call = this.#call(sending, options);
     let step = call.begin(now());
     while ("send" in step) {
@@ -166,9 +189,9 @@ export class Client {
       const timer = new AttemptTimer(step.send.timeout, signal);
       let got: NodeAnswer | Lost = { reason: "the stream ended", wasSent: true };
       try {
-        const response = await this.#fetch(sending, step.send, timer);
+        const response = await this.#fetch({ ...sending, request: events.resume(request) }, step.send, timer);
         if (response.body !== null && isStream(response)) {
-          changes.connect();
+          events.connect();
           const reader = response.body.getReader();
           for (;;) {
             timer.renew(WATCH_IDLE_TIMEOUT);
@@ -176,8 +199,8 @@ export class Client {
             if (done) break;
             // Stop the timer while the caller handles the events, so that a slow caller does not cause a timeout.
             timer.hold();
-            const found = changes.read(value);
-            if (changes.hasBegun) call.streamStarted();
+            const found = events.read(value);
+            if (events.hasBegun) call.streamStarted();
             yield* found;
           }
         } else {
@@ -296,7 +319,7 @@ export class Client {
 }
 
 /** A handle to one agent. Commands and queries are sent as JSON, in the format that the agent's module defines. */
-export class Agent<Command, Reply, Query, Answer> {
+export class Agent<Command, Reply, Query, Answer, Message = unknown> {
   readonly #client: Client;
   readonly #path: string;
 
@@ -328,12 +351,132 @@ export class Agent<Command, Reply, Query, Answer> {
    * reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the watch.
    */
   watch(query: Query, options: CallOptions = {}): AsyncGenerator<Seen<Answer>, void, undefined> {
-    return this.#client.watch<Answer>(requests.watch(this.#path, query), options);
+    return this.#client.stream(requests.watch(this.#path, query), new requests.Changes<Answer>(), options);
+  }
+
+  /**
+   * Begins to listen to the agent's messages, and returns an iterator over them. The agent need not exist yet.
+   *
+   * ```typescript
+   * const listener = await room.listen();
+   * const state = await room.query("get");
+   * for await (const item of listener) console.log(item.missed ? "messages may be missing" : item.value);
+   * ```
+   *
+   * When the promise resolves, the listening has begun. So if you then query the state, you miss no later message. The
+   * first messages may describe changes that this state already contains.
+   *
+   * If a node fails, the listener continues on another node, and you still get each message once and in order.
+   * `timeout` applies only to starting the listener. `signal` also aborts the iteration.
+   */
+  listen(options: ListenOptions = {}): Promise<Listener<Message>> {
+    const [request, events] = [requests.listen(this.#path), new requests.Messages<Message>(options.after ?? undefined)];
+    return Listener.begin((signal) => this.#client.stream(request, events, { ...options, signal }), options.signal);
+  }
+
+  /** Returns the agent's dead letters, oldest first. A dead letter is an effect that has failed permanently. */
+  deadLetters(options: CallOptions = {}): Promise<DeadLetter[]> {
+    return this.#client.run(requests.deadLetters(this.#path), options);
+  }
+
+  /** Turns the agent's dead letters into waiting effects again. Does not wait for their delivery. */
+  sendDeadLetters(options: CallOptions & OwnKey = {}): Promise<SentLetters> {
+    return this.#client.run(requests.sendDeadLetters(this.#path, options), options);
+  }
+
+  /** Deletes the agent's dead letters, and returns their number. */
+  dropDeadLetters(options: CallOptions & OwnKey = {}): Promise<number> {
+    return this.#client.run(requests.dropDeadLetters(this.#path, options), options);
   }
 
   /** Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent. */
   end(options: CallOptions & OwnKey = {}): Promise<boolean> {
     return this.#client.run(requests.end(this.#path, options), options);
+  }
+}
+
+/** The options of `Agent.listen`. */
+export interface ListenOptions extends CallOptions {
+  /**
+   * The position after which the listener begins: the `position` of an earlier item, or `START` for the oldest message
+   * that the agent keeps. By default, and with `null`, you get only new messages.
+   */
+  readonly after?: string | null | undefined;
+}
+
+type MessageStream<Message> = AsyncGenerator<Ready | Received<Message>, void, undefined>;
+
+/** An async iterator over an agent's messages. To close its connection, leave the `for await` loop or call `close`. */
+export class Listener<Message> implements AsyncIterableIterator<Received<Message>> {
+  readonly #stop = new AbortController();
+  readonly #events: MessageStream<Message>;
+  readonly #forget: () => void;
+  #position = "";
+  #isClosed = false;
+
+  private constructor(connect: (signal: AbortSignal) => MessageStream<Message>, caller: AbortSignal | undefined) {
+    this.#events = connect(this.#stop.signal);
+    this.#forget = onAbort(caller, () => this.#stop.abort(caller?.reason));
+  }
+
+  /** @internal */
+  static async begin<Message>(
+    connect: (signal: AbortSignal) => MessageStream<Message>,
+    caller: AbortSignal | undefined,
+  ): Promise<Listener<Message>> {
+    caller?.throwIfAborted();
+    const listener = new Listener(connect, caller);
+    await listener.#nextEvent();
+    return listener;
+  }
+
+  /**
+   * The position after the last item that you have received. Before the first item, it is the position at which the
+   * listener has begun. Pass it to `listen` to continue there, even in another process.
+   */
+  get position(): string {
+    return this.#position;
+  }
+
+  /** Waits for the next item. */
+  async next(): Promise<IteratorResult<Received<Message>, undefined>> {
+    for (;;) {
+      const event = await this.#nextEvent();
+      if (event === undefined) return { done: true, value: undefined };
+      if ("missed" in event) return { done: false, value: event };
+    }
+  }
+
+  /** Closes the connection, and ends the iteration, even if a loop is waiting for the next item. */
+  close(): void {
+    this.#isClosed = true;
+    this.#forget();
+    this.#stop.abort();
+  }
+
+  /** Closes the listener. A `for await` loop calls this method when you leave the loop. */
+  return(): Promise<IteratorResult<Received<Message>, undefined>> {
+    this.close();
+    return Promise.resolve({ done: true, value: undefined });
+  }
+
+  [Symbol.asyncIterator](): this {
+    return this;
+  }
+
+  async #nextEvent(): Promise<Ready | Received<Message> | undefined> {
+    try {
+      const { done, value } = await this.#events.next();
+      // After an abort, the stream may still yield events that it had received before.
+      this.#stop.signal.throwIfAborted();
+      if (done) return undefined;
+      this.#position = value.position;
+      return value;
+    } catch (error) {
+      if (this.#isClosed) return undefined;
+      this.close();
+      throw error;
+    }
   }
 }
 

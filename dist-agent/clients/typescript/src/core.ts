@@ -220,14 +220,15 @@ export class Call {
     // Service, which chooses a node per connection, not per request. Newer nodes close the connection themselves after
     // a 503.
     this.#closesConnection = this.#nodes === 1 && problem.status === 503;
-    const pause = this.#chooseNode(problem, next);
+    // Without a minimum pause, streams that end right after their first event would cause a busy loop.
+    const pause = Math.max(this.#chooseNode(problem, next), this.#deadline === Infinity ? FIRST_PAUSE : 0);
     if (problem.status !== undefined && problem.retryAfter) this.#delay = { problem, end: now + problem.retryAfter };
     const isOver = now + pause + SHORTEST_TRY >= this.#deadline;
     return isOver ? this.#end(this.#withDelay(now, problem), this.#mayHaveHappened) : this.#send(now, pause);
   }
 
   /**
-   * Records that a watch has received an event. Removes the deadline, so that the watch reconnects indefinitely, and
+   * Records that a stream has delivered an event. Removes the deadline, so that the call reconnects indefinitely, and
    * resets the backoff and the attempt timeout.
    */
   streamStarted(): void {

@@ -24,7 +24,12 @@ export class DistAgentError extends Error {
   }
 }
 
-/** The request did not take effect, and a retry would fail again. Fix the request or the agent's code. */
+/**
+ * The request did not take effect, and a retry would fail again. Fix the request or the agent's code.
+ *
+ * The code `forbidden` means that this client may not send the request: either its role is too low, it has no access to
+ * the quota, or the agent does not allow the command from this client.
+ */
 export class Refused extends DistAgentError {
   override readonly name: "Refused" | "NotFound" | "PreconditionFailed" = "Refused";
 }

@@ -4,7 +4,7 @@ export type { Limit, Limits, OpenHold, ReserveOptions, TakeOptions, Units, Usage
 export { Hold } from "./budget.js";
 export type { Budget } from "./budget.js";
 export { Client } from "./client.js";
-export type { Agent, ClientOptions, Keyspace } from "./client.js";
+export type { Agent, ClientOptions, Keyspace, Listener, ListenOptions } from "./client.js";
 export {
   DistAgentError,
   ExpiryIgnored,
@@ -18,4 +18,15 @@ export {
   UnknownOutcome,
 } from "./errors.js";
 export type { CallOptions } from "./errors.js";
-export type { Conditions, Expiry, OwnKey, Seen, Value } from "./requests.js";
+export { START } from "./requests.js";
+export type {
+  AgentWithDeadLetters,
+  Conditions,
+  DeadLetter,
+  Expiry,
+  OwnKey,
+  Received,
+  Seen,
+  SentLetters,
+  Value,
+} from "./requests.js";

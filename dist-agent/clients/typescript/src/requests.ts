@@ -56,6 +56,50 @@ export type Seen<Answer> =
   | { readonly active: true; readonly version: number; readonly answer: Answer }
   | { readonly active: false; readonly version?: undefined; readonly answer?: undefined };
 
+/**
+ * One item of a listener: a message of the agent, or a gap. If `missed` is true, the agent no longer keeps all messages
+ * after the listener's position: query the agent's state again. The listener continues after the gap.
+ *
+ * `position` is the position just after this item. Pass it to `listen` to continue with the next item.
+ */
+export type Received<Message> =
+  | { readonly missed: false; readonly value: Message; readonly position: string }
+  | { readonly missed: true; readonly position: string };
+
+/** The first event of each stream of messages, with the position at which the stream begins. */
+export interface Ready {
+  readonly position: string;
+}
+
+/** The position before an agent's first message. Pass it to `listen` to begin at the oldest message that is kept. */
+export const START = "0";
+
+/** An effect that has failed permanently. */
+export interface DeadLetter {
+  /** A description of the effect. */
+  readonly effect: string;
+  /** Why the effect has failed. */
+  readonly reason: string;
+}
+
+/** The result of `sendDeadLetters`. */
+export interface SentLetters {
+  /** How many dead letters have become waiting effects again. */
+  readonly sent: number;
+  /** How many dead letters remain, because the agent has too many waiting effects. Send them later. */
+  readonly left: number;
+}
+
+/** An agent that has dead letters. */
+export interface AgentWithDeadLetters {
+  readonly module: string;
+  readonly key: string;
+  /** How many dead letters the agent has. */
+  readonly letters: number;
+  /** Why the latest of these effects has failed. */
+  readonly lastReason: string;
+}
+
 /** The conditions of a write. If a condition is not met, the write fails with `PreconditionFailed`. */
 export interface Conditions {
   /** Write only if the current value has this ETag. With `"*"`, write only if the key exists. */
@@ -76,6 +120,10 @@ export interface Expiry {
 export const DAY = 24 * 3_600_000;
 
 const JSON_TYPE = { "Content-Type": "application/json" };
+
+// Accept JSON, too. A node treats a client that accepts only events as a browser's `EventSource`, and reports temporary
+// errors to such a client only by ending the stream.
+const EVENTS = { Accept: "text/event-stream, application/json" };
 
 /** The header that makes a node refuse an integer instead of rounding it to a double. */
 const EXACT = { "X-Exact-Integers": "true" };
@@ -139,10 +187,56 @@ function json(body: unknown): Pick<Request<unknown>, "body" | "headers"> {
 export function watch(path: string, body: unknown): Request<void> {
   const { text, isExact } = writeExact(body);
   const asked = new URLSearchParams({ query: text });
-  // Accept JSON, too. A node treats a client that accepts only events as a browser's `EventSource`, and reports
-  // temporary errors to such a client only by ending the stream.
-  const headers = { Accept: "text/event-stream, application/json", ...(isExact ? EXACT : {}) };
+  const headers = { ...EVENTS, ...(isExact ? EXACT : {}) };
   return { method: "GET", path: `${path}/watch?${asked}`, read: nothing, headers, changes: false };
+}
+
+/** Builds the request that listens to an agent. `Messages` adds the position, and parses the event stream. */
+export function listen(path: string): Request<void> {
+  return { method: "GET", path: `${path}/listen`, read: nothing, headers: EVENTS, changes: false };
+}
+
+/** Builds the request that reads an agent's dead letters. */
+export function deadLetters(path: string): Request<DeadLetter[]> {
+  const read = member("dead_letters") as Request<DeadLetter[]>["read"];
+  return { method: "GET", path: `${path}/dead_letters`, read, changes: false };
+}
+
+/** Builds the request that sends an agent's dead letters again. */
+export function sendDeadLetters(path: string, own: OwnKey): Request<SentLetters> {
+  return { method: "POST", path: `${path}/dead_letters`, read: readSentLetters, changes: true, ...checkedKey(own) };
+}
+
+function readSentLetters(answer: NodeAnswer): SentLetters {
+  return { sent: member("sent")(answer) as number, left: member("left")(answer) as number };
+}
+
+/** Builds the request that deletes an agent's dead letters. Its result is their number. */
+export function dropDeadLetters(path: string, own: OwnKey): Request<number> {
+  const read = member("dropped") as Request<number>["read"];
+  return { method: "DELETE", path: `${path}/dead_letters`, read, changes: true, ...checkedKey(own) };
+}
+
+/**
+ * Builds the request for one page of the agents that have dead letters. Its result also has the cursor of the next
+ * page, if any. A page may be empty although more pages follow.
+ */
+export function deadLetterPage(quota: string, module?: string, cursor?: string): Request<DeadLetterPage> {
+  const asked = new URLSearchParams({ dead_letters: "true" });
+  if (module !== undefined) asked.set("module", textOfName(module));
+  if (cursor !== undefined) asked.set("cursor", cursor);
+  return { method: "GET", path: `/v1/agents/${quoted(quota)}?${asked}`, read: readDeadLetterPage, changes: false };
+}
+
+interface DeadLetterPage {
+  readonly agents: readonly AgentWithDeadLetters[];
+  readonly next: string | undefined;
+}
+
+function readDeadLetterPage(answer: NodeAnswer): DeadLetterPage {
+  type Row = Omit<AgentWithDeadLetters, "lastReason"> & { readonly last_reason: string };
+  const { agents: rows, next } = parse(textOf(answer)) as { agents: readonly Row[]; next?: string };
+  return { agents: rows.map(({ last_reason: lastReason, ...row }) => ({ ...row, lastReason })), next };
 }
 
 /** Builds the request that reads a key. */
@@ -197,52 +291,90 @@ function readPage(answer: NodeAnswer): Page {
 /** The stream contained an event that a node would not send, or that the client cannot parse. */
 export class InvalidEvent extends Error {}
 
-/** Parses the server-sent events of a watch, and drops duplicates, even across reconnects. */
-export class Changes<Answer> {
+/** Parses server-sent events into items of type `T`. One parser reads all successive streams of a call. */
+export abstract class Events<T> {
   /** Whether the current stream has delivered an event. */
   hasBegun = false;
-  /** The `active` and `answer` fields of the last event, as JSON. Used to detect duplicates. */
-  #shown: string | undefined;
   #decoder = new TextDecoder();
   #rest = "";
-  #data: string[] = [];
+  #fields = new Map<string, string[]>();
 
-  /**
-   * Resets the parser for a new stream. Discards any incomplete event, because the new stream starts with the agent's
-   * current answer.
-   */
-  connect(): void {
-    [this.hasBegun, this.#decoder, this.#rest, this.#data] = [false, new TextDecoder(), "", []];
+  /** Returns the request that opens the next stream. */
+  resume(request: Request<void>): Request<void> {
+    return request;
   }
 
-  /** Parses the next chunk of the stream, and returns the new events. Throws `InvalidEvent` for a bad event. */
-  read(chunk: Uint8Array): Seen<Answer>[] {
+  /** Resets the parser for a new stream. Discards any incomplete event, which the new stream replaces. */
+  connect(): void {
+    [this.hasBegun, this.#decoder, this.#rest, this.#fields] = [false, new TextDecoder(), "", new Map()];
+  }
+
+  /** Parses the next chunk of the stream, and returns the new items. Throws `InvalidEvent` for a bad event. */
+  read(chunk: Uint8Array): T[] {
     const lines = (this.#rest + this.#decoder.decode(chunk, { stream: true })).split("\n");
     this.#rest = lines.pop() ?? "";
-    const found: Seen<Answer>[] = [];
+    const found: T[] = [];
     for (const line of lines) {
-      if (line.startsWith("data:")) {
-        this.#data.push(line.slice(5));
-      } else if (line.trim() === "" && this.#data.length > 0) {
-        const [seen, shown] = readEvent<Answer>(this.#data.join("\n"));
-        [this.hasBegun, this.#data] = [true, []];
-        // Skip an event that repeats the last answer. A new stream starts with the current answer, which may be
-        // unchanged even if the agent's version has changed.
-        if (shown !== this.#shown) found.push(seen);
-        this.#shown = shown;
+      const fields = this.#fields;
+      if (line.trim() !== "") {
+        const [name = ""] = line.split(":", 1);
+        fields.set(name, [...(fields.get(name) ?? []), line.slice(name.length + 1).trim()]);
+        continue;
       }
+      this.#fields = new Map();
+      const data = fields.get("data")?.join("\n");
+      if (data === undefined) continue;
+      try {
+        found.push(...this.items(data, fields.get("event")?.at(-1) ?? "", fields.get("id")?.at(-1) ?? ""));
+      } catch (error) {
+        throw new InvalidEvent(String(error));
+      }
+      this.hasBegun = true;
     }
     return found;
   }
+
+  /** Returns the item of one event, or an empty array to skip the event. */
+  protected abstract items(data: string, kind: string, id: string): T[];
 }
 
-/** Parses an event. Also returns the event's content without the version as JSON, to detect duplicates. */
-function readEvent<Answer>(data: string): [Seen<Answer>, string] {
-  try {
-    const seen = parse(data) as Seen<Answer>;
-    return [seen, write([seen.active, seen.answer])];
-  } catch (error) {
-    throw new InvalidEvent(String(error));
+/** Parses the events of a watch, and drops duplicates, even across reconnects. */
+export class Changes<Answer> extends Events<Seen<Answer>> {
+  /** The `active` and `answer` fields of the last event, as JSON. Used to detect duplicates. */
+  #shown: string | undefined;
+
+  protected items(data: string): Seen<Answer>[] {
+    const [seen, before] = [parse(data) as Seen<Answer>, this.#shown];
+    this.#shown = write([seen.active, seen.answer]);
+    // Skip an event that repeats the last answer. A new stream starts with the current answer, which may be unchanged
+    // even if the agent's version has changed.
+    return this.#shown === before ? [] : [seen];
+  }
+}
+
+/** Parses the events of a listener. Each new stream continues after the last complete event. */
+export class Messages<Message> extends Events<Ready | Received<Message>> {
+  #position: string | undefined;
+
+  constructor(after: string | undefined) {
+    super();
+    this.#position = after;
+  }
+
+  override resume(request: Request<void>): Request<void> {
+    if (this.#position === undefined) return request;
+    return { ...request, path: `${request.path}?${new URLSearchParams({ after: this.#position })}` };
+  }
+
+  protected items(data: string, kind: string, position: string): (Ready | Received<Message>)[] {
+    // Skip the kinds of events that newer nodes may add.
+    if (this.hasBegun && kind !== "" && kind !== "missed") return [];
+    if (!this.hasBegun && kind !== "ready") throw new TypeError("the stream does not begin with the event `ready`");
+    if (position === "") throw new TypeError("the event has no id");
+    this.#position = position;
+    if (kind === "ready") return [{ position }];
+    if (kind === "missed") return [{ missed: true, position }];
+    return [{ missed: false, value: parse(data) as Message, position }];
   }
 }
 

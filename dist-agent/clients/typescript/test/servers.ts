@@ -12,6 +12,7 @@ export type Answer =
   | "hang"
   | readonly [status: number, code: string | null, retryAfter?: number]
   | { readonly events: readonly unknown[] }
+  | { readonly stream: string; readonly stays_open?: boolean }
   // A 204 with these headers.
   | { readonly noContent: Readonly<Record<string, string>> }
   | { readonly bytes?: string; readonly etag?: string; readonly reply?: unknown };
@@ -25,6 +26,8 @@ export interface Asked {
   readonly connection: number | undefined;
   /** The method and the path, such as `GET /v1/kv/orders`. */
   readonly target: string;
+  /** Resolves when the response has ended, or when the client has closed the connection. */
+  readonly closed: Promise<unknown>;
 }
 
 /** Three servers that share one list of responses. Each incoming request gets the next response in the list. */
@@ -42,7 +45,8 @@ export class Servers {
         request.on("end", () => {
           const { headers, socket, method, url } = request;
           const [connection, target] = [socket.remotePort, `${method} ${url}`];
-          servers.asked.push({ server: number, at: performance.now(), headers, body, connection, target });
+          const closed = new Promise((resolve) => response.on("close", resolve));
+          servers.asked.push({ server: number, at: performance.now(), headers, body, connection, target, closed });
           give(response, answers[servers.asked.length - 1] ?? [400, "one_too_many"]);
         });
       });
@@ -92,6 +96,9 @@ function give(response: ServerResponse, answer: Answer): void {
     response.writeHead(status).end(code === null ? "<html>" : JSON.stringify(error));
   } else if ("noContent" in answer) {
     response.writeHead(204, answer.noContent).end();
+  } else if ("stream" in answer) {
+    response.writeHead(200, { "Content-Type": "text/event-stream" }).write(answer.stream);
+    if (answer.stays_open !== true) response.end();
   } else if ("events" in answer) {
     response.writeHead(200, { "Content-Type": "text/event-stream" });
     const events = answer.events.map((event) => `:\n\nevent: agent\nid: 1\ndata: ${write(event)}\n\n`);

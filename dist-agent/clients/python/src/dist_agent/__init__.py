@@ -20,18 +20,23 @@ from ._errors import (
     ReplyLost,
     UnknownOutcome,
 )
-from ._requests import Seen, Value
+from ._listener import AsyncListener, Listener
+from ._requests import START, AgentWithDeadLetters, DeadLetter, Message, Missed, Seen, SentLetters, Value
 from ._sync import Agent, Client, Keyspace
 
 __all__ = [
+    "START",
     "Agent",
+    "AgentWithDeadLetters",
     "AsyncAgent",
     "AsyncBudget",
     "AsyncClient",
     "AsyncHold",
     "AsyncKeyspace",
+    "AsyncListener",
     "Budget",
     "Client",
+    "DeadLetter",
     "DistAgentError",
     "ExpiryIgnored",
     "Hold",
@@ -39,6 +44,9 @@ __all__ = [
     "Keyspace",
     "Limit",
     "LimitReached",
+    "Listener",
+    "Message",
+    "Missed",
     "NotFound",
     "NotHappened",
     "OpenHold",
@@ -46,6 +54,7 @@ __all__ = [
     "Refused",
     "ReplyLost",
     "Seen",
+    "SentLetters",
     "UnknownOutcome",
     "Usage",
     "Value",

@@ -16,8 +16,20 @@ from . import _requests as requests
 from ._async_budget import AsyncBudget
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
+from ._listener import AsyncListener
 from ._network import AsyncTransport, AttemptTimeouts, no_cookies
-from ._requests import Changes, InvalidEvent, Request, Seen, Value
+from ._requests import (
+    AgentWithDeadLetters,
+    Changes,
+    DeadLetter,
+    Events,
+    InvalidEvent,
+    Messages,
+    Request,
+    Seen,
+    SentLetters,
+    Value,
+)
 
 T = TypeVar("T")
 
@@ -68,6 +80,19 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
     def keyspace(self, keyspace: str) -> AsyncKeyspace:
         """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
         return AsyncKeyspace(self, requests.keyspace_path(keyspace))
+
+    async def agents_with_dead_letters(
+        self, quota: str, module: str | None = None, *, timeout: float | None = None
+    ) -> AsyncIterator[AgentWithDeadLetters]:
+        """Yields the agents of a quota that have dead letters. With `module`, yields only the agents of this module.
+        The nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page."""
+        cursor = None
+        while True:
+            page, cursor = await self._run(requests.dead_letter_page(quota, module, cursor), timeout)
+            for agent in page:
+                yield agent
+            if cursor is None:
+                return
 
     async def aclose(self) -> None:
         """Closes the connections of the current event loop. Calls in flight in this loop fail with an error that shows
@@ -133,25 +158,26 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         except Exception as error:
             return lost(error)
 
-    async def _watch(self, request: Request[None], timeout: float | None) -> AsyncIterator[Seen]:
-        sending, changes, http = self._prepare(request, timeout), Changes(), await self._open()
+    async def _stream(self, request: Request[None], events: Events[T], timeout: float | None) -> AsyncGenerator[T]:
+        sending, http = self._prepare(request, timeout), await self._open()
         call = self._call(sending, timeout)
         step: Step = call.begin(time.monotonic())
         while isinstance(step, Send):
             await anyio.sleep(step.pause)
+            sending.request = events.resume(request)
             timeouts, response = AttemptTimeouts(step.timeout), None
             got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
             try:
                 response = await http.send(self._build(http, sending, step, timeouts), stream=True)
                 if is_stream(response):
                     timeouts.wait_for_events()
-                    changes.connect()
+                    events.connect()
                     async for chunk in response.aiter_raw():
-                        found = changes.read(chunk)
-                        if changes.has_begun:
+                        found = events.read(chunk)
+                        if events.has_begun:
                             call.stream_started()
-                        for seen in found:
-                            yield seen
+                        for item in found:
+                            yield item
                 else:
                     await response.aread()
                     got = answer_of(response)
@@ -163,7 +189,7 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
                 if response is not None:
                     await response.aclose()
             step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
-        self._settle(sending, call, step, lambda timeout: self._watch(request, timeout))
+        self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout))
 
 
 class AsyncAgent:
@@ -196,7 +222,47 @@ class AsyncAgent:
         reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the
         watch.
         """
-        return self._client._watch(requests.watch(self._path, query), timeout)
+        return self._client._stream(requests.watch(self._path, query), Changes(), timeout)
+
+    async def listen(self, after: str | None = None, *, timeout: float | None = None) -> AsyncListener:
+        """Begins to listen to the agent's messages, and returns an iterator over them. The agent need not exist yet.
+
+        ```python
+        async with await room.listen() as listener:
+            state = await room.query("get")
+            async for item in listener:
+                ...  # a `Message`, or `Missed` if messages may be missing
+        ```
+
+        When this method returns, the listening has begun. So if you then query the state, you miss no later message.
+        The first messages may describe changes that this state already contains.
+
+        By default, you get only new messages. To continue after an earlier item, pass its `position` as `after`. To
+        begin at the oldest message that the agent keeps, pass `START`.
+
+        If a node fails, the listener continues on another node, and you still get each message once and in order.
+        `timeout` applies only to starting the listener.
+        """
+        request = requests.listen(self._path)
+        listener = AsyncListener(lambda position: self._client._stream(request, Messages(position), timeout))
+        return await listener._begin(after)
+
+    async def dead_letters(self, *, timeout: float | None = None) -> list[DeadLetter]:
+        """Returns the agent's dead letters, oldest first. A dead letter is an effect that has failed permanently."""
+        return await self._client._run(requests.dead_letters(self._path), timeout)
+
+    async def send_dead_letters(
+        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> SentLetters:
+        """Turns the agent's dead letters into waiting effects again. Does not wait for their delivery. `key` and `keep`
+        work as in `command`."""
+        return await self._client._run(requests.send_dead_letters(self._path, key, keep), timeout)
+
+    async def drop_dead_letters(
+        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> int:
+        """Deletes the agent's dead letters, and returns their number. `key` and `keep` work as in `command`."""
+        return await self._client._run(requests.drop_dead_letters(self._path, key, keep), timeout)
 
     async def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
         """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.

@@ -38,7 +38,7 @@ ahead. If the key is kept for less than twice this margin, the client stops half
 _UNSENT = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout)
 
 BROKEN = (httpx2.NetworkError, httpx2.TimeoutException, httpx2.RemoteProtocolError)
-"""The connection errors after which a watch reconnects to another node."""
+"""The connection errors after which a watch or a listener reconnects to another node."""
 
 CLOSED = Lost("the client was closed", was_sent=False, is_permanent=True)
 """The result of an attempt if the client was closed during the call."""

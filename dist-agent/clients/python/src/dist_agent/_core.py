@@ -238,6 +238,9 @@ class Call:
         # after a 503.
         self._closes_connection = self._nodes == 1 and problem.status == 503
         pause = self._choose_node(problem, then)
+        if self._deadline == math.inf:
+            # Without this pause, streams that end right after their first event would cause a busy loop.
+            pause = max(pause, FIRST_PAUSE)
         if problem.status is not None and problem.retry_after:
             self._delay = problem, now + problem.retry_after
         if now + pause + SHORTEST_TRY >= self._deadline:
@@ -245,7 +248,7 @@ class Call:
         return self._send(now, pause)
 
     def stream_started(self) -> None:
-        """Records that a watch has received an event. Removes the deadline, so that the watch reconnects indefinitely,
+        """Records that a stream has delivered an event. Removes the deadline, so that the call reconnects indefinitely,
         and resets the backoff and the attempt timeout."""
         self._deadline = math.inf
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE

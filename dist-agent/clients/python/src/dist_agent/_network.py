@@ -26,8 +26,8 @@ IDLE_CONNECTION = 60.0
 120 s."""
 
 WATCH_IDLE_TIMEOUT = 40.0
-"""A watch reconnects to another node if it receives nothing for this many seconds. Nodes send a keep-alive every
-15 s."""
+"""A watch or a listener reconnects to another node if it receives nothing for this many seconds. Nodes send a
+keep-alive every 15 s."""
 
 MIN_SOCKET_TIMEOUT = 0.001
 """The minimum timeout of a socket, in seconds. A timeout of 0 would make the socket non-blocking."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -18,10 +19,16 @@ T = TypeVar("T")
 # Always ask the node to refuse integers that it would round. This is safe because Python writes a large float with an
 # exponent, whereas JavaScript writes it like an integer.
 _JSON = {"Content-Type": "application/json", "X-Exact-Integers": "true"}
+# Accept JSON, too. A node treats a client that accepts only events as a browser's `EventSource`, and reports temporary
+# errors to such a client only by ending the stream.
+_EVENTS = {"Accept": "text/event-stream, application/json"}
 _BYTES = {"Content-Type": "application/octet-stream"}
 
 MAX_KEY = 255
 """The maximum length of an idempotency key that the caller supplies, in characters."""
+
+START = "0"
+"""The position before an agent's first message. Pass it to `listen` to begin at the oldest message that is kept."""
 
 DAY = 24 * 3600
 
@@ -79,6 +86,64 @@ class Seen:
     """The agent's answer to the query. `None` if the agent does not exist."""
 
 
+@dataclass(frozen=True)
+class Message:
+    """A message that an agent has sent to its listeners."""
+
+    value: Any
+    """The content of the message, in the format that the agent's module defines."""
+    position: str
+    """The position just after this message. Pass it to `listen` to continue with the next message."""
+
+
+@dataclass(frozen=True)
+class Missed:
+    """A gap in an agent's messages: the agent no longer keeps all messages after the listener's position. Query the
+    agent's state again. The listener continues after the gap."""
+
+    position: str
+    """The position just after the gap."""
+
+
+@dataclass(frozen=True)
+class Ready:
+    """The first event of each stream of messages, with the position at which the stream begins."""
+
+    position: str
+
+
+@dataclass(frozen=True)
+class DeadLetter:
+    """An effect that has failed permanently."""
+
+    effect: str
+    """A description of the effect."""
+    reason: str
+    """Why the effect has failed."""
+
+
+@dataclass(frozen=True)
+class SentLetters:
+    """The result of `send_dead_letters`."""
+
+    sent: int
+    """How many dead letters have become waiting effects again."""
+    left: int
+    """How many dead letters remain, because the agent has too many waiting effects. Send them later."""
+
+
+@dataclass(frozen=True)
+class AgentWithDeadLetters:
+    """An agent that has dead letters."""
+
+    module: str
+    key: str
+    letters: int
+    """How many dead letters the agent has."""
+    last_reason: str
+    """Why the latest of these effects has failed."""
+
+
 def agent_path(quota: str, module: str, key: str) -> str:
     """Returns the URL path of an agent."""
     return f"/v1/agents/{_quoted(quota)}/{_quoted(module)}/{_quoted(key)}"
@@ -112,10 +177,53 @@ def query(path: str, query: Any) -> Request[Any]:
 def watch(path: str, query: Any) -> Request[None]:
     """Builds the request that watches an agent. `Changes` parses the resulting event stream."""
     asked = urlencode({"query": _json(query).decode()})
-    # Accept JSON, too. A node treats a client that accepts only events as a browser's `EventSource`, and reports
-    # temporary errors to such a client only by ending the stream.
-    headers = {"Accept": "text/event-stream, application/json", "X-Exact-Integers": "true"}
-    return Request("GET", f"{path}/watch?{asked}", _no_stream, headers=headers)
+    return Request("GET", f"{path}/watch?{asked}", _no_stream, headers=_EVENTS | {"X-Exact-Integers": "true"})
+
+
+def listen(path: str) -> Request[None]:
+    """Builds the request that listens to an agent. `Messages` adds the position, and parses the event stream."""
+    return Request("GET", f"{path}/listen", _no_stream, headers=_EVENTS)
+
+
+def dead_letters(path: str) -> Request[list[DeadLetter]]:
+    """Builds the request that reads an agent's dead letters."""
+
+    def read(answer: Answer) -> list[DeadLetter]:
+        return [DeadLetter(row["effect"], row["reason"]) for row in _parsed(answer.body)["dead_letters"]]
+
+    return Request("GET", f"{path}/dead_letters", read)
+
+
+def send_dead_letters(path: str, key: str | None, keep: float | None) -> Request[SentLetters]:
+    """Builds the request that sends an agent's dead letters again."""
+
+    def read(answer: Answer) -> SentLetters:
+        found = _parsed(answer.body)
+        return SentLetters(found["sent"], found["left"])
+
+    return _with_key(Request("POST", f"{path}/dead_letters", read, changes=True), key, keep)
+
+
+def drop_dead_letters(path: str, key: str | None, keep: float | None) -> Request[int]:
+    """Builds the request that deletes an agent's dead letters. Its result is their number."""
+    return _with_key(Request("DELETE", f"{path}/dead_letters", _member("dropped"), changes=True), key, keep)
+
+
+def dead_letter_page(
+    quota: str, module: str | None, cursor: str | None
+) -> Request[tuple[list[AgentWithDeadLetters], str | None]]:
+    """Builds the request for one page of the agents that have dead letters. Its result also has the cursor of the next
+    page, if any. A page may be empty although more pages follow."""
+    given = {"dead_letters": "true", "module": module, "cursor": cursor}
+    asked = urlencode({name: value for name, value in given.items() if value is not None})
+
+    def read(answer: Answer) -> tuple[list[AgentWithDeadLetters], str | None]:
+        found = _parsed(answer.body)
+        rows = found["agents"]
+        agents = [AgentWithDeadLetters(row["module"], row["key"], row["letters"], row["last_reason"]) for row in rows]
+        return agents, found.get("next")
+
+    return Request("GET", f"/v1/agents/{_quoted(quota)}?{asked}", read)
 
 
 def get(path: str, key: str) -> Request[Value]:
@@ -161,48 +269,87 @@ class InvalidEvent(Exception):
     """The stream contained an event that a node would not send, or that the client cannot parse."""
 
 
-class Changes:
-    """Parses the server-sent events of a watch, and drops duplicates, even across reconnects."""
+class Events(ABC, Generic[T]):
+    """Parses server-sent events into items of type `T`. One parser reads all successive streams of a call."""
 
     def __init__(self) -> None:
-        self._shown: str | None = None
-        """The `active` and `answer` fields of the last event, as JSON. Used to detect duplicates."""
         self.connect()
 
+    def resume(self, request: Request[None]) -> Request[None]:
+        """Returns the request that opens the next stream."""
+        return request
+
     def connect(self) -> None:
-        """Resets the parser for a new stream. Discards any incomplete event, because the new stream starts with the
-        agent's current answer."""
+        """Resets the parser for a new stream. Discards any incomplete event, which the new stream replaces."""
         self.has_begun = False
         """Whether the current stream has delivered an event."""
         self._rest = b""
-        self._data: list[bytes] = []
+        self._fields: dict[bytes, list[bytes]] = {}
 
-    def read(self, chunk: bytes) -> list[Seen]:
-        """Parses the next chunk of the stream, and returns the new events. Raises `InvalidEvent` for a bad event."""
+    def read(self, chunk: bytes) -> list[T]:
+        """Parses the next chunk of the stream, and returns the new items. Raises `InvalidEvent` for a bad event."""
         *lines, self._rest = (self._rest + chunk).split(b"\n")
-        found = []
+        found: list[T] = []
         for line in lines:
-            if line.startswith(b"data:"):
-                self._data.append(line[5:])
-            elif not line.strip() and self._data:
-                seen, shown = _seen(b"\n".join(self._data))
-                self._data, self.has_begun = [], True
-                # Skip an event that repeats the last answer. A new stream starts with the current answer, which may be
-                # unchanged even if the agent's version has changed.
-                if shown != self._shown:
-                    found.append(seen)
-                self._shown = shown
+            if line.strip():
+                name, _, value = line.partition(b":")
+                self._fields.setdefault(name, []).append(value.strip())
+                continue
+            fields, self._fields = self._fields, {}
+            if b"data" in fields:
+                try:
+                    kind, event_id = (fields.get(name, [b""])[-1].decode() for name in (b"event", b"id"))
+                    found += self._items(kind, event_id, b"\n".join(fields[b"data"]))
+                except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+                    raise InvalidEvent(repr(error)) from error
+                self.has_begun = True
         return found
 
+    @abstractmethod
+    def _items(self, kind: str, event_id: str, data: bytes, /) -> list[T]:
+        """Returns the item of one event, or an empty list to skip the event."""
 
-def _seen(data: bytes) -> tuple[Seen, str]:
-    """Parses an event. Also returns the event's content without the version as JSON, to detect duplicates."""
-    try:
+
+class Changes(Events[Seen]):
+    """Parses the events of a watch, and drops duplicates, even across reconnects."""
+
+    _shown: str | None = None
+    """The `active` and `answer` fields of the last event, as JSON. Used to detect duplicates."""
+
+    def _items(self, _kind: str, _event_id: str, data: bytes, /) -> list[Seen]:
         event = _parsed(data)
         seen = Seen(event["active"], event.get("version"), event.get("answer"))
-        return seen, json.dumps([seen.active, seen.answer])
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise InvalidEvent(repr(error)) from error
+        before, self._shown = self._shown, json.dumps([seen.active, seen.answer])
+        # Skip an event that repeats the last answer. A new stream starts with the current answer, which may be
+        # unchanged even if the agent's version has changed.
+        return [] if self._shown == before else [seen]
+
+
+class Messages(Events[Ready | Message | Missed]):
+    """Parses the events of a listener. Each new stream continues after the last complete event."""
+
+    def __init__(self, after: str | None) -> None:
+        super().__init__()
+        self._position = after
+
+    def resume(self, request: Request[None]) -> Request[None]:
+        """Returns the request that continues at the current position."""
+        if self._position is None:
+            return request
+        return replace(request, path=f"{request.path}?{urlencode({'after': self._position})}")
+
+    def _items(self, kind: str, event_id: str, data: bytes, /) -> list[Ready | Message | Missed]:
+        # Skip the kinds of events that newer nodes may add.
+        if self.has_begun and kind not in ("", "missed"):
+            return []
+        if not self.has_begun and kind != "ready":
+            raise ValueError("the stream does not begin with the event `ready`")
+        if not event_id:
+            raise ValueError("the event has no id")
+        self._position = event_id
+        if kind == "ready":
+            return [Ready(event_id)]
+        return [Missed(event_id) if kind == "missed" else Message(_parsed(data), event_id)]
 
 
 def _no_stream(answer: Answer) -> None:

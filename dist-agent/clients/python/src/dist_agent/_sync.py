@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
@@ -13,8 +13,20 @@ from . import _requests as requests
 from ._budget import Budget
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
+from ._listener import Listener, Stop
 from ._network import AttemptTimeouts, Transport, no_cookies
-from ._requests import Changes, InvalidEvent, Request, Seen, Value
+from ._requests import (
+    AgentWithDeadLetters,
+    Changes,
+    DeadLetter,
+    Events,
+    InvalidEvent,
+    Messages,
+    Request,
+    Seen,
+    SentLetters,
+    Value,
+)
 
 T = TypeVar("T")
 
@@ -36,6 +48,18 @@ class Client(Cluster[httpx2.Client]):
     def keyspace(self, keyspace: str) -> Keyspace:
         """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
         return Keyspace(self, requests.keyspace_path(keyspace))
+
+    def agents_with_dead_letters(
+        self, quota: str, module: str | None = None, *, timeout: float | None = None
+    ) -> Iterator[AgentWithDeadLetters]:
+        """Yields the agents of a quota that have dead letters. With `module`, yields only the agents of this module.
+        The nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page."""
+        cursor = None
+        while True:
+            page, cursor = self._run(requests.dead_letter_page(quota, module, cursor), timeout)
+            yield from page
+            if cursor is None:
+                return
 
     def close(self) -> None:
         """Closes the client's connections. Calls in flight fail with an error that shows whether their request may have
@@ -86,22 +110,25 @@ class Client(Cluster[httpx2.Client]):
         except Exception as error:
             return lost(error)
 
-    def _watch(self, request: Request[None], timeout: float | None) -> Iterator[Seen]:
-        sending, changes, http = self._prepare(request, timeout), Changes(), self._own.connections
+    def _stream(self, request: Request[None], events: Events[T], timeout: float | None, stop: Stop) -> Generator[T]:
+        sending, http = self._prepare(request, timeout), self._own.connections
         call = self._call(sending, timeout)
         step: Step = call.begin(time.monotonic())
         while isinstance(step, Send):
-            time.sleep(step.pause)
+            if stop.requested.wait(step.pause):
+                return
+            sending.request = events.resume(request)
             timeouts, response = AttemptTimeouts(step.timeout), None
             got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
             try:
                 response = http.send(self._build(http, sending, step, timeouts), stream=True)
                 if is_stream(response):
+                    stop.connection = response.extensions["network_stream"].get_extra_info("socket")
                     timeouts.wait_for_events()
-                    changes.connect()
+                    events.connect()
                     for chunk in response.iter_raw():
-                        found = changes.read(chunk)
-                        if changes.has_begun:
+                        found = events.read(chunk)
+                        if events.has_begun:
                             call.stream_started()
                         yield from found
                 else:
@@ -112,10 +139,11 @@ class Client(Cluster[httpx2.Client]):
             except InvalidEvent as error:
                 got = self._not_from_node(sending, call, 200, str(error))
             finally:
+                stop.connection = None
                 if response is not None:
                     response.close()
             step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
-        self._settle(sending, call, step, lambda timeout: self._watch(request, timeout))
+        self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout, stop))
 
 
 class Agent:
@@ -148,7 +176,46 @@ class Agent:
         reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the
         watch.
         """
-        return self._client._watch(requests.watch(self._path, query), timeout)
+        return self._client._stream(requests.watch(self._path, query), Changes(), timeout, Stop())
+
+    def listen(self, after: str | None = None, *, timeout: float | None = None) -> Listener:
+        """Begins to listen to the agent's messages, and returns an iterator over them. The agent need not exist yet.
+
+        ```python
+        with room.listen() as listener:
+            state = room.query("get")
+            for item in listener:
+                ...  # a `Message`, or `Missed` if messages may be missing
+        ```
+
+        When this method returns, the listening has begun. So if you then query the state, you miss no later message.
+        The first messages may describe changes that this state already contains.
+
+        By default, you get only new messages. To continue after an earlier item, pass its `position` as `after`. To
+        begin at the oldest message that the agent keeps, pass `START`.
+
+        If a node fails, the listener continues on another node, and you still get each message once and in order.
+        `timeout` applies only to starting the listener.
+        """
+        stop = Stop()
+        return Listener(self._client._stream(requests.listen(self._path), Messages(after), timeout, stop), stop)
+
+    def dead_letters(self, *, timeout: float | None = None) -> list[DeadLetter]:
+        """Returns the agent's dead letters, oldest first. A dead letter is an effect that has failed permanently."""
+        return self._client._run(requests.dead_letters(self._path), timeout)
+
+    def send_dead_letters(
+        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> SentLetters:
+        """Turns the agent's dead letters into waiting effects again. Does not wait for their delivery. `key` and `keep`
+        work as in `command`."""
+        return self._client._run(requests.send_dead_letters(self._path, key, keep), timeout)
+
+    def drop_dead_letters(
+        self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> int:
+        """Deletes the agent's dead letters, and returns their number. `key` and `keep` work as in `command`."""
+        return self._client._run(requests.drop_dead_letters(self._path, key, keep), timeout)
 
     def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
         """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
