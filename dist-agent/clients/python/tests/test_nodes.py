@@ -21,11 +21,24 @@ from typing import Any
 
 import pytest
 
-from dist_agent import AsyncClient, Client, HoldEnded, LimitReached, NotFound, NotHappened, PreconditionFailed, Refused
+from dist_agent import (
+    START,
+    AsyncClient,
+    Client,
+    HoldEnded,
+    LimitReached,
+    Message,
+    Missed,
+    NotFound,
+    NotHappened,
+    PreconditionFailed,
+    Refused,
+)
 
 PROGRAM = os.environ.get("DIST_AGENT_PROGRAM", "")
 IS_FULL = "DIST_AGENT_FULL" in os.environ
 COUNT = 10_000 if IS_FULL else 300
+MESSAGES = 300
 CALLERS = 64
 TIMEOUT = 600
 """The timeout of a call, in seconds. It is long, because it only has to catch hangs: these tests do not measure
@@ -69,16 +82,16 @@ def nodes() -> Iterator[Nodes]:
 
 
 class Interruption:
-    """Kills the second node after a third of the `COUNT` commands, and restarts the node after two thirds."""
+    """Kills the second node after a third of the commands, and restarts the node after two thirds."""
 
-    def __init__(self, nodes: Nodes) -> None:
-        self._nodes, self._lock, self._done = nodes, threading.Lock(), 0
+    def __init__(self, nodes: Nodes, commands: int = COUNT) -> None:
+        self._nodes, self._commands, self._lock, self._done = nodes, commands, threading.Lock(), 0
         self._threads: list[threading.Thread] = []
 
     def count(self) -> None:
         with self._lock:
             self._done += 1
-            what = {COUNT // 3: "kill 2", COUNT * 2 // 3: "start 2"}.get(self._done)
+            what = {self._commands // 3: "kill 2", self._commands * 2 // 3: "start 2"}.get(self._done)
             if what is not None:
                 self._threads.append(threading.Thread(target=self._send_command, args=(what, self._threads[-1:])))
                 self._threads[-1].start()
@@ -149,6 +162,66 @@ def test_tasks_count_exactly_while_their_node_is_killed(nodes: Nodes, second_fir
             assert watched == sorted(set(watched))
 
     asyncio.run(main())
+
+
+def test_listeners_get_each_message_once_while_their_node_is_killed(nodes: Nodes, second_first: list[str]) -> None:
+    async def main() -> None:
+        interruption = Interruption(nodes, MESSAGES)
+        left = iter(range(MESSAGES))
+        async with AsyncClient(second_first, timeout=TIMEOUT) as cluster, asyncio.timeout(TIMEOUT):
+            log = cluster.agent("acme", "log", "killed")
+
+            async def append() -> None:
+                for number in left:
+                    await log.command({"append": 2**63 + number})
+                    interruption.count()
+
+            async def read() -> list[Message | Missed]:
+                return [await anext(listener) for _ in range(MESSAGES)]
+
+            with (
+                Client(second_first, timeout=TIMEOUT) as other,
+                other.agent("acme", "log", "killed").listen() as blocking,
+            ):
+                async with await log.listen() as listener:
+                    in_thread = asyncio.to_thread(lambda: list(itertools.islice(blocking, MESSAGES)))
+                    appending = asyncio.gather(*(append() for _ in range(8)))
+                    try:
+                        items, same, _ = await asyncio.gather(read(), in_thread, appending)
+                    finally:
+                        await asyncio.to_thread(interruption.wait)
+            entries = await log.query({"from": 0})
+            assert sorted(entries) == [2**63 + number for number in range(MESSAGES)]
+            expected = [{"index": index, "value": value} for index, value in enumerate(entries)]
+            assert [item.value if isinstance(item, Message) else item for item in items] == expected
+            assert same == items
+
+    asyncio.run(main())
+
+
+def test_a_listener_begins_now_at_the_start_or_at_a_position(nodes: Nodes) -> None:
+    def first(after: str | None, count: int) -> list[Any]:
+        with Client(nodes.addresses, timeout=TIMEOUT) as other, other.agent("acme", "log", "l").listen(after) as items:
+            return [
+                item.value["index"] if isinstance(item, Message) else None for item in itertools.islice(items, count)
+            ]
+
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        log = cluster.agent("acme", "log", "l")
+        log.command({"append": "before"})
+        with log.listen() as listener:
+            began = listener.position
+            log.command({"append": "one"})
+            log.command({"append": "two"})
+            position = next(listener).position
+        assert (first(START, 3), first(began, 2), first(position, 1)) == ([0, 1, 2], [1, 2], [2])
+        # An agent keeps 128 KiB of messages, so only the last four of these remain.
+        for _ in range(5):
+            log.command({"append": "x" * 30_000})
+        assert first(position, 2) == first(START, 2) == [None, 4]
+        for agent, after in [(log, "nonsense"), (cluster.agent("acme", "counter", "c"), None)]:
+            with pytest.raises(Refused, match="invalid_request"):
+                agent.listen(after)
 
 
 def test_integers_are_returned_unchanged_or_are_refused(nodes: Nodes) -> None:
@@ -345,5 +418,6 @@ def test_the_readmes_example_runs_with_only_the_wheel_installed(nodes: Nodes, tm
     for number, address in enumerate(nodes.addresses, 1):
         example = example.replace(f"http://127.0.0.1:810{number}", address)
     run = subprocess.run([python, "-I", "-c", example], cwd=tmp_path, check=True, stdout=subprocess.PIPE, text=True)
-    first, seen, keys, left = run.stdout.splitlines()
+    first, seen, message, keys, left = run.stdout.splitlines()
+    assert message == "{'index': 0, 'value': 'hello'}"
     assert (first, seen.split()[1], keys, left) == ("1", "1", "['o-17']", "{'tokens': 999150}")

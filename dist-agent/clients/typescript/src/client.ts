@@ -399,7 +399,8 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
 export interface ListenOptions extends CallOptions {
   /**
    * The position after which the listener begins: the `position` of an earlier item, or `START` for the oldest message
-   * that the agent keeps. By default, and with `null`, you get only new messages.
+   * that the agent keeps. If there were older messages, `START` first yields a gap. By default, and with `null`, you
+   * get only new messages.
    */
   readonly after?: string | null | undefined;
 }

@@ -15,7 +15,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import * as undici from "undici";
 
-import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, type Agent } from "../src/index.js";
+import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, START, type Agent } from "../src/index.js";
 
 const program = process.env["DIST_AGENT_PROGRAM"] ?? "";
 const isFull = process.env["DIST_AGENT_FULL"] !== undefined;
@@ -64,9 +64,9 @@ async function parallel(callers: number, call: () => Promise<void>): Promise<voi
   await Promise.all(Array.from({ length: callers }, call));
 }
 
-async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
+async function collect<T>(items: AsyncIterable<T>, most = Infinity): Promise<T[]> {
   const all: T[] = [];
-  for await (const item of items) all.push(item);
+  for await (const item of items) if (all.push(item) === most) break;
   return all;
 }
 
@@ -117,6 +117,34 @@ void describe("on real nodes", { skip }, () => {
     assert.deepEqual(inOrder(replies), Array.from({ length: count }, (_, index) => index + 1));
     assert.equal(await agent.query("get"), count);
     assert.deepEqual(watched, inOrder(new Set(watched)));
+  });
+
+  test("a listener gets each message once while its node is killed", { timeout }, async (context) => {
+    const order = context.mock.method(Math, "random", () => 0);
+    const [first = "", ...others] = nodes.known.nodes;
+    const client = new Client([...others, first], { timeout });
+    order.mock.restore();
+    const log = client.agent<{ append: bigint }, number, { from: number }, bigint[]>("acme", "log", "typescript");
+    const messages = 300;
+    const listener = await log.listen();
+    context.after(() => listener.close());
+    const reading = collect(listener, messages);
+    let [next, sent] = [0, Promise.resolve()];
+    await parallel(8, async () => {
+      while (next < messages) {
+        next += 1;
+        if ((await log.command({ append: 2n ** 63n + BigInt(next) })) === messages / 3) sent = nodes.send("kill 2");
+      }
+    });
+    await sent;
+    await nodes.send("start 2");
+    const [items, entries] = [await reading, await log.query({ from: 0 })];
+    assert.equal(new Set(entries).size, messages);
+    assert.deepEqual(items.map((item) => item.missed || item.value), entries.map((value, index) => ({ index, value })));
+
+    assert.deepEqual(await collect(await log.listen({ after: START }), 2), items.slice(0, 2));
+    assert.deepEqual(await collect(await log.listen({ after: items[6]?.position }), 2), items.slice(7, 9));
+    await assert.rejects(log.listen({ after: "nonsense" }), { name: "Refused", code: "invalid_request" });
   });
 
   test("integers are returned unchanged or are refused", async () => {
@@ -240,7 +268,8 @@ void describe("on real nodes", { skip }, () => {
       const types = ["--types", "node", "--typeRoots", join(folder, "node_modules/@types")];
       const settings = ["--strict", "--module", "nodenext", "--target", "es2023", "--lib", "es2023,dom", ...types];
       run(process.execPath, join(folder, "node_modules/typescript/bin/tsc"), ...settings, "src/example.ts");
-      assert.equal(run(process.execPath, "src/example.js"), "1\n1\no-17 3\n{ tokens: 999150 }\n");
+      const printed = "1\n1\n{ index: 0, value: 'hello' }\no-17 3\n{ tokens: 999150 }\n";
+      assert.equal(run(process.execPath, "src/example.js"), printed);
     } finally {
       rmSync(empty, { recursive: true });
     }

@@ -238,7 +238,8 @@ class AsyncAgent:
         The first messages may describe changes that this state already contains.
 
         By default, you get only new messages. To continue after an earlier item, pass its `position` as `after`. To
-        begin at the oldest message that the agent keeps, pass `START`.
+        begin at the oldest message that the agent keeps, pass `START`. If there were older messages, the first item
+        is then `Missed`.
 
         If a node fails, the listener continues on another node, and you still get each message once and in order.
         `timeout` applies only to starting the listener.
