@@ -110,6 +110,7 @@ impl WorkerList {
 }
 
 /// Answers the list requests of all nodes, until this node stops.
+#[cfg_attr(not(feature = "workers"), allow(dead_code, reason = "only a node with workers answers"))]
 pub(crate) async fn answer(fleet: Fleet, workers: Arc<dyn LiveWorkers>) {
     let name = fleet.name().to_string();
     let mut mailbox = match fleet.endpoint().mailbox(MAILBOX, MAX_WAITING) {
