@@ -40,14 +40,18 @@
 mod handle;
 mod state;
 mod holds;
+mod notices;
 mod invalid;
 mod messages;
 
 pub use self::handle::{BudgetError, BudgetHandle, BudgetRequest, Hold, Taken};
-pub use self::invalid::{MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_NAME_BYTES, MAX_TIME, MAX_UNITS};
+pub use self::invalid::{
+    MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES, MAX_TIME,
+    MAX_UNITS,
+};
 pub use self::messages::{
-    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, OpenHold, Reserve,
-    Resets, Settle, Take, Units, Usage, Window,
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, Notify, OpenHold,
+    Reserve, Resets, Settle, Take, Units, Usage, Window,
 };
 pub use self::state::Budget;
 

@@ -25,6 +25,13 @@ pub const MAX_UNITS: u64 = (1 << 53) - 1;
 /// window ends.
 pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
+/// The maximum length of the name of a sink that a limit notifies, in bytes. With longer names, the largest budget would
+/// exceed the maximum size of a state.
+pub const MAX_SINK_NAME_BYTES: usize = 32;
+
+/// The maximum number of percentages at which a limit notifies its sink.
+pub const MAX_PERCENTAGES: usize = 10;
+
 /// The error for an unknown limit lists at most this many of the existing limits.
 pub(super) const MAX_LISTED_NAMES: usize = 10;
 
@@ -41,6 +48,8 @@ pub(super) enum Invalid {
     TwoRefills { limit: String },
     #[error("the limit {limit:?} has a window without a length: add every_ms")]
     NoLength { limit: String },
+    #[error("the limit {limit:?} cannot notify: {reason}")]
+    Notify { limit: String, reason: String },
     #[error("the command names no limit: name at least one, with its units")]
     NoLimit,
     #[error("there is no limit {limit:?}, and the budget has {known}: check the name, or create the limit with `set`")]
@@ -77,10 +86,33 @@ pub(super) fn check_time(field: &'static str, given: u64) -> Result<(), Invalid>
 pub(super) fn check_limit(name: &str, limit: &Limit) -> Result<(), Invalid> {
     check_name("limit", name)?;
     check_units(name, limit.units)?;
+    check_notify(limit).map_err(|reason| Invalid::Notify { limit: name.to_owned(), reason })?;
     match (limit.every_ms, limit.window, limit.resets) {
         (Some(_), _, Some(_)) => Err(Invalid::TwoRefills { limit: name.to_owned() }),
         (Some(every), ..) => check_time("every_ms", every),
         (None, Some(_), _) => Err(Invalid::NoLength { limit: name.to_owned() }),
         (None, None, _) => Ok(()),
+    }
+}
+
+fn check_notify(limit: &Limit) -> Result<(), String> {
+    let Some(notify) = &limit.notify else { return Ok(()) };
+    crate::id::check_name("sink", &notify.sink).map_err(|error| error.to_string())?;
+    if notify.sink.len() > MAX_SINK_NAME_BYTES {
+        let bytes = notify.sink.len();
+        return Err(format!(
+            "its sink has a name of {bytes} bytes, but at most {MAX_SINK_NAME_BYTES} are allowed here"
+        ));
+    }
+    if limit.every_ms.is_some() && limit.window.is_none() {
+        return Err(r#"it refills steadily, so it has no periods: add "window": "fixed", or use resets"#.to_owned());
+    }
+    let count = notify.at_percent.len();
+    if !(1..=MAX_PERCENTAGES).contains(&count) {
+        return Err(format!("at_percent has {count} numbers, but 1 to {MAX_PERCENTAGES} are allowed"));
+    }
+    match notify.at_percent.iter().find(|percent| !(1..=100).contains(*percent)) {
+        Some(percent) => Err(format!("at_percent has {percent}, but each number must be from 1 to 100")),
+        None => Ok(()),
     }
 }

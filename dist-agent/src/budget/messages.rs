@@ -21,7 +21,7 @@ pub type Left = BTreeMap<String, i64>;
 
 crate::messages! {
     /// The definition of a limit.
-    #[derive(Copy, Eq)]
+    #[derive(Eq)]
     #[non_exhaustive]
     pub struct Limit {
         /// The number of units.
@@ -36,6 +36,19 @@ crate::messages! {
         /// The calendar period after which all units come back.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub resets: Option<Resets>,
+        /// The sink to notify when much of the limit is used.
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
+        pub notify: Option<Box<Notify>>,
+    }
+
+    /// A sink that gets a notice, once per period, when the use of a limit reaches a percentage.
+    #[derive(Eq)]
+    #[non_exhaustive]
+    pub struct Notify {
+        /// The name of the sink.
+        pub sink: String,
+        /// The percentages, each from 1 to 100.
+        pub at_percent: Vec<u8>,
     }
 
     /// A kind of time window.
@@ -220,7 +233,7 @@ crate::messages! {
     }
 
     /// The use of one limit.
-    #[derive(Copy, Eq)]
+    #[derive(Eq)]
     #[non_exhaustive]
     pub struct Usage {
         /// The definition of the limit.
@@ -263,7 +276,7 @@ crate::messages! {
 impl Limit {
     /// A limit whose used units never come back, such as credits or seats.
     pub const fn total(units: u64) -> Self {
-        Self { units, every_ms: None, window: None, resets: None }
+        Self { units, every_ms: None, window: None, resets: None, notify: None }
     }
 
     /// A token bucket with room for `units`. It refills at a constant rate, and goes from empty to full in the time
@@ -279,7 +292,14 @@ impl Limit {
 
     /// A limit of `units` for each calendar period.
     pub const fn resetting(units: u64, resets: Resets) -> Self {
-        Self { resets: Some(resets), ..Self::total(units) }
+        Self { units, every_ms: None, window: None, resets: Some(resets), notify: None }
+    }
+
+    /// Sends a notice in JSON to `sink` when the use reaches one of these percentages, once per period. A
+    /// [rate](Limit::rate) has no periods, so it cannot notify.
+    #[must_use]
+    pub fn notifying(self, sink: &str, at_percent: impl Into<Vec<u8>>) -> Self {
+        Self { notify: Some(Box::new(Notify { sink: sink.to_owned(), at_percent: at_percent.into() })), ..self }
     }
 
     pub(super) fn rule(&self) -> Rule {

@@ -1,6 +1,6 @@
 //! The state of a budget, and its rules. All times are in *log time*, which is the cluster's own clock.
 //!
-//! A budget needs no timer. Each command and query first ends the *holds* (reservations of units) that have timed out.
+//! A budget needs a timer only to send notices (`notices.rs`). Each command and query first ends the *holds* (reservations of units) that have timed out.
 //! It handles them in the order of their deadlines, as if each had ended exactly at its deadline. So the result does
 //! not depend on when commands arrive. A refused command does not need to store that these holds have ended, because
 //! the next command ends them in the same way.
@@ -19,11 +19,18 @@ use super::messages::{
     AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, OpenHold, Reserve,
     Settle, Take, Units, Usage,
 };
+use super::notices::Notices;
+use crate::agent::effect::Effect;
+use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome};
 use crate::id::AgentId;
 
 /// The maximum number of holds in the answer to a query.
 const MAX_HOLDS_PER_PAGE: usize = 1_000;
+
+/// The maximum number of notices that one timeout sends. Even the largest notices then fit into the agent's room for
+/// effects. Further notices wait for the next tick.
+const MAX_NOTICES_PER_TICK: usize = 128;
 
 rafted_value::messages! {
     /// The state of the module `budget`: named limits, and holds on their units.
@@ -41,6 +48,8 @@ rafted_value::messages! {
         /// When `set` last changed how units come back. Charges from before this time are not refunded, because the
         /// meter cannot determine whether their units have already come back.
         changed_at: u64,
+        /// `None` if the limit names no sink.
+        notices: Option<Box<Notices>>,
     }
 }
 
@@ -77,9 +86,20 @@ impl Agent for Budget {
             Ok(reply) if books.budget.limits.is_empty() => Outcome::remove(reply),
             Ok(reply) => {
                 books.budget.holds.forget_old(books.now);
-                Outcome::set(books.budget, reply)
+                books.budget.limits.iter_mut().for_each(|account| account.check_use(books.now));
+                // Leave a running timer alone. Otherwise, a steady stream of commands could postpone it forever.
+                let is_first = books.budget.has_unsent() && !state.is_some_and(Self::has_unsent);
+                Outcome::set(books.budget, reply).on_tick(if is_first { NEXT_TICK } else { OnTick::Keep })
             }
         }
+    }
+
+    fn handle_timeout(&self, id: &AgentId) -> Outcome<Self, ()> {
+        let mut budget = self.clone();
+        let notices = budget.limits.iter_mut().filter_map(|account| account.take_notice(id));
+        let effects: Vec<Effect> = notices.take(MAX_NOTICES_PER_TICK).collect();
+        let on_tick = if budget.has_unsent() { NEXT_TICK } else { OnTick::None };
+        effects.into_iter().fold(Outcome::set(budget, ()).on_tick(on_tick), Outcome::effect)
     }
 
     fn handle_query_at(&self, moment: Moment, _: &AgentId, query: BudgetQuery) -> BudgetAnswer {
@@ -102,6 +122,15 @@ impl Agent for Budget {
     }
 }
 
+const NEXT_TICK: OnTick = OnTick::Timeout { ticks: 1 };
+
+impl Budget {
+    /// Whether a notice waits to be sent. If so, the timer is running.
+    fn has_unsent(&self) -> bool {
+        self.limits.iter().any(|account| account.notices.as_ref().is_some_and(|notices| notices.unsent.is_some()))
+    }
+}
+
 /// Shows the use of each limit at the time when the budget was last stored. Holds may have ended since then, and units
 /// may have come back.
 #[cfg(feature = "node")]
@@ -121,6 +150,46 @@ struct Books {
 }
 
 impl Account {
+    fn new(name: String, limit: Limit) -> Self {
+        let notices = limit.notify.as_ref().map(|_| Box::default());
+        Self { name, limit, meter: Meter::default(), changed_at: 0, notices }
+    }
+
+    fn set(&mut self, limit: Limit, now: u64) {
+        self.meter.change_rule(self.limit.rule(), limit.rule(), now);
+        let refill = |limit: &Limit| (limit.every_ms, limit.window, limit.resets);
+        if refill(&self.limit) != refill(&limit) {
+            self.changed_at = now;
+        }
+        self.notices = limit.notify.as_ref().map(|_| self.notices.take().unwrap_or_default());
+        if let Some(notices) = self.notices.as_mut().filter(|_| limit.units != self.limit.units) {
+            notices.rearm(&limit, &self.meter);
+        }
+        self.limit = limit;
+    }
+
+    fn add(&mut self, units: u64, now: u64) {
+        let before = *self.at(now);
+        self.meter.add(self.limit.rule(), units);
+        if let Some(notices) = self.notices.as_mut().filter(|_| units > 0) {
+            notices.before_add(&self.limit, &before);
+            notices.rearm(&self.limit, &self.meter);
+        }
+    }
+
+    /// Records a notice if one is due. Advances only a copy of the meter, so that the stored state changes little.
+    fn check_use(&mut self, now: u64) {
+        let Some(notices) = &mut self.notices else { return };
+        let mut meter = self.meter;
+        meter.advance(self.limit.rule(), now);
+        notices.check(&self.limit, &meter);
+    }
+
+    fn take_notice(&mut self, budget: &AgentId) -> Option<Effect> {
+        let notice = self.notices.as_mut()?.unsent.take()?;
+        Some(Effect::deliver(&self.limit.notify.as_ref()?.sink, notice.json(budget.key(), &self.name)))
+    }
+
     /// Returns the meter as it is at the time `now`.
     fn at(&mut self, now: u64) -> &mut Meter {
         self.meter.advance(self.limit.rule(), now);
@@ -178,10 +247,7 @@ impl Books {
             BudgetCommand::Release { hold } => self.release(&hold),
             BudgetCommand::Add(units) => {
                 let shares = self.shares(&units)?;
-                for &(limit, units) in &shares {
-                    let rule = self.budget.limits[limit].limit.rule();
-                    self.meter(limit).add(rule, units);
-                }
+                shares.iter().for_each(|&(limit, units)| self.budget.limits[limit].add(units, self.now));
                 Ok(BudgetReply::Changed { left: self.left_of(&shares) })
             }
             BudgetCommand::Drop(names) => self.drop_limits(names),
@@ -193,12 +259,7 @@ impl Books {
         let mut left = Left::new();
         for (name, limit) in limits {
             let position = self.position(&name)?;
-            let account = &mut self.budget.limits[position];
-            account.meter.change_rule(account.limit.rule(), limit.rule(), self.now);
-            if (Limit { units: limit.units, ..account.limit }) != limit {
-                account.changed_at = self.now;
-            }
-            account.limit = limit;
+            self.budget.limits[position].set(limit, self.now);
             left.insert(name, self.left(position));
         }
         Ok(BudgetReply::Changed { left })
@@ -310,15 +371,15 @@ impl Books {
 
     /// Creates each of `limits` that does not exist yet.
     fn create(&mut self, limits: &Limits) -> Result<(), Invalid> {
-        for (name, &limit) in limits {
-            check_limit(name, &limit)?;
+        for (name, limit) in limits {
+            check_limit(name, limit)?;
             if self.budget.limits.iter().any(|account| account.name == *name) {
                 continue;
             }
             if self.budget.limits.len() >= MAX_LIMITS {
                 return Err(Invalid::TooManyLimits);
             }
-            self.budget.limits.push(Account { name: name.clone(), limit, meter: Meter::default(), changed_at: 0 });
+            self.budget.limits.push(Account::new(name.clone(), limit.clone()));
             self.held.push(0);
         }
         Ok(())
@@ -390,7 +451,7 @@ impl Books {
                 ends.extend(shares.map(|(_, units)| Reverse((record.time, units, at_end == AtEnd::Charge))));
             }
         }
-        let Account { limit, mut meter, .. } = self.budget.limits[position];
+        let Account { ref limit, mut meter, .. } = self.budget.limits[position];
         let (rule, mut held, mut now) = (limit.rule(), self.held[position], self.now);
         loop {
             let fits_at = meter.available_at(rule, asked.saturating_add(held)).map(|time| time.max(now));
@@ -429,9 +490,9 @@ impl Books {
         let count = self.held.len();
         let usage = |position| {
             let (left, held) = (self.left(position), self.held[position]);
-            let Account { ref name, limit, meter, .. } = self.budget.limits[position];
+            let Account { ref name, ref limit, meter, .. } = self.budget.limits[position];
             let (used, added, resets_at_ms) = (meter.used(), meter.added(), meter.resets_at(limit.rule()));
-            (name.clone(), Usage { limit, used, held, added, left, resets_at_ms })
+            (name.clone(), Usage { limit: limit.clone(), used, held, added, left, resets_at_ms })
         };
         (0..count).map(usage).collect()
     }
@@ -460,19 +521,15 @@ mod tests {
     use std::time::Duration;
 
     use super::super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
-    use super::super::invalid::MAX_NAME_BYTES;
+    use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
     use super::*;
     use crate::agent::message::MAX_STATE_BYTES;
 
     #[test]
     fn the_largest_budget_fits_into_a_state_and_refuses_another_hold() {
         let name = |number: usize| format!("{number:0MAX_NAME_BYTES$}");
-        let account = |number| Account {
-            name: name(number),
-            limit: Limit::total(1 << 40),
-            meter: Meter::default(),
-            changed_at: 0,
-        };
+        let sink = "s".repeat(MAX_SINK_NAME_BYTES);
+        let account = |number| Account::new(name(number), Limit::total(1 << 40).notifying(&sink, [1; MAX_PERCENTAGES]));
         let mut budget = Budget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
         // These are the numbers of records at which `forget_old` begins to remove some.
         let counts = [

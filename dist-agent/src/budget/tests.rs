@@ -1,6 +1,7 @@
 //! Tests the rules of budgets one by one, in simulated time. `model.rs` compares them with a plain model.
 
 mod model;
+mod notices;
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ fn agents() -> TestAgents {
 
 fn budget_with<'a>(agents: &'a TestAgents, limits: &[(&str, Limit)]) -> TestAgent<'a, Budget> {
     let budget = agents.agent::<Budget>("q", "b");
-    budget.command(BudgetCommand::Set(messages::by_name(limits.iter().copied()))).unwrap();
+    budget.command(BudgetCommand::Set(messages::by_name(limits.iter().cloned()))).unwrap();
     budget
 }
 
@@ -209,6 +210,7 @@ fn holds_are_listed_in_pages_and_few_of_them_stay_after_their_time() {
 fn the_stored_format_stays_as_it_is() {
     let agents = agents();
     let limits = [("a", Limit::fixed_window(9, MINUTE)), ("a long name", Limit::resetting(7, Resets::Weekly))];
+    budget_with(&agents, &[("b", Limit::total(1).notifying("mail", [80]))]).command(take(&[("b", 1)])).unwrap();
     let budget = budget_with(&agents, &limits);
     budget.command(reserve("h", 2, MINUTE, AtEnd::Charge)).unwrap();
     budget.command(settle("i", 3)).unwrap();

@@ -27,6 +27,11 @@ export interface Limit {
   readonly every_ms?: number;
   readonly window?: "fixed";
   readonly resets?: "hourly" | "daily" | "weekly" | "monthly" | "yearly";
+  /**
+   * A sink that gets a notice, once per period, when the use reaches a percentage from 1 to 100. For example,
+   * `{ sink: "mail", at_percent: [80, 100] }`. A rate needs a fixed window to notify.
+   */
+  readonly notify?: { readonly sink: string; readonly at_percent: readonly number[] };
 }
 
 /** A definition for each named limit. */

@@ -229,7 +229,7 @@ impl Model {
     }
 
     fn set(&mut self, name: String, limit: Limit) {
-        let new = ModelLimit { limit, used_parts: 0, added: 0, spent: 0, began: self.now };
+        let new = ModelLimit { limit: limit.clone(), used_parts: 0, added: 0, spent: 0, began: self.now };
         self.limits.entry(name).or_insert(new).limit = limit;
     }
 }

@@ -22,6 +22,14 @@ AtEnd = Literal["return", "charge"]
 """Whether the units of a hold are returned or charged if the hold expires before it is settled or released."""
 
 
+class Notify(TypedDict):
+    """A sink that gets a notice, once per period, when the use of a limit reaches a percentage."""
+
+    sink: str
+    at_percent: Sequence[int]
+    """Up to 10 percentages, each from 1 to 100."""
+
+
 class Limit(TypedDict):
     """The definition of a limit.
 
@@ -35,6 +43,8 @@ class Limit(TypedDict):
     every_ms: NotRequired[int]
     window: NotRequired[Literal["fixed"]]
     resets: NotRequired[Literal["hourly", "daily", "weekly", "monthly", "yearly"]]
+    notify: NotRequired[Notify]
+    """For example, `{"sink": "mail", "at_percent": [80, 100]}`. A rate needs a fixed window to notify."""
 
 
 class Usage(TypedDict):
