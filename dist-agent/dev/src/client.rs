@@ -361,6 +361,8 @@ impl Client {
         let rules = Rules { proof: Proof::Stream, ..self.rules(request) };
         let (start, mut call) = (Instant::now(), Call::new(&nodes, self.first(nodes.len()), rules));
         let (mut next, mut last) = (call.begin(), None::<Event>);
+        // An agent may send its listeners the same message twice, and both messages count.
+        let is_listener = request.path.split('?').next().is_some_and(|path| path.ends_with("/listen"));
         loop {
             pause(next.pause, &signals::interrupted);
             let node = &nodes[next.node];
@@ -377,7 +379,7 @@ impl Client {
                     for line in lines.map_while(io::Result::ok) {
                         has_begun = true;
                         let Some(event) = event.parse_line(&line) else { continue };
-                        let is_known = last.as_ref().is_some_and(|last| event.has_same_content(last));
+                        let is_known = !is_listener && last.as_ref().is_some_and(|last| event.has_same_content(last));
                         let event = last.insert(event);
                         if !is_known && let ControlFlow::Break(end) = on_event(Seen::Event(event)) {
                             return Ok(end);

@@ -25,10 +25,12 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 18] = [
+pub const CTL_NAMES: [&str; 20] = [
     "command",
     "query",
     "watch",
+    "listen",
+    "dead-letters",
     "end",
     "get",
     "delete",
@@ -47,7 +49,8 @@ pub const CTL_NAMES: [&str; 18] = [
 ];
 
 /// The commands that `until` can repeat. They are all read-only.
-const READ_ONLY_COMMANDS: [&str; 7] = ["query", "get", "agents", "groups", "workers", "quota", "keyspace"];
+const READ_ONLY_COMMANDS: [&str; 8] =
+    ["query", "get", "agents", "dead-letters", "groups", "workers", "quota", "keyspace"];
 
 /// The text that `help` prints.
 pub const HELP: &str = "\
@@ -79,8 +82,8 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, delete, end, events, get, groups, keyspace, quota, recover, restore, top, upgrade,
-  wait-safe, watch, workers
+  agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, quota, recover, restore,
+  top, upgrade, wait-safe, watch, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

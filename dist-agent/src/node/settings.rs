@@ -28,7 +28,9 @@ pub(crate) use self::host_address::HostAddress;
 use self::host_address::host_address;
 pub(crate) use self::http::{CredentialArgs, HttpArgs};
 pub(crate) use self::quota::{Limit, QuotaCommand};
-pub(crate) use self::requests::{AgentArgs, JsonArgs, KeyspaceCommand, MAX_BODY_BYTES, OnceArgs, ValueArgs};
+pub(crate) use self::requests::{
+    AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, MAX_BODY_BYTES, OnceArgs, ValueArgs,
+};
 pub(crate) use self::seeds::SeedArgs;
 use self::sizes::{max_data, size};
 pub(crate) use self::times::SleepAfter;
@@ -240,6 +242,10 @@ pub(crate) enum CtlCommand {
     Query(AgentArgs),
     /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it
     Watch(AgentArgs),
+    /// Prints each message that an agent sends to its listeners. Runs until you interrupt it
+    Listen(ListenArgs),
+    /// Lists dead letters (effects that have failed permanently), sends them again, or drops them
+    DeadLetters(DeadLetterArgs),
     /// Ends an agent: deletes its state, its timeout and its pending effects
     End {
         /// The quota (tenant) that the agent belongs to

@@ -6,6 +6,8 @@ use serde_json::value::RawValue;
 /// A server-sent event, or the part of it that was parsed so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Event {
+    /// The type of the event. It is empty if the event has no line `event:`.
+    pub name: String,
     pub id: String,
     pub data: String,
 }
@@ -20,6 +22,7 @@ impl Event {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
+            "event" => value.clone_into(&mut self.name),
             "id" => value.clone_into(&mut self.id),
             "data" => self.data.push_str(value),
             _ => {}
@@ -54,8 +57,8 @@ mod tests {
         let mut event = Event::default();
         let text = ":\n\n: alive\n\nevent: node_dead\nid: 1-7\ndata: {\"node\":\"n1\"}\n\nid: 1-8\ndata:{}\n\ndata: {";
         let events: Vec<_> = text.lines().filter_map(|line| event.parse_line(line)).collect();
-        let read = |id: &str, data: &str| Event { id: id.into(), data: data.into() };
-        assert_eq!(events, [read("1-7", "{\"node\":\"n1\"}"), read("1-8", "{}")]);
+        let read = |name: &str, id: &str, data: &str| Event { name: name.into(), id: id.into(), data: data.into() };
+        assert_eq!(events, [read("node_dead", "1-7", "{\"node\":\"n1\"}"), read("", "1-8", "{}")]);
     }
 
     #[test]

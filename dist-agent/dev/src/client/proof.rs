@@ -52,6 +52,8 @@ impl Proof {
         match (method.as_str(), &parts[..]) {
             ("POST", ["v1", "agents", _, _, _, "command"]) => Proof::Member("reply"),
             ("POST", ["v1", "agents", _, _, _, "query"]) => Proof::Member("answer"),
+            ("POST", ["v1", "agents", _, _, _, "dead_letters"]) => Proof::Member("sent"),
+            ("DELETE", ["v1", "agents", _, _, _, "dead_letters"]) => Proof::Member("dropped"),
             ("GET", ["v1", "kv", _, _]) => Proof::Tag,
             ("PUT", ["v1", "kv", _, _]) => Proof::NewTag,
             ("PUT", ["v1", "upgrade"]) | ("POST", ["v1", "upgrade", "release"]) => Proof::Member("forms"),

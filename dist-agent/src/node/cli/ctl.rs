@@ -4,6 +4,7 @@
 mod agent_requests;
 mod backup;
 mod credentials;
+mod dead_letters;
 mod events;
 mod keys;
 mod input;
@@ -172,6 +173,8 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::Query(agent) => return agent_requests::query(client, agent, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
+        CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
+        CtlCommand::DeadLetters(letters) => dead_letters::run(client, letters),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
         CtlCommand::Get { keyspace, key } => return keys::print(client, keyspace, key).map(|()| None),
         CtlCommand::Put { keyspace, key, value, expires, once } => {

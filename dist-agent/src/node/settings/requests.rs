@@ -24,6 +24,42 @@ pub(crate) struct AgentArgs {
     pub(crate) json: JsonArgs,
 }
 
+/// The arguments of `ctl listen`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct ListenArgs {
+    /// The quota (tenant) that the agent belongs to
+    pub(crate) quota: String,
+    /// The agent's module (its type), such as `log`
+    pub(crate) module: String,
+    /// The agent's key
+    pub(crate) key: String,
+    /// Begin after the message with this id, which `--output json` prints. 0 begins at the oldest message that the
+    /// agent has kept. By default, only new messages are printed
+    #[arg(long, value_name = "ID")]
+    pub(crate) after: Option<String>,
+}
+
+/// The arguments of `ctl dead-letters`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct DeadLetterArgs {
+    /// The quota (tenant) whose agents have sent the effects
+    pub(crate) quota: String,
+    /// Only the agents of this module. The default is all modules
+    #[arg(value_name = "MODULE")]
+    pub(crate) agent_module: Option<String>,
+    /// Only the agent with this key. Each of its letters is listed
+    pub(crate) key: Option<String>,
+    /// The same as the argument MODULE
+    #[arg(long, conflicts_with = "agent_module")]
+    pub(crate) module: Option<String>,
+    /// Send the letters again. Each gets a new idempotency key
+    #[arg(long)]
+    pub(crate) send: bool,
+    /// Delete the letters
+    #[arg(long, conflicts_with = "send")]
+    pub(crate) drop: bool,
+}
+
 /// JSON that is given as an argument, in a file, or on standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(crate) struct JsonArgs {

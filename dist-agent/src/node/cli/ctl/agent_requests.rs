@@ -1,4 +1,4 @@
-//! `ctl command`, `query`, `watch` and `end`: requests to one agent.
+//! `ctl command`, `query`, `watch`, `listen` and `end`: requests to one agent.
 
 use std::convert::Infallible;
 
@@ -8,7 +8,7 @@ use ureq::http::Method;
 
 use super::requests::Answered;
 use super::{Answer, Client, CtlError, encode, events, input, write_out};
-use crate::node::settings::{AgentArgs, OnceArgs, Output};
+use crate::node::settings::{AgentArgs, ListenArgs, OnceArgs, Output};
 
 const JSON: &str = "application/json";
 
@@ -32,6 +32,14 @@ pub(super) fn watch(client: &Client, agent: &AgentArgs, output: Output) -> Resul
     let query = input::optional_json(&agent.json)?;
     let query = query.map(|query| format!("?query={}", encode(&String::from_utf8_lossy(&query))));
     events::follow_agent(client, &format!("{}{}", path(agent, "watch"), query.unwrap_or_default()), output)
+}
+
+/// Prints the agent's messages to its listeners, until the program is interrupted.
+pub(super) fn listen(client: &Client, agent: &ListenArgs, output: Output) -> Result<Infallible, CtlError> {
+    let ListenArgs { quota, module, key, after } = agent;
+    let after = after.as_ref().map(|id| format!("?after={}", encode(id.trim()))).unwrap_or_default();
+    let path = format!("/v1/agents/{}/{}/{}/listen{after}", encode(quota), encode(module), encode(key));
+    events::follow_messages(client, &path, output)
 }
 
 /// Ends an agent. The request has an idempotency key, so that a retry reports the result of the first attempt.

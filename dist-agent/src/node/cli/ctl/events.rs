@@ -1,5 +1,5 @@
-//! `ctl events` and `ctl watch`: print the events that a node streams. If the stream ends, both commands reconnect,
-//! possibly to another node.
+//! `ctl events`, `ctl watch` and `ctl listen`: print the events that a node streams. If the stream ends, these commands
+//! reconnect, possibly to another node.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::thread;
 
-use dist_agent_dev::client::Seen;
+use dist_agent_dev::client::{Event, Seen};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -20,17 +20,42 @@ pub(super) type Members<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 
 /// Prints the events of the cluster. Stops when the program is interrupted, or when no node answers.
 pub(super) fn print(client: &Client, output: Output) -> Result<Infallible, CtlError> {
-    follow(client, "/v1/events", output, row)
+    follow(client, "/v1/events", |event| Some(shown(event, output, row)))
 }
 
 /// Prints an agent's answer to a query, now and after each change. Stops when the program is interrupted, or when the
 /// agent's quota (its tenant) is deleted.
 pub(super) fn follow_agent(client: &Client, path: &str, output: Output) -> Result<Infallible, CtlError> {
-    follow(client, path, output, answer)
+    follow(client, path, |event| Some(shown(event, output, answer)))
 }
 
-/// Prints a line for each event. `show` formats an event for human-readable output.
-fn follow(client: &Client, path: &str, output: Output, show: fn(&str) -> String) -> Result<Infallible, CtlError> {
+/// Prints an agent's messages to its listeners. After a reconnect, the messages continue without a gap.
+pub(super) fn follow_messages(client: &Client, path: &str, output: Output) -> Result<Infallible, CtlError> {
+    follow(client, path, |Event { name, id, data }| {
+        let id = Value::from(id.as_str());
+        match (name.as_str(), output) {
+            ("", Output::Table) => Some(data.clone()),
+            ("", Output::Json) => Some(format!(r#"{{"id":{id},"message":{data}}}"#)),
+            ("missed", Output::Json) => Some(format!(r#"{{"id":{id},"missed":true}}"#)),
+            ("missed", Output::Table) => {
+                eprintln!("{} ctl: messages may be missing here, because the agent no longer has them", own_name());
+                None
+            }
+            _ => None,
+        }
+    })
+}
+
+/// Returns an event's data in the format `output`. `show` formats the data for human-readable output.
+fn shown(event: &Event, output: Output, show: fn(&str) -> String) -> String {
+    match output {
+        Output::Json => event.data.clone(),
+        Output::Table => show(&event.data),
+    }
+}
+
+/// Prints the line that `line` returns for each event.
+fn follow(client: &Client, path: &str, line: impl Fn(&Event) -> Option<String>) -> Result<Infallible, CtlError> {
     exit_when_pipe_closes();
     let failed = client.follow(path, |seen| {
         let event = match seen {
@@ -40,10 +65,7 @@ fn follow(client: &Client, path: &str, output: Output, show: fn(&str) -> String)
                 return ControlFlow::Continue(());
             }
         };
-        let line = match output {
-            Output::Json => event.data.clone(),
-            Output::Table => show(&event.data),
-        };
+        let Some(line) = line(event) else { return ControlFlow::Continue(()) };
         match write_out(std::io::stdout().lock(), format!("{line}\n").as_bytes()) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => ControlFlow::Break(error),
@@ -121,6 +143,30 @@ mod tests {
         ];
         for (data, expected) in rows {
             assert_eq!(answer(data), expected);
+        }
+    }
+
+    #[test]
+    fn a_listener_gets_equal_messages_but_a_watcher_skips_equal_answers() {
+        use std::io::{BufRead as _, BufReader, Write as _};
+        for (route, expected) in [("listen?after=0", "123"), ("watch", "13")] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let (urls, timeout) = (vec![listener.local_addr().unwrap().to_string()], super::super::REQUEST_TIMEOUT);
+            let node = thread::spawn(move || {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                let events = "id: 1\ndata: 7\n\nid: 2\ndata: 7\n\nid: 3\ndata: 8\n\n";
+                write!(stream, "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n{events}").unwrap();
+            });
+            let (client, mut ids) = (Client::new(urls, timeout, timeout, &Default::default()).unwrap(), String::new());
+            let see = |seen: Seen<'_>| {
+                let Seen::Event(event) = seen else { return ControlFlow::Break(()) };
+                ids += &event.id;
+                ControlFlow::Continue(())
+            };
+            client.follow(&format!("/v1/agents/q/m/k/{route}"), see).unwrap();
+            node.join().unwrap();
+            assert_eq!(ids, expected);
         }
     }
 
