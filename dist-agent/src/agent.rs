@@ -73,6 +73,10 @@ pub trait Agent: Wire {
     /// this.
     #[doc(hidden)]
     const FORMS: u32 = Forms::FIRST;
+    /// Like `FORMS`, but only for the module's newest version. Until these formats are released, commands are sent in
+    /// the version before, and commands that need the newest version are refused. Only built-in modules set this.
+    #[doc(hidden)]
+    const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
     /// The type of commands, which can change an agent.
     type Command: Wire;
     /// The reply to a command.

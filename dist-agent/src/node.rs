@@ -17,6 +17,7 @@ mod own_code_tests;
 mod program;
 mod server;
 mod own_code;
+mod http_sink;
 mod http;
 mod measuring;
 mod certificates;
@@ -169,13 +170,12 @@ impl NodeBuilder {
             .agent::<modules::Register>()
             .agent::<modules::Log>()
             .agent::<modules::Lease>()
-            .agent::<modules::Timer>()
+            .agent::<modules::SinkTimer>()
             .show_state::<modules::Counter>()
             .show_state::<modules::Register>()
             .show_state::<modules::Log>()
             .listeners::<modules::Log>()
             .show_state::<modules::Lease>()
-            .show_state::<modules::Timer>()
     }
 
     /// Runs the program with the arguments of its command line. The exit code is 0 after success, 1 after a failure,
@@ -188,10 +188,20 @@ impl NodeBuilder {
         program::main(self)
     }
 
-    fn parts(mut self) -> Result<(Arc<Registry>, Codecs, OwnCode), RegisterError> {
-        if self.has_built_in_modules && !self.modules.has_name(<modules::Budget as crate::agent::Agent>::MODULE) {
+    /// Adds the parts of the built-in modules that must follow the program's own calls. A second call changes nothing.
+    fn completed(mut self) -> Self {
+        if !self.has_built_in_modules {
+            return self;
+        }
+        if !self.modules.has_name(<modules::Budget as crate::agent::Agent>::MODULE) {
             self = self.agent::<modules::Budget>().show_state::<modules::Budget>();
         }
+        // This replaces any `show_state::<Timer>()`, which could not read the states of version 2.
+        self.show_state::<modules::SinkTimer>()
+    }
+
+    fn parts(mut self) -> Result<(Arc<Registry>, Codecs, OwnCode), RegisterError> {
+        self = self.completed();
         Ok((self.modules.build()?, self.codecs, self.own.into_inner()))
     }
 }

@@ -108,6 +108,33 @@ pub struct Options {
     /// only if nothing went wrong
     #[arg(long, value_name = "OLD_PROGRAM", conflicts_with = "memory")]
     pub upgrade_from: Option<PathBuf>,
+    /// An HTTP sink for all nodes: each effect for the sink NAME is sent to URL as a POST. May be repeated
+    #[arg(long, value_name = "NAME=URL")]
+    sink: Vec<String>,
+    /// How long one call of a sink may take, such as 2m or model=2m. May be repeated [default: 30s for HTTP sinks]
+    #[arg(long, value_name = "[NAME=]TIME")]
+    sink_patience: Vec<String>,
+    /// How many calls of a sink each node makes at the same time. May be repeated [default: 256]
+    #[arg(long, value_name = "[NAME=]N")]
+    sink_concurrency: Vec<String>,
+    /// A PEM file with certificate authorities that HTTPS sinks may use, in addition to the public ones
+    #[arg(long, value_name = "FILE")]
+    sink_ca: Option<String>,
+}
+
+impl Options {
+    /// Returns the flags for sinks as environment variables for the nodes. The old program of an upgrade would refuse
+    /// flags that it does not know, but it ignores variables.
+    fn sink_variables(&self) -> Vec<(String, String)> {
+        let lists = [
+            ("DIST_AGENT_SINK", &self.sink[..]),
+            ("DIST_AGENT_SINK_PATIENCE", &self.sink_patience),
+            ("DIST_AGENT_SINK_CONCURRENCY", &self.sink_concurrency),
+            ("DIST_AGENT_SINK_CA", self.sink_ca.as_slice()),
+        ];
+        let given = lists.into_iter().filter(|(_, values)| !values.is_empty());
+        given.map(|(name, values)| (name.to_owned(), values.join(","))).collect()
+    }
 }
 
 /// Starts nodes from the current executable, and runs the console until the user quits.

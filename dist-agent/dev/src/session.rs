@@ -5,6 +5,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
     time::Instant,
 };
 
@@ -124,12 +125,13 @@ pub fn run(
     fs::create_dir_all(&directory)
         .with_context(|| format!("cannot create the data directory {}", directory.display()))?;
     let addresses = ports::addresses(options.nodes as usize, base_port, http_port)?;
+    let variables = options.sink_variables();
     let setup = Setup {
         program: if let Session::Rehearsal(plan) = session { plan.old.clone() } else { program.clone() },
         directory: directory.clone(),
         memory: options.memory,
         flags: Vec::new(),
-        environment: None,
+        environment: Some(Arc::new(move |_| variables.clone())),
     };
     let nodes = Nodes::new(setup, &addresses, addresses.len());
     let client = Client::new(nodes.http());

@@ -133,7 +133,7 @@ impl SinkAnswer {
     }
 
     /// Like [`SinkAnswer::command`], for a command that is already encoded.
-    #[allow(dead_code, reason = "only HTTP sinks use it")]
+    #[cfg(feature = "node")]
     pub(crate) fn encoded(module: &str, version: u32, bytes: Vec<u8>) -> Self {
         Self(Some(Ok(EncodedCommand { module: module.to_owned(), version, bytes })))
     }

@@ -311,6 +311,12 @@ impl RegistryBuilder {
         self.registry.module(module).is_some() || self.registry.is_retired(module)
     }
 
+    /// The names of the registered sinks.
+    #[cfg(feature = "node")]
+    pub(crate) fn sink_names(&self) -> Vec<&str> {
+        self.registry.sinks.keys().map(String::as_str).collect()
+    }
+
     pub(crate) fn build(self) -> Result<Arc<Registry>, RegisterError> {
         self.error.map_or(Ok(Arc::new(self.registry)), Err)
     }
@@ -352,6 +358,8 @@ pub(crate) trait Module: Send + Sync {
     fn query_version(&self) -> u32;
     /// The version of the cluster's data formats that the module needs.
     fn forms(&self) -> u32;
+    /// The version of the cluster's data formats that the module's newest version needs.
+    fn newest_version_forms(&self) -> u32;
     /// Whether a command in the newest format runs even while a node of the cluster is at its data limit.
     fn runs_when_full(&self, command: &[u8]) -> bool;
     /// Returns an error unless the module allows this command from this caller. The process that sends the command
@@ -438,6 +446,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn forms(&self) -> u32 {
         A::FORMS
+    }
+
+    fn newest_version_forms(&self) -> u32 {
+        A::NEWEST_VERSION_FORMS
     }
 
     fn runs_when_full(&self, command: &[u8]) -> bool {

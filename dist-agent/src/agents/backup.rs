@@ -73,7 +73,10 @@ impl Agents {
         if known == 0 {
             return Err(self.inner.unknown_module(id));
         }
-        let forms = self.inner.registry.module(id.module()).map_or(0, |module| module.forms());
+        let forms = match self.inner.registry.module(id.module()) {
+            Some(module) if found == module.version() => module.newest_version_forms(),
+            module => module.map_or(0, |module| module.forms()),
+        };
         published.check_forms(forms, &format!("the module {:?}", id.module()))?;
         let Some(state) = cell.stored() else { return Ok(()) };
         if found > known {

@@ -161,9 +161,10 @@ impl<'a> CommandExecution<'a> {
     async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
         self.module.check_caller(self.id, (self.version, &self.command), &self.caller)?;
         let published = self.agents.nodes.published();
-        if !published.writes_forms(self.module.forms()) || published.check_room().is_err() {
+        if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
             // Box this rarely needed future. Otherwise it would enlarge the future of every command.
             Box::pin(self.check_cluster()).await?;
+            Box::pin(self.convert_for_rollback()).await?;
             self.timeout = self.left();
         }
         self.convert_for_all_nodes(&published)?;
@@ -232,6 +233,21 @@ impl<'a> CommandExecution<'a> {
             Some(key) if key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await => Ok(()),
             _ => Err(full),
         }
+    }
+
+    /// A built-in module may have a version that earlier releases of dist-agent cannot read. While the cluster can be
+    /// rolled back to such a release, converts the command to the version before, or refuses it.
+    async fn convert_for_rollback(&mut self) -> Result<(), AgentError> {
+        let (nodes, forms, version) = (&self.agents.nodes, self.module.newest_version_forms(), self.version);
+        if forms <= self.module.forms() || version < self.module.version() || nodes.published().writes_forms(forms) {
+            return Ok(());
+        }
+        let Some(older) = self.module.downgrade(version, version - 1, &self.command) else {
+            let feature = format!("this command of the module {:?}", self.id.module());
+            return nodes.require_forms(forms, &feature, self.left()).await;
+        };
+        (self.version, self.command) = (version - 1, older);
+        Ok(())
     }
 
     /// Converts the command to a version that every node can read.

@@ -3,11 +3,12 @@
 //!
 //! Leases and timers measure time in *ticks*, which last one second by default.
 
-use rafted_value::LogTime;
+mod timer;
 
+pub(crate) use self::timer::SinkTimer;
 use crate::agent::telling::Tells;
 use crate::agent::timers::OnTick;
-use crate::agent::{Agent, Moment, Outcome};
+use crate::agent::{Agent, Outcome};
 pub use crate::budget::Budget;
 use crate::id::AgentId;
 pub use crate::node::json::Json;
@@ -93,6 +94,9 @@ crate::messages! {
     }
 
     /// The state of the module `timer`: notes that fire after a delay. A note is any JSON value.
+    ///
+    /// This is version 1 of the module. [`built_in_modules`](crate::NodeBuilder::built_in_modules) registers version 2,
+    /// in which HTTP clients can also send a note to a sink. You can call both versions with this type.
     pub struct Timer {
         /// The notes that have not fired yet, sorted by due time. Notes with the same due time are in the order in
         /// which they were scheduled.
@@ -219,53 +223,6 @@ impl Agent for Lease {
 impl Lease {
     fn free<R>(reply: R) -> Outcome<Self, R> {
         Outcome::set(Self { owner: None }, reply).on_tick(OnTick::Deactivate { ticks: FREE_LEASE_TICKS })
-    }
-}
-
-impl Agent for Timer {
-    const MODULE: &'static str = "timer";
-    type Command = TimerCommand;
-    type Reply = ();
-    type Query = TimerQuery;
-    type Answer = Vec<Json>;
-
-    /// Never called. The commands need the current time, so `handle_command_at` handles them instead.
-    fn handle_command(_: &AgentId, _: Option<&Self>, _: TimerCommand) -> Outcome<Self, ()> {
-        Outcome::keep(())
-    }
-
-    fn handle_query(&self, _: &AgentId, TimerQuery::Fired: TimerQuery) -> Vec<Json> {
-        self.fired.clone()
-    }
-
-    fn handle_command_at(
-        moment: Moment,
-        _: &AgentId,
-        state: Option<&Self>,
-        command: TimerCommand,
-    ) -> Outcome<Self, ()> {
-        let TimerCommand::After(After { ticks, note }) = command;
-        let mut timer = state.cloned().unwrap_or(Self { pending: Vec::new(), fired: Vec::new() });
-        let due = moment.after(ticks.max(1)).as_millis();
-        let at = timer.pending.partition_point(|pending| pending.due <= due);
-        timer.pending.insert(at, Pending { due, note });
-        timer.wait(moment)
-    }
-
-    fn handle_timeout_at(&self, moment: Moment, _: &AgentId) -> Outcome<Self, ()> {
-        let mut timer = self.clone();
-        let now = moment.log_time().as_millis();
-        let due = timer.pending.partition_point(|pending| pending.due <= now);
-        timer.fired.extend(timer.pending.drain(..due).map(|pending| pending.note));
-        timer.wait(moment)
-    }
-}
-
-impl Timer {
-    fn wait(self, moment: Moment) -> Outcome<Self, ()> {
-        let next = self.pending.first().map(|pending| LogTime::from_millis(pending.due));
-        let on_tick = next.map_or(OnTick::None, |due| OnTick::Timeout { ticks: moment.ticks_until(due) });
-        Outcome::set(self, ()).on_tick(on_tick)
     }
 }
 

@@ -22,6 +22,7 @@ use super::cli::ctl;
 use super::cli::recover_cluster;
 use super::cli::wal;
 use super::http::meanings;
+use super::http_sink;
 use super::own_name::own_name;
 use super::server::{Server, ServerParts};
 use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
@@ -55,6 +56,10 @@ pub(super) fn main(builder: NodeBuilder) -> ExitCode {
 fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error>> {
     if let Err(missing) = args.check() {
         CommandLine::command().error(ErrorKind::MissingRequiredArgument, missing).exit();
+    }
+    let mut builder = builder.completed();
+    if let Err(wrong) = http_sink::register(&args.sinks, &mut builder.modules, &builder.codecs) {
+        CommandLine::command().error(ErrorKind::InvalidValue, wrong).exit();
     }
     let traces = Traces::start(&args.name);
     start_logging(args.log_format, &traces);

@@ -7,6 +7,8 @@ mod http;
 mod host_address;
 mod requests;
 mod seeds;
+mod sinks;
+mod sink_url;
 mod sizes;
 mod times;
 pub(crate) mod toml_file;
@@ -32,6 +34,8 @@ pub(crate) use self::requests::{
     AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, MAX_BODY_BYTES, OnceArgs, ValueArgs,
 };
 pub(crate) use self::seeds::SeedArgs;
+pub(crate) use self::sink_url::SinkUrl;
+pub(crate) use self::sinks::SinkArgs;
 use self::sizes::{max_data, size};
 pub(crate) use self::times::SleepAfter;
 use self::times::{duration, lifetime, sleep_after, stop_delay, tick_interval};
@@ -137,6 +141,8 @@ pub(crate) struct NodeArgs {
     /// How many threads run the node's tasks and its network. Agents' handlers always run on separate threads
     #[arg(long, env = "DIST_AGENT_THREADS", value_name = "THREADS", default_value = "auto", ignore_case = true)]
     pub(crate) threads: Threads,
+    #[command(flatten)]
+    pub(crate) sinks: SinkArgs,
     /// The format of the log, which is written to standard error
     #[arg(long, env = "DIST_AGENT_LOG_FORMAT", value_name = "FORMAT", default_value = "human", ignore_case = true)]
     pub(crate) log_format: LogFormat,
@@ -466,7 +472,7 @@ impl NodeArgs {
 
     /// The settings of the agents.
     pub(crate) fn agents(&self) -> Result<AgentsConfig, ConfigError> {
-        let config = AgentsConfig::default().with_tick_interval(self.tick_interval)?;
+        let config = self.sinks.apply_to(AgentsConfig::default().with_tick_interval(self.tick_interval)?)?;
         match self.max_data {
             Some(bytes) => config.with_max_data_bytes(bytes),
             None => Ok(config),

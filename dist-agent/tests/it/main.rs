@@ -32,6 +32,7 @@ mod events_over_http;
 mod examples;
 mod first_steps;
 mod forgotten_versions;
+mod http_sinks;
 mod joining;
 mod keys;
 #[cfg(unix)]

@@ -59,6 +59,8 @@ pub(crate) struct CodecError(String);
 
 /// The codec of one module.
 pub(crate) trait Codec: Send + Sync {
+    /// The version of the module in which commands are encoded.
+    fn version(&self) -> u32;
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// The reply as JSON text.
     fn reply(&self, bytes: &[u8]) -> Result<String, CodecError>;
@@ -112,6 +114,10 @@ impl Codecs {
 struct TypedCodec<A>(PhantomData<fn() -> A>);
 
 impl<A: HttpAgent> Codec for TypedCodec<A> {
+    fn version(&self) -> u32 {
+        A::VERSION
+    }
+
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
         from_json::<A::Command>(json, integers)
     }

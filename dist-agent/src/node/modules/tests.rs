@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use rafted_value::LogTime;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::agent::StateChange;
 use crate::agent::module_registry::Registry;
 use crate::agent::stored_state::StoredState;
 use crate::agent::timers::Schedule;
+use crate::agent::{Moment, StateChange};
 use crate::node::json::codec::{Codecs, HttpAgent, Integers};
 
 /// A test harness for one agent, which gets its commands as JSON. A tick is one second.

@@ -1,0 +1,173 @@
+//! The connections to one HTTP sink. A connection carries one request at a time, and is kept open for later requests.
+
+use std::error::Error;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures_util::StreamExt as _;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::node::https_client;
+use crate::node::settings::SinkUrl;
+use crate::node::settings::toml_file::{self, FileError};
+
+/// The time limit for opening a connection, including the DNS lookup and the TLS handshake. It is independent of the
+/// sink's patience, so that an unreachable host is retried soon, even if calls may take an hour.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time limit for each of a host's addresses except the last. So an unreachable address leaves time for the next.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection that has been idle for this long is not used again. Proxies usually drop idle connections after 60 s.
+const MAX_IDLE: Duration = Duration::from_secs(30);
+
+/// The time without traffic after which TCP sends a keep-alive probe, and the time between probes. During a long call,
+/// the probes detect a dead host, and keep firewalls from dropping the connection.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+/// The maximum number of concurrent DNS lookups. Each lookup blocks a thread, even after its call has timed out.
+const MAX_LOOKUPS: usize = 4;
+
+/// The answer of a sink.
+pub(super) struct Answer {
+    pub(super) status: StatusCode,
+    pub(super) body: Vec<u8>,
+    /// Whether the body was too large, so that `body` is only its start.
+    pub(super) is_cut: bool,
+}
+
+pub(super) struct Connections {
+    url: SinkUrl,
+    tls: TlsConnector,
+    /// The idle connections, each with the time of its last use, oldest first. The sink's concurrency limits their
+    /// number.
+    idle: Mutex<Vec<(Instant, SendRequest<Body>)>>,
+    lookups: Arc<Semaphore>,
+}
+
+/// Returns a TLS connector that trusts the public certificate authorities, and those in the file `private`.
+pub(super) fn tls(private: Option<&Path>) -> Result<TlsConnector, Box<dyn Error>> {
+    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+    if let Some(path) = private {
+        let text = toml_file::read(path)?;
+        let (added, _) = roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
+        if added == 0 {
+            return Err(FileError::new(path, "the file has no certificate: give a PEM file, such as ca.pem").into());
+        }
+    }
+    let config = ClientConfig::builder_with_provider(https_client::provider()).with_safe_default_protocol_versions()?;
+    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
+}
+
+impl Connections {
+    pub(super) fn new(url: SinkUrl, tls: TlsConnector) -> Self {
+        Self { url, tls, idle: Mutex::default(), lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)) }
+    }
+
+    /// Sends a request, and reads the answer until its body exceeds `max_body_bytes`. Dropping the future closes the
+    /// connection. After any error, the caller must retry, because the sink may just have closed an idle connection.
+    pub(super) async fn send(&self, request: Request<Body>, max_body_bytes: usize) -> Result<Answer, String> {
+        let mut connection = match self.take_idle() {
+            Some(connection) => connection,
+            None => self.open().await.map_err(|error| format!("cannot connect to {}: {error}", self.url))?,
+        };
+        let lost = |error: &dyn Error| format!("no complete answer from {}: {}", self.url, first_cause(error));
+        let response = connection.send_request(request).await.map_err(|error| lost(&error))?;
+        let mut answer = Answer { status: response.status(), body: Vec::new(), is_cut: false };
+        let mut chunks = Body::new(response.into_body()).into_data_stream();
+        while let Some(chunk) = chunks.next().await {
+            answer.body.extend_from_slice(&chunk.map_err(|error| lost(&error))?);
+            if answer.body.len() > max_body_bytes {
+                return Ok(Answer { is_cut: true, ..answer });
+            }
+        }
+        self.idle.lock().push((Instant::now(), connection));
+        Ok(answer)
+    }
+
+    fn take_idle(&self) -> Option<SendRequest<Body>> {
+        let (mut idle, now) = (self.idle.lock(), Instant::now());
+        idle.retain(|(used, connection)| now - *used < MAX_IDLE && !connection.is_closed());
+        let newest = idle.iter().rposition(|(_, connection)| connection.is_ready())?;
+        Some(idle.remove(newest).1)
+    }
+
+    async fn open(&self) -> io::Result<SendRequest<Body>> {
+        let opening = async {
+            let stream = connect(&self.addresses().await?).await?;
+            stream.set_nodelay(true)?;
+            let keep_alive = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
+            SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
+            if !self.url.is_https {
+                return start_http(stream).await;
+            }
+            start_http(self.tls.connect(self.url.host.clone(), stream).await.map_err(with_tls_hint)?).await
+        };
+        let late = |_| io::Error::other(format!("no connection within {CONNECT_TIMEOUT:?}"));
+        timeout(CONNECT_TIMEOUT, opening).await.map_err(late)?
+    }
+
+    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        if let ServerName::IpAddress(address) = self.url.host {
+            return Ok(vec![SocketAddr::new(address.into(), self.url.port)]);
+        }
+        let permit = self.lookups.clone().acquire_owned().await.map_err(io::Error::other)?;
+        let host = (self.url.host.to_str().into_owned(), self.url.port);
+        let look_up = move || {
+            let _permit = permit;
+            host.to_socket_addrs().map(Vec::from_iter)
+        };
+        tokio::task::spawn_blocking(look_up).await?
+    }
+}
+
+/// Connects to the first address that answers.
+async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let (last, others) = addresses.split_last().ok_or_else(|| io::Error::other("the host has no address"))?;
+    for address in others {
+        if let Ok(Ok(stream)) = timeout(ADDRESS_TIMEOUT, TcpStream::connect(address)).await {
+            return Ok(stream);
+        }
+    }
+    TcpStream::connect(last).await
+}
+
+async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> io::Result<SendRequest<Body>> {
+    // Header names ignore case, but simple servers often look for the usual spelling.
+    let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
+    let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+    // The task ends when `sender` is dropped, or when the sink closes the connection. Its errors reach the request.
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+fn with_tls_hint(error: io::Error) -> io::Error {
+    use tokio_rustls::rustls::{CertificateError, Error};
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            io::Error::other("an unknown authority has issued the sink's certificate: name it with --sink-ca FILE")
+        }
+        _ => error,
+    }
+}
+
+/// Returns the innermost source of an error. The outer messages of hyper only say "connection error".
+fn first_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), first_cause)
+}

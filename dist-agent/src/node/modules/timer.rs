@@ -1,0 +1,196 @@
+//! Version 2 of the module `timer`, in which a note can go to a sink.
+//!
+//! The public types of version 1, such as [`Timer`], can get no new fields, so version 2 has its own types. Both
+//! versions run the code in this file. For notes without a sink, that code must never change, because the replicas of
+//! earlier releases run the same commands during an upgrade.
+
+use rafted_value::LogTime;
+use serde::de::{Deserialize, Deserializer, Error as _};
+
+use super::{After, Pending, Timer, TimerCommand};
+use crate::agent::effect::Effect;
+use crate::agent::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS};
+use crate::agent::timers::OnTick;
+use crate::agent::{Agent, Moment, Outcome};
+use crate::id::{AgentId, check_name};
+use crate::node::json::Json;
+
+/// The maximum size of a note for a sink, as JSON. It is below the 100 kB that common web frameworks accept by default.
+pub(super) const MAX_NOTE_BYTES: usize = 64 << 10;
+
+/// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The limit
+/// is half of an agent's room for effects, so that the next notes fit while these are being delivered.
+pub(super) const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
+
+/// Like [`MAX_NOTES_PER_TICK`], but for the size of the notes.
+const MAX_BYTES_PER_TICK: usize = MAX_EFFECT_BYTES / 2;
+
+crate::messages! {
+    /// Version 2 of [`Timer`].
+    #[derive(Default)]
+    pub(crate) struct SinkTimer {
+        pending: Vec<Scheduled>,
+        fired: Vec<Json>,
+    }
+
+    /// Version 2 of [`Pending`].
+    struct Scheduled {
+        due: u64,
+        note: Json,
+        #[since(2)]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        sink: Option<String>,
+    }
+
+    /// Version 2 of [`TimerCommand`].
+    pub(crate) enum SinkTimerCommand {
+        After(#[serde(deserialize_with = "deliverable")] SinkAfter),
+    }
+
+    /// Version 2 of [`After`].
+    pub(crate) struct SinkAfter {
+        ticks: u64,
+        note: Json,
+        /// The sink that gets the note when it fires. Without a sink, the note is added to the fired notes.
+        #[since(2)]
+        sink: Option<String>,
+    }
+}
+
+/// Reads the arguments of `after`, and refuses a note that could never be sent. Commands of version 2 are only ever
+/// made from JSON, so they all pass this check.
+fn deliverable<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SinkAfter, D::Error> {
+    let after = SinkAfter::deserialize(deserializer)?;
+    let Some(sink) = &after.sink else { return Ok(after) };
+    check_name("sink", sink).map_err(D::Error::custom)?;
+    match payload(&after.note).len() {
+        ..=MAX_NOTE_BYTES => Ok(after),
+        bytes => Err(D::Error::custom(format!(
+            "a note for a sink may have {MAX_NOTE_BYTES} bytes, and this one has {bytes}: store the data elsewhere, \
+             and put its key into the note"
+        ))),
+    }
+}
+
+fn payload(note: &Json) -> Vec<u8> {
+    // This cannot fail, because all keys are strings.
+    serde_json::to_vec(note).unwrap_or_default()
+}
+
+impl Agent for SinkTimer {
+    crate::versions!();
+    const MODULE: &'static str = Timer::MODULE;
+    /// Earlier releases of dist-agent know only version 1, so they could not replay version 2 after a rollback.
+    const NEWEST_VERSION_FORMS: u32 = 3;
+    type Command = SinkTimerCommand;
+    type Reply = ();
+    type Query = super::TimerQuery;
+    type Answer = Fired;
+
+    fn handle_command_at(
+        moment: Moment,
+        _: &AgentId,
+        state: Option<&Self>,
+        SinkTimerCommand::After(after): SinkTimerCommand,
+    ) -> Outcome<Self, ()> {
+        state.cloned().unwrap_or_default().schedule(moment, after)
+    }
+
+    fn handle_timeout_at(&self, moment: Moment, _: &AgentId) -> Outcome<Self, ()> {
+        self.clone().fire(moment)
+    }
+
+    fn handle_query(&self, _: &AgentId, _: super::TimerQuery) -> Fired {
+        Fired(self.fired.clone())
+    }
+}
+
+impl SinkTimer {
+    fn schedule<S: From<Self>>(mut self, moment: Moment, SinkAfter { ticks, note, sink }: SinkAfter) -> Outcome<S, ()> {
+        let due = moment.after(ticks.max(1)).as_millis();
+        let at = self.pending.partition_point(|pending| pending.due <= due);
+        self.pending.insert(at, Scheduled { due, note, sink });
+        self.wait(moment)
+    }
+
+    fn fire<S: From<Self>>(mut self, moment: Moment) -> Outcome<S, ()> {
+        let now = moment.log_time().as_millis();
+        let later = self.pending.split_off(self.pending.partition_point(|pending| pending.due <= now));
+        let (mut effects, mut bytes) = (Vec::new(), 0);
+        for scheduled in std::mem::take(&mut self.pending) {
+            match &scheduled.sink {
+                None => self.fired.push(scheduled.note),
+                Some(sink) if effects.len() < MAX_NOTES_PER_TICK && bytes < MAX_BYTES_PER_TICK => {
+                    let payload = payload(&scheduled.note);
+                    bytes += payload.len();
+                    effects.push(Effect::deliver(sink, payload));
+                }
+                Some(_) => self.pending.push(scheduled),
+            }
+        }
+        self.pending.extend(later);
+        effects.into_iter().fold(self.wait(moment), Outcome::effect)
+    }
+
+    /// Waits for the next note. A timer without any pending or fired notes ends.
+    fn wait<S: From<Self>>(self, moment: Moment) -> Outcome<S, ()> {
+        let on_tick = match self.pending.first() {
+            Some(next) => OnTick::Timeout { ticks: moment.ticks_until(LogTime::from_millis(next.due)) },
+            None if self.fired.is_empty() => return Outcome::remove(()),
+            None => OnTick::None,
+        };
+        Outcome::set(self.into(), ()).on_tick(on_tick)
+    }
+}
+
+impl Agent for Timer {
+    const MODULE: &'static str = "timer";
+    type Command = TimerCommand;
+    type Reply = ();
+    type Query = super::TimerQuery;
+    type Answer = Vec<Json>;
+
+    /// Never called. The commands need the current time, so `handle_command_at` handles them instead.
+    fn handle_command(_: &AgentId, _: Option<&Self>, _: TimerCommand) -> Outcome<Self, ()> {
+        Outcome::keep(())
+    }
+
+    fn handle_command_at(
+        moment: Moment,
+        _: &AgentId,
+        state: Option<&Self>,
+        TimerCommand::After(After { ticks, note }): TimerCommand,
+    ) -> Outcome<Self, ()> {
+        state.cloned().map(SinkTimer::from).unwrap_or_default().schedule(moment, SinkAfter { ticks, note, sink: None })
+    }
+
+    fn handle_timeout_at(&self, moment: Moment, _: &AgentId) -> Outcome<Self, ()> {
+        SinkTimer::from(self.clone()).fire(moment)
+    }
+
+    fn handle_query(&self, _: &AgentId, _: super::TimerQuery) -> Vec<Json> {
+        self.fired.clone()
+    }
+}
+
+impl From<Timer> for SinkTimer {
+    fn from(Timer { pending, fired }: Timer) -> Self {
+        let pending = pending.into_iter().map(|Pending { due, note }| Scheduled { due, note, sink: None });
+        Self { pending: pending.collect(), fired }
+    }
+}
+
+/// Used only for states that came from a [`Timer`], and so have no sinks.
+impl From<SinkTimer> for Timer {
+    fn from(SinkTimer { pending, fired }: SinkTimer) -> Self {
+        Self { pending: pending.into_iter().map(|Scheduled { due, note, .. }| Pending { due, note }).collect(), fired }
+    }
+}
+
+crate::messages! {
+    /// The fired notes. `versions!` needs a type of `messages!`. It is encoded like the list that it wraps.
+    pub(crate) struct Fired(Vec<Json>);
+}
+
+#[cfg(test)]
+mod tests;

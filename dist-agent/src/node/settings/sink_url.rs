@@ -1,0 +1,153 @@
+//! The URL of an HTTP sink. Its password, path and query may be secrets, so no message contains them.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::header::HeaderValue;
+use hyper::http::uri::PathAndQuery;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+/// A single path segment or query value counts as a secret if it has at least this many bytes. Shorter ones, such as
+/// `v1`, are too common in ordinary text.
+const MIN_SECRET_BYTES: usize = 6;
+
+/// The text that is shown in place of a secret.
+pub(super) const HIDDEN: &str = "[hidden]";
+
+/// A valid `http` or `https` URL. `Debug` and `Display` write only its host and port.
+#[derive(Clone)]
+pub(crate) struct SinkUrl {
+    pub(crate) is_https: bool,
+    pub(crate) host: ServerName<'static>,
+    pub(crate) port: u16,
+    /// The value of the header `Host`.
+    pub(crate) authority: HeaderValue,
+    pub(crate) path_and_query: PathAndQuery,
+    pub(crate) authorization: Option<HeaderValue>,
+    /// The parts of the URL to hide, longest first.
+    secrets: Vec<String>,
+}
+
+impl SinkUrl {
+    /// Parses a URL. The error does not quote it.
+    pub(crate) fn parse(given: &str) -> Result<Self, &'static str> {
+        let (is_https, rest) = match given.split_once("://") {
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (false, rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (true, rest),
+            _ => return Err("does not begin with http:// or https://"),
+        };
+        if !rest.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
+            return Err("contains a space, a # or a character outside ASCII: percent-encode it, such as %23 for #");
+        }
+        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let (credentials, authority) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (host, port) = host_and_port(authority, if is_https { 443 } else { 80 }).ok_or(
+            "has no valid host, or no port from 1 to 65535: write HOST or HOST:PORT, and in a password write %2F for / \
+             and %3F for ?",
+        )?;
+        let slash = if target.starts_with('/') { "" } else { "/" };
+        let invalid = "has a character that is not allowed in a path or query: percent-encode it";
+        let path_and_query = format!("{slash}{target}").parse().map_err(|_| invalid)?;
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let token = (!credentials.is_empty()).then(|| STANDARD.encode(decoded(&format!("{user}:{password}"))));
+        let authorization = token.as_ref().and_then(|token| HeaderValue::try_from(format!("Basic {token}")).ok());
+        // Without a password, the user name is usually an API key.
+        let secrets =
+            secrets(&path_and_query, [if password.is_empty() { user } else { password }, &token.unwrap_or_default()]);
+        let authority = HeaderValue::from_str(authority).map_err(|_| invalid)?;
+        Ok(Self { is_https, host, port, authority, path_and_query, authorization, secrets })
+    }
+
+    /// Removes the secrets of this URL from a text. A server's answer may repeat them, as in "Cannot POST /hook/3f9a".
+    pub(crate) fn without_secrets(&self, text: &str) -> String {
+        // Mark the places with one character first, so that a short secret cannot match inside `HIDDEN`.
+        const MARK: &str = "\u{fffc}";
+        self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, MARK)).replace(MARK, HIDDEN)
+    }
+}
+
+impl fmt::Display for SinkUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.authority.to_str().unwrap_or_default())
+    }
+}
+
+impl fmt::Debug for SinkUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+fn host_and_port(authority: &str, default_port: u16) -> Option<(ServerName<'static>, u16)> {
+    let (host, port) = match authority.strip_prefix('[') {
+        Some(bracketed) => bracketed.split_once(']')?,
+        None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
+    };
+    let port = if port.is_empty() { default_port } else { port.strip_prefix(':')?.parse().ok()? };
+    Some((ServerName::try_from(host.to_owned()).ok()?, port)).filter(|_| port > 0)
+}
+
+fn secrets(target: &PathAndQuery, credentials: [&str; 2]) -> Vec<String> {
+    let parts = target.as_str().split(['/', '?', '&', '=']).filter(|part| part.len() >= MIN_SECRET_BYTES);
+    let whole = [target.path(), target.query().unwrap_or_default()].into_iter().chain(credentials);
+    let written = whole.chain(parts).filter(|secret| !["", "/"].contains(secret));
+    let both_forms = |secret: &str| [secret.to_owned(), String::from_utf8_lossy(&decoded(secret)).into_owned()];
+    let mut secrets: Vec<String> = written.flat_map(both_forms).collect();
+    secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+    secrets.dedup();
+    secrets
+}
+
+/// Decodes percent-encoding. A `%` without two hexadecimal digits stands for itself.
+fn decoded(text: &str) -> Vec<u8> {
+    let mut pieces = text.split('%');
+    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
+    for piece in pieces {
+        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
+        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+            Some(byte) => bytes.extend([byte].into_iter().chain(piece.bytes().skip(2))),
+            None => bytes.extend([b'%'].into_iter().chain(piece.bytes())),
+        }
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_split_into_the_parts_of_a_request() {
+        let rows = [
+            ("http://billing", "billing 80 billing /"),
+            ("HTTPS://Example.org?a=1", "Example.org 443 Example.org /?a=1"),
+            ("http://my_service:9000/a/b@c", "my_service 9000 my_service:9000 /a/b@c"),
+            ("http://ann:p@ss@[::1]:9/hook", "::1 9 [::1]:9 /hook"),
+        ];
+        for (given, expected) in rows {
+            let url = SinkUrl::parse(given).unwrap();
+            assert_eq!(format!("{} {} {url:?} {}", url.host.to_str(), url.port, url.path_and_query), expected);
+        }
+        for wrong in ["h:1", "ftp://h", "http://", "http://h:0", "http://h:70000", "http://u:p/w@h", "http://h/a b"] {
+            assert!(SinkUrl::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn credentials_are_decoded_for_basic_authentication() {
+        for (given, expected) in [("ann:p%2Fw%", "ann:p/w%"), ("a%40b:c:d@e", "a@b:c:d@e"), ("key", "key:")] {
+            let header = SinkUrl::parse(&format!("http://{given}@h")).unwrap().authorization.unwrap();
+            assert_eq!(header, format!("Basic {}", STANDARD.encode(expected)));
+        }
+        assert_eq!(SinkUrl::parse("http://h").unwrap().authorization, None);
+    }
+
+    #[test]
+    fn secrets_are_removed_from_a_text() {
+        let url = SinkUrl::parse("http://ann:dd@h/v1/T0KEN%21x?key=s3cr3t").unwrap();
+        let text = url.without_secrets("POST /v1/T0KEN%21x?key=s3cr3t: v1 knows no T0KEN!x, s3cr3t, dd or YW5uOmRk");
+        assert_eq!(text.replace(HIDDEN, "*"), "POST *?*: v1 knows no *, *, * or *");
+        assert_eq!(SinkUrl::parse("http://h/").unwrap().without_secrets("a/b"), "a/b");
+    }
+}
