@@ -1,0 +1,238 @@
+"""Runs the manual's Flask and Express sinks, and a slow sink, against real nodes.
+
+    SINK_EFFECTS=10000 SINK_SECONDS=60 DIST_AGENT_PROGRAM=... python -m pytest -s tests/test_sinks.py
+
+`SINK_EFFECTS` is the number of effects for each of the manual's sinks, and `SINK_SECONDS` is how long a call of the
+slow sink takes. `-s` shows the figures. Run `npm ci` in the TypeScript client's folder first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.server
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from nodes import POLL, Node, cluster, end_with_parent, free_port
+from test_nodes import MANUAL, PROGRAM
+
+from dist_agent import Client
+
+EFFECTS = int(os.environ.get("SINK_EFFECTS", "200"))
+SECONDS = float(os.environ.get("SINK_SECONDS", "2"))
+KILLS = 2 if EFFECTS < 1000 else 5
+TIMERS = 20
+DEADLINE = 60 + SECONDS + EFFECTS / 20
+EXAMPLES = MANUAL / "../dist-agent/examples/sinks"
+NODE_MODULES = Path(__file__).parents[2] / "typescript/node_modules"
+
+needs_nodes = pytest.mark.skipif(not PROGRAM, reason="DIST_AGENT_PROGRAM is not set")
+
+
+def until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + DEADLINE
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(POLL)
+
+
+@contextlib.contextmanager
+def running(folder: Path, flags: Callable[[str], list[str]]) -> Iterator[dict[str, Node]]:
+    """Runs three nodes. `flags` returns the extra flags for a node's name."""
+    nodes = {f"n{number + 1}": node for number, node in enumerate(cluster(str(PROGRAM), folder))}
+    try:
+        for name, node in nodes.items():
+            node.command += ["--tick-interval", "100ms", *flags(name)]
+            node.start()
+        for node in nodes.values():
+            node.ask_until({200}, "GET", "/readyz")
+        yield nodes
+    finally:
+        for node in nodes.values():
+            node.kill()
+
+
+def get(node: Node, path: str) -> Any:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(node.address + path, timeout=10) as answer:
+        return json.load(answer)
+
+
+def all_delivered(node: Node) -> bool:
+    """A timer is listed until its last note is delivered, and also while it has dead letters."""
+    return not get(node, "/v1/agents/default")["agents"]
+
+
+class Example:
+    """The process of one of the manual's sinks. Each note is a number, and the sink prints it."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        self.name, self.port, self.output = name, free_port(), folder / f"{name}.out"
+        self.folder = shutil.copytree(EXAMPLES, folder / name)
+        (self.folder / "node_modules").symlink_to(NODE_MODULES)
+        flask = [sys.executable, "-m", "flask", "--app", "flask_sink", "run", "--port", str(self.port)]
+        self.command = flask if name == "flask" else ["node", "express_sink.mjs"]
+        self.kills = 0
+        self.start()
+
+    def start(self) -> None:
+        with self.output.open("ab") as output, (self.folder / "errors").open("ab") as errors:
+            environment = os.environ | {"PORT": str(self.port)}
+            self.process = subprocess.Popen(
+                self.command, cwd=self.folder, env=environment, stdout=output, stderr=errors, preexec_fn=end_with_parent
+            )
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def calls(self) -> list[tuple[str, str, str]]:
+        """Returns the key, the agent and the note of each call so far."""
+        assert self.process.poll() is None, (self.folder / "errors").read_text()
+        return re.findall(r"([0-9a-f]{32}:\d+) from (\S+): \[(\d+)\]", self.output.read_text())
+
+    def restart_if_due(self) -> bool:
+        """Kills and restarts the sink `KILLS` times, spread over the effects. Returns whether all kills are done."""
+        if self.kills < KILLS and len(self.calls()) >= EFFECTS * (self.kills + 1) // (KILLS + 1):
+            self.kill()
+            self.start()
+            self.kills += 1
+        return self.kills == KILLS
+
+
+def test_the_manual_shows_the_examples() -> None:
+    for name in ("flask_sink.py", "express_sink.mjs"):
+        code = (EXAMPLES / name).read_text()
+        assert f"\n{code}```" in (MANUAL / "sinks.md").read_text()
+        assert len(code.splitlines()) <= 10
+
+
+@needs_nodes
+def test_each_effect_arrives_under_one_key_while_the_sinks_are_killed(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        sinks = [Example(name, tmp_path) for name in ("flask", "express")]
+        for sink in sinks:
+            stack.callback(sink.kill)
+        flags = [f"--sink={sink.name}=http://127.0.0.1:{sink.port}/hook" for sink in sinks]
+        nodes = stack.enter_context(running(tmp_path, lambda _: flags))
+        client = stack.enter_context(Client([node.address for node in nodes.values()]))
+        began = time.monotonic()
+
+        def schedule(timer: int) -> None:
+            for number in range(timer, EFFECTS, TIMERS):
+                for sink in sinks:
+                    after = {"ticks": 1, "note": [number], "sink": sink.name}
+                    client.agent("default", "timer", f"{sink.name}-{timer}").command({"after": after})
+
+        with ThreadPoolExecutor(TIMERS) as threads:
+            scheduled = threads.map(schedule, range(TIMERS))
+            # Restart the sinks on this thread, because each process ends with the thread that started it.
+            until("all kills are done", lambda: sum(sink.restart_if_due() for sink in sinks) == len(sinks))
+            list(scheduled)
+        until("all effects are delivered", lambda: all_delivered(nodes["n1"]))
+
+        distinct = [set(sink.calls()) for sink in sinks]
+        assert len({key for calls in distinct for key, _, _ in calls}) == 2 * EFFECTS, "no key for two effects"
+        for sink, calls in zip(sinks, distinct, strict=True):
+            expected = [(f"default/timer/{sink.name}-{number % TIMERS}", str(number)) for number in range(EFFECTS)]
+            assert sorted((agent, note) for _, agent, note in calls) == sorted(expected), "one key for each effect"
+            print(f"\n{sink.name}: {EFFECTS} effects, {len(calls)} keys, {len(sink.calls())} calls, {KILLS} kills")
+        print(f"{time.monotonic() - began:.0f} s")
+
+
+class SlowSink(http.server.ThreadingHTTPServer):
+    """Answers each call after `SECONDS`, but not before `may_answer` is set. The path names the calling node."""
+
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[str, str, str]] = []
+        """The agent, the key and the node of each call."""
+        self.may_answer = threading.Event()
+        sink = self
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                self.rfile.read(int(self.headers["Content-Length"]))
+                sink.calls.append((self.headers["X-Agent"], self.headers["Idempotency-Key"], self.path[1:]))
+                time.sleep(SECONDS)
+                sink.may_answer.wait(DEADLINE)
+                with contextlib.suppress(OSError):
+                    self.send_response_only(204)
+                    self.end_headers()
+
+        super().__init__(("127.0.0.1", 0), Handler)
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def begin_calls(self, node: Node) -> dict[str, str]:
+        """Makes each of several timers call this sink. Returns the calling node of each timer."""
+        with Client([node.address]) as client:
+            for timer in range(TIMERS):
+                client.agent("default", "timer", str(timer)).command({"after": {"ticks": 1, "note": 1, "sink": "s"}})
+        until("all calls have begun", lambda: len(self.calls) >= TIMERS)
+        return {agent: caller for agent, _, caller in self.calls}
+
+    def finish_calls(self, node: Node) -> Counter[str]:
+        """Waits until all effects are delivered. Returns the number of calls of each timer."""
+        self.may_answer.set()
+        until("all effects are delivered", lambda: all_delivered(node))
+        assert len({(agent, key) for agent, key, _ in self.calls}) == TIMERS, "a repeated call has the same key"
+        return Counter(agent for agent, _, _ in self.calls)
+
+
+@pytest.fixture
+def slow() -> Iterator[SlowSink]:
+    with SlowSink() as sink:
+        yield sink
+        sink.shutdown()
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, slow: SlowSink) -> Iterator[dict[str, Node]]:
+    url = f"http://127.0.0.1:{slow.server_port}"
+    with running(tmp_path, lambda name: [f"--sink=s={url}/{name}", "--sink-patience=10m"]) as nodes:
+        yield nodes
+
+
+@needs_nodes
+@pytest.mark.skipif("SINK_SECONDS" not in os.environ, reason="long: SINK_SECONDS is not set")
+def test_a_slow_sink_is_called_once_although_the_leader_changes(slow: SlowSink, nodes: dict[str, Node]) -> None:
+    # A node that returns gets its leaderships back. So they move while the calling nodes live.
+    absent = get(nodes["n1"], "/v1/agents/default/timer/0")["leader"]
+    present = next(node for name, node in nodes.items() if name != absent)
+    nodes[absent].kill()
+    callers, began = slow.begin_calls(present), time.monotonic()
+    nodes[absent].start()
+
+    def moved() -> int:
+        return sum(get(present, f"/v1/agents/{agent}")["leader"] == absent for agent in callers)
+
+    until("a leadership has moved", moved)
+    print(f"\n{moved()} of {TIMERS} agents have a new leader {time.monotonic() - began:.0f} s after the calls began")
+    assert slow.finish_calls(present) == dict.fromkeys(callers, 1)
+    print(f"{TIMERS} effects of {SECONDS:.0f} s: {len(slow.calls)} calls")
+
+
+@needs_nodes
+def test_a_slow_sink_is_called_again_after_the_calling_node_died(slow: SlowSink, nodes: dict[str, Node]) -> None:
+    callers = slow.begin_calls(nodes["n1"])
+    [(victim, lost)] = Counter(callers.values()).most_common(1)
+    present = next(node for name, node in nodes.items() if name != victim)
+    nodes[victim].kill()
+    killed = time.monotonic()
+    until("the lost calls are repeated", lambda: len(slow.calls) >= TIMERS + lost)
+    print(f"\n{lost} calls of a killed node were repeated within {time.monotonic() - killed:.1f} s")
+    assert slow.finish_calls(present) == {agent: 2 if caller == victim else 1 for agent, caller in callers.items()}
+    print(f"{TIMERS} effects of {SECONDS:.0f} s: {len(slow.calls)} calls")

@@ -1,0 +1,10 @@
+import express from "express";
+
+const app = express();
+app.use(express.json({ strict: false }));
+app.post("/hook", (request, response) => {
+  const [key, agent] = [request.get("Idempotency-Key"), request.get("X-Agent")];
+  console.log(`${key} from ${agent}: ${JSON.stringify(request.body)}`);
+  response.sendStatus(204);
+});
+app.listen(process.env.PORT ?? 9000, "127.0.0.1");

@@ -1,0 +1,10 @@
+from flask import Flask, request
+
+app = Flask(__name__)
+
+
+@app.post("/hook")
+def hook() -> tuple[str, int]:
+    key, agent = request.headers["Idempotency-Key"], request.headers["X-Agent"]
+    print(f"{key} from {agent}: {request.json}", flush=True)
+    return "", 204
