@@ -226,15 +226,12 @@ impl HubTask {
     async fn run(self, mut asking: mpsc::UnboundedReceiver<Joiner>) {
         let mut joiners = Vec::new();
         loop {
-            joiners.extend(std::iter::from_fn(|| asking.try_recv().ok()));
-            let opened = self.open().await;
-            let end = opened.as_ref().map(|_| self.publish.borrow().copy.end()).map_err(Clone::clone);
-            // Ignore the errors: such a listener has stopped waiting.
-            joiners.drain(..).for_each(|joiner| drop(joiner.send(end.clone())));
-            let followed = match opened {
+            let followed = match self.admit(&mut asking, &mut joiners).await {
+                // Keep the watch while listeners join. A dropped watch stays at the shard's leader for up to 30 s, and
+                // each watch there delays all the others.
                 Ok(Some(watch)) => tokio::select! {
                     followed = self.wait_for_news(watch) => followed,
-                    Some(joiner) = asking.recv() => Ok(joiners.push(joiner)),
+                    followed = self.admit_until_news(&mut asking, &mut joiners) => followed,
                 },
                 other => other.map(drop),
             };
@@ -243,6 +240,36 @@ impl HubTask {
                 tokio::time::sleep(RETRY).await;
             }
         }
+    }
+
+    /// Like [`Self::open`], but also answers the listeners that have asked to join. If this future is dropped, those
+    /// listeners stay in `joiners`.
+    async fn admit(
+        &self,
+        asking: &mut mpsc::UnboundedReceiver<Joiner>,
+        joiners: &mut Vec<Joiner>,
+    ) -> Result<Option<Watch<AgentCell>>, AgentError> {
+        joiners.extend(std::iter::from_fn(|| asking.try_recv().ok()));
+        let opened = self.open().await;
+        let end = opened.as_ref().map(|_| self.publish.borrow().copy.end()).map_err(Clone::clone);
+        // Ignore the errors: such a listener has stopped waiting.
+        joiners.drain(..).for_each(|joiner| drop(joiner.send(end.clone())));
+        opened
+    }
+
+    /// Admits new listeners, until the read for one of them changes the copy.
+    async fn admit_until_news(
+        &self,
+        asking: &mut mpsc::UnboundedReceiver<Joiner>,
+        joiners: &mut Vec<Joiner>,
+    ) -> Result<(), AgentError> {
+        while let Some(joiner) = asking.recv().await {
+            joiners.push(joiner);
+            if self.admit(asking, joiners).await?.is_none() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Reads the messages that follow the copy. If there are none, returns a watch that waits for them.

@@ -93,6 +93,28 @@ async fn listeners_get_each_message_once_while_shards_split_and_the_leader_dies(
 }
 
 #[tokio::test(start_paused = true)]
+async fn listeners_that_join_a_quiet_agent_do_not_delay_its_next_message() {
+    let site = Site::new(1, 1);
+    let nodes = site.start_all(|_| registry::<Crier>()).await;
+    let client = site.client("web").await;
+    let square = client.agent::<Crier>("default", "square").unwrap();
+    cry(&nodes[0], 1).await;
+    let mut listener = square.listen(None).await.unwrap();
+    // If each of these listeners left a watch at the leader, the leader would check for news only every 200 ms.
+    for _ in 0..640 {
+        square.listen(None).await.unwrap();
+    }
+    cry(&nodes[0], 1).await;
+    let told = tokio::time::Instant::now();
+    assert_eq!(next(&mut listener).await, Received::Message(1));
+    assert!(told.elapsed() < Duration::from_millis(100), "{:?}", told.elapsed());
+    client.shutdown().await;
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_ended_agent() {
     let nodes = cluster::<Crier>(1, 1).await;
     let node = &nodes[0];
