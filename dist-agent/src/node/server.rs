@@ -6,7 +6,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -103,7 +102,7 @@ impl Server {
         let (tls, admission) = (certificates::https(args)?, admission(&args.http)?);
         // Bind the port first. If the port is in use, the node then fails before it has stored any data.
         let bound = |source| ServerError::Http { address: args.http.address, source };
-        let listener = TcpListener::bind(args.http.address).await.map_err(bound)?;
+        let listener = connections::bind(args.http.address).await.map_err(bound)?;
         let http_address = listener.local_addr().map_err(bound)?;
         let (serving, watch_serving) = watch::channel(None);
         let (stop_http, stopping) = watch::channel(false);

@@ -209,3 +209,17 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
     assert_eq!(first(), [""; 0]);
     cluster.nodes[0].process().wait(Duration::from_secs(4));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn many_listeners_can_connect_while_the_node_is_too_busy_to_accept_them() {
+    let system_limit: usize = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
+    let mut cluster = Cluster::start(1, true, &[]);
+    let address = cluster.client(0).address;
+    cluster.nodes[0].process().signal("STOP");
+    // A closed connection keeps its place in the backlog.
+    for number in 0..system_limit.min(500) {
+        let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(5));
+        assert!(connected.is_ok(), "connection {number}: {connected:?}");
+    }
+}

@@ -15,6 +15,7 @@ mod socket;
 
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -67,9 +68,22 @@ const MAX_CONNECTIONS: usize = 131_072;
 #[cfg(unix)]
 const RESERVED_FILES: usize = 4_096;
 
+/// The number of connections that the kernel keeps until the node accepts them. When a node dies, thousands of its
+/// listeners connect to the other nodes at the same time. If the backlog is full, a client waits at least a second
+/// before its next attempt. The system may set a lower limit (`somaxconn`).
+const BACKLOG: i32 = 16_384;
+
 /// The names in a client's certificate. They are attached to each of the client's requests as an extension.
 #[derive(Debug, Clone)]
 pub(crate) struct CertifiedNames(pub(crate) Arc<[NodeName]>);
+
+/// Opens the HTTP port.
+pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    // Tokio has set a backlog of only 128. A second `listen` changes it.
+    socket2::SockRef::from(&listener).listen(BACKLOG)?;
+    Ok(listener)
+}
 
 /// Serves connections until the node stops. Then answers the open requests, and returns.
 pub(crate) async fn serve(
@@ -225,8 +239,6 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use axum::body::Body;
     use axum::routing::get;
     use batched_comm::Identity;
