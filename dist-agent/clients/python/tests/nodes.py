@@ -9,6 +9,8 @@ addresses as JSON. It then reads commands from stdin, and prints `done` after ea
 
 When stdin is closed, the script kills the nodes and deletes their data.
 
+With `--sink`, the nodes have the HTTP sink `refusing`, which turns each effect into a dead letter.
+
 With `--secure`, the script starts a single node, which uses HTTPS and requires authentication. The JSON then also
 contains tokens and the paths of certificates.
 """
@@ -28,7 +30,9 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 READY_DEADLINE = 60.0
@@ -145,6 +149,25 @@ def secure(program: str, folder: Path) -> tuple[list[Node], dict[str, str]]:
     return [node], {"token": TOKEN, "reader": READER} | {name: str(path) for name, path in proofs.items()}
 
 
+class Refusing(BaseHTTPRequestHandler):
+    """A sink that responds to each effect with 400."""
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_error(400)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+def add_sink(nodes: list[Node]) -> None:
+    """Starts the sink `refusing`, which runs until this script ends, and adds it to the flags of the nodes."""
+    sink = ThreadingHTTPServer(("127.0.0.1", 0), Refusing)
+    threading.Thread(target=sink.serve_forever, daemon=True).start()
+    for node in nodes:
+        node.command += ["--sink", f"refusing=http://127.0.0.1:{sink.server_port}/"]
+
+
 def run_commands(nodes: list[Node]) -> None:
     """Runs the commands from stdin until stdin is closed."""
     for line in sys.stdin:
@@ -169,6 +192,8 @@ def main() -> None:
     nodes: list[Node] = []
     try:
         nodes, proofs = secure(program, folder) if "--secure" in sys.argv else (cluster(program, folder), {})
+        if "--sink" in sys.argv:
+            add_sink(nodes)
         for node in nodes:
             node.start()
         for node in nodes:

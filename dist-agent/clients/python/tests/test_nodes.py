@@ -23,8 +23,10 @@ import pytest
 
 from dist_agent import (
     START,
+    AgentWithDeadLetters,
     AsyncClient,
     Client,
+    DeadLetter,
     HoldEnded,
     LimitReached,
     Message,
@@ -33,6 +35,7 @@ from dist_agent import (
     NotHappened,
     PreconditionFailed,
     Refused,
+    SentLetters,
 )
 
 PROGRAM = os.environ.get("DIST_AGENT_PROGRAM", "")
@@ -76,7 +79,7 @@ class Nodes:
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
-    nodes = Nodes()
+    nodes = Nodes("--sink")
     yield nodes
     nodes.stop()
 
@@ -222,6 +225,27 @@ def test_a_listener_begins_now_at_the_start_or_at_a_position(nodes: Nodes) -> No
         for agent, after in [(log, "nonsense"), (cluster.agent("acme", "counter", "c"), None)]:
             with pytest.raises(Refused, match="invalid_request"):
                 agent.listen(after)
+
+
+def test_dead_letters_are_listed_sent_again_and_dropped(nodes: Nodes) -> None:
+    def wait_for_letter() -> DeadLetter:
+        deadline = time.monotonic() + TIMEOUT
+        while not (letters := timer.dead_letters()) and time.monotonic() < deadline:
+            time.sleep(0.05)
+        [letter] = letters
+        return letter
+
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        timer = cluster.agent("acme", "timer", "dead")
+        timer.command({"after": {"ticks": 1, "note": "bill", "sink": "refusing"}})
+        reason = wait_for_letter().reason
+        assert "400" in reason
+        assert list(cluster.agents_with_dead_letters("acme")) == [AgentWithDeadLetters("timer", "dead", 1, reason)]
+        assert list(cluster.agents_with_dead_letters("acme", "counter")) == []
+        assert timer.send_dead_letters() == SentLetters(sent=1, left=0)
+        wait_for_letter()
+        assert [timer.drop_dead_letters(key=key) for key in ("drop-1", "drop-1", None)] == [1, 1, 0]
+        assert (timer.dead_letters(), list(cluster.agents_with_dead_letters("acme"))) == ([], [])
 
 
 def test_integers_are_returned_unchanged_or_are_refused(nodes: Nodes) -> None:

@@ -87,7 +87,7 @@ const skip = program === "" && "DIST_AGENT_PROGRAM is not set";
 void describe("on real nodes", { skip }, () => {
   let nodes: Nodes;
   before(async () => {
-    nodes = await Nodes.start();
+    nodes = await Nodes.start("--sink");
   });
   after(() => nodes.stop());
 
@@ -145,6 +145,25 @@ void describe("on real nodes", { skip }, () => {
     assert.deepEqual(await collect(await log.listen({ after: START }), 2), items.slice(0, 2));
     assert.deepEqual(await collect(await log.listen({ after: items[6]?.position }), 2), items.slice(7, 9));
     await assert.rejects(log.listen({ after: "nonsense" }), { name: "Refused", code: "invalid_request" });
+  });
+
+  test("dead letters are listed, sent again and dropped", { timeout }, async ({ signal }) => {
+    const client = new Client(nodes.known.nodes, { timeout });
+    const timer = client.agent("acme", "timer", "dead");
+    const waitForReason = async (): Promise<string> => {
+      for (;;) {
+        const [letter] = await timer.deadLetters({ signal });
+        if (letter !== undefined) return letter.reason;
+        await sleep(50);
+      }
+    };
+    await timer.command({ after: { ticks: 1, note: "bill", sink: "refusing" } });
+    const found = { module: "timer", key: "dead", letters: 1, lastReason: await waitForReason() };
+    assert.deepEqual(await collect(client.agentsWithDeadLetters("acme", { module: "timer" })), [found]);
+    assert.deepEqual(await timer.sendDeadLetters(), { sent: 1, left: 0 });
+    assert.match(await waitForReason(), /400/);
+    assert.deepEqual([await timer.dropDeadLetters(), await timer.dropDeadLetters()], [1, 0]);
+    assert.deepEqual(await collect(client.agentsWithDeadLetters("acme")), []);
   });
 
   test("integers are returned unchanged or are refused", async () => {
