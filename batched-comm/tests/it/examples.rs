@@ -137,7 +137,7 @@ fn chat_shows_lines_joins_and_leaves_between_three_processes_and_works_when_pipe
     let start = |name: &str, others: &[String]| {
         let mut arguments = vec![name, "127.0.0.1:0"];
         arguments.extend(others.iter().map(String::as_str));
-        Process::start("chat", dir.path(), &arguments)
+        Process::start("peer_chat", dir.path(), &arguments)
     };
     let mut n1 = start("n1", &[]);
     let first = n1.word_after("listens on ");

@@ -1,9 +1,9 @@
 //! A chat between processes. Each process sends the lines from its stdin to all connected processes, and shows when
 //! another process joins or leaves.
 //!
-//!     cargo run -p batched-comm --example chat -- n1 127.0.0.1:7101
-//!     cargo run -p batched-comm --example chat -- n2 127.0.0.1:7102 127.0.0.1:7101
-//!     cargo run -p batched-comm --example chat -- n3 127.0.0.1:7103 127.0.0.1:7101 127.0.0.1:7102
+//!     cargo run -p batched-comm --example peer_chat -- n1 127.0.0.1:7101
+//!     cargo run -p batched-comm --example peer_chat -- n2 127.0.0.1:7102 127.0.0.1:7101
+//!     cargo run -p batched-comm --example peer_chat -- n3 127.0.0.1:7103 127.0.0.1:7101 127.0.0.1:7102
 //!
 //! The program exits at the end of its input, or on Ctrl-C. It creates its certificates in the directory that the
 //! environment variable `TLS_DIR` names, by default in a subdirectory of the system's temporary directory. All
@@ -43,7 +43,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
     let (Some(name), Some(listen)) = (arguments.next(), arguments.next()) else {
-        return Err("usage: chat NAME OWN_ADDRESS [OTHER_ADDRESS ...]".into());
+        return Err("usage: peer_chat NAME OWN_ADDRESS [OTHER_ADDRESS ...]".into());
     };
     let others: Vec<SocketAddr> = arguments.map(|address| address.parse()).collect::<Result<_, _>>()?;
     let dir = std::env::var_os("TLS_DIR").map_or_else(|| std::env::temp_dir().join("batched-comm-chat"), Into::into);
