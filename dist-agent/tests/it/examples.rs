@@ -3,6 +3,8 @@
 #![warn(clippy::unwrap_used)]
 #![allow(dead_code, reason = "nothing calls their `main`")]
 
+#[path = "../../examples/assistant/main.rs"]
+mod assistant;
 #[path = "../../examples/cart.rs"]
 mod cart;
 #[path = "../../examples/embedded.rs"]

@@ -36,7 +36,8 @@ pub fn example(name: &str) -> PathBuf {
     program
 }
 
-fn command_of(program: &Path) -> Command {
+/// Returns a command for another executable, without the variables of the caller that would configure it.
+pub fn command_of(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("DIST_AGENT_")) {
@@ -104,6 +105,13 @@ impl Process {
         let _ = self.0.wait();
     }
 
+    /// Returns the resident memory of the process.
+    #[cfg(unix)]
+    pub fn resident_bytes(&self) -> u64 {
+        let printed = Command::new("ps").args(["-o", "rss=", "-p", &self.0.id().to_string()]).output().unwrap();
+        String::from_utf8_lossy(&printed.stdout).trim().parse::<u64>().unwrap() << 10
+    }
+
     /// Sends a signal by its name.
     pub fn signal(&self, name: &str) {
         let sent = Command::new("kill").args(["-s", name, &self.0.id().to_string()]).status().unwrap();
@@ -131,6 +139,14 @@ pub fn until<T>(timeout: Duration, what: &str, mut ask: impl FnMut() -> Option<T
         }
         assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {what}");
         std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Returns the number in an environment variable. If the variable is missing or empty, returns `default`.
+pub fn number_from(variable: &str, default: usize) -> usize {
+    match std::env::var(variable).unwrap_or_default().trim() {
+        "" => default,
+        given => given.parse().unwrap_or_else(|_| panic!("{variable} is {given:?}: give a whole number, such as 100")),
     }
 }
 
@@ -227,9 +243,19 @@ impl Cluster {
         in_memory: bool,
         more: &[&str],
     ) -> Self {
+        Self::with_flags_for_each(program, environment, in_memory, &vec![more; count])
+    }
+
+    /// Like [`Self::with`], but starts one node for each list of extra arguments in `more`.
+    pub fn with_flags_for_each(
+        program: &Path,
+        environment: &[(&'static str, &'static str)],
+        in_memory: bool,
+        more: &[&[&str]],
+    ) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let addresses: Vec<(SocketAddr, SocketAddr)> = (0..count).map(|_| (free_udp(), free_tcp())).collect();
-        let nodes = (0..count).map(|at| node(directory.path(), at, &addresses, in_memory, more)).collect();
+        let addresses: Vec<(SocketAddr, SocketAddr)> = more.iter().map(|_| (free_udp(), free_tcp())).collect();
+        let nodes = (0..more.len()).map(|at| node(directory.path(), at, &addresses, in_memory, more[at])).collect();
         let mut cluster = Self { nodes, directory };
         for node in &mut cluster.nodes {
             node.program = program.to_owned();

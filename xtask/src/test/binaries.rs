@@ -45,8 +45,18 @@ const ALONE: [(&str, &str); 1] = [("batched-comm", "hostile")];
 
 /// The examples that need their own executables, because tests start them as processes. All other examples are compiled
 /// as modules of test binaries. This saves time: each separate executable takes seconds to build, mostly for linking.
-const STARTED_EXAMPLES: [&str; 9] =
-    ["corrected", "desk", "devices", "echo", "file_transfer", "peer_chat", "queue", "soak", "support_desk"];
+const STARTED_EXAMPLES: [&str; 10] = [
+    "assistant",
+    "corrected",
+    "desk",
+    "devices",
+    "echo",
+    "file_transfer",
+    "peer_chat",
+    "queue",
+    "soak",
+    "support_desk",
+];
 
 /// The argument that makes a test binary also run the tests marked `#[ignore = "long"]`. It is passed with `--full`.
 const WITH_LONG_TESTS: &str = "--include-ignored";

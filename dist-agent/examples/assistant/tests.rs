@@ -1,0 +1,113 @@
+//! Tests the assistant without nodes, on a simulated clock. The test plays the model and the tool.
+
+use std::time::Duration;
+
+use dist_agent::Role;
+use dist_agent::testing::{TestAgent, TestAgents};
+
+use super::*;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn person(name: &str) -> Caller {
+    Caller::Client { name: Some(name.to_owned()), role: Role::Write }
+}
+
+fn sink(name: &str) -> Caller {
+    Caller::Sink(name.to_owned())
+}
+
+fn send(session: &TestAgent<'_, Assistant>, caller: Caller, command: Command) -> Result<(), String> {
+    session.command_from(caller, command).unwrap()
+}
+
+/// Returns a session in which call 1 waits for approval.
+fn with_proposal(agents: &TestAgents) -> TestAgent<'_, Assistant> {
+    let session = agents.agent::<Assistant>("default", "ann");
+    send(&session, person("ann"), Command::Say("a table".into())).unwrap();
+    assert_eq!(agents.take_effects(), [Effect::deliver("model", r#"[{"person":"a table"}]"#)]);
+    send(&session, sink("model"), Command::ModelProposed("book".into())).unwrap();
+    assert_eq!(
+        session.take_told(),
+        [Entry::Person("a table".into()), Entry::Proposed { call: 1, action: "book".into() }]
+    );
+    session
+}
+
+#[test]
+fn an_approval_after_three_days_calls_the_tool_once() {
+    let agents = TestAgents::new().with::<Assistant>();
+    let session = with_proposal(&agents);
+    agents.pass(3 * DAY);
+    assert_eq!(agents.take_effects(), []);
+    assert_eq!(send(&session, person("bob"), Command::Approve { call: 1 }), Ok(()));
+    assert!(send(&session, person("eve"), Command::Approve { call: 1 }).is_err());
+    assert_eq!(agents.take_effects(), [Effect::deliver("tool", r#""book""#)]);
+    agents.pass(30 * DAY);
+    assert_eq!(session.take_told(), [Entry::Approved { call: 1, by: "bob".into() }]);
+}
+
+#[test]
+fn after_a_week_the_proposal_is_withdrawn_and_its_approval_fits_no_later_call() {
+    let agents = TestAgents::new().with::<Assistant>();
+    let session = with_proposal(&agents);
+    agents.pass(7 * DAY - Duration::from_secs(1));
+    assert_eq!(session.take_told(), []);
+    agents.pass(Duration::from_secs(1));
+    assert_eq!(session.take_told(), [Entry::Withdrawn { call: 1 }]);
+    let approve = |call| send(&session, person("bob"), Command::Approve { call });
+    assert!(approve(1).unwrap_err().starts_with("call 1 is not waiting for approval"));
+    assert_eq!(agents.take_effects(), []);
+
+    send(&session, person("ann"), Command::Say("again".into())).unwrap();
+    send(&session, sink("model"), Command::ModelProposed("book more".into())).unwrap();
+    agents.take_effects();
+    assert!(approve(1).is_err() && approve(3).is_err());
+    assert_eq!(approve(2), Ok(()));
+    assert_eq!(agents.take_effects(), [Effect::deliver("tool", r#""book more""#)]);
+}
+
+#[test]
+fn a_denial_calls_no_tool_and_lets_the_talk_continue() {
+    let agents = TestAgents::new().with::<Assistant>();
+    let session = with_proposal(&agents);
+    let say = || send(&session, person("ann"), Command::Say("hello".into()));
+    assert_eq!(say(), Err("approve or deny call 1 first".into()));
+    assert_eq!(send(&session, person("bob"), Command::Deny { call: 1 }), Ok(()));
+    agents.pass(30 * DAY);
+    assert_eq!(session.take_told(), [Entry::Denied { call: 1, by: "bob".into() }]);
+    assert_eq!(agents.take_effects(), []);
+    assert_eq!(say(), Ok(()));
+    assert!(say().unwrap_err().contains("still working"));
+}
+
+#[test]
+fn only_the_sinks_answer_and_only_people_approve() {
+    let agents = TestAgents::new().with::<Assistant>();
+    let session = with_proposal(&agents);
+    for (caller, command) in [
+        (sink("model"), Command::Approve { call: 1 }),
+        (sink("model"), Command::ToolAnswered("done".into())),
+        (sink("tool"), Command::ModelProposed("pay".into())),
+        (person("eve"), Command::ModelAnswered("yes".into())),
+        (person("eve"), Command::ToolAnswered("done".into())),
+    ] {
+        assert!(session.command_from(caller, command).unwrap_err().is_forbidden());
+    }
+    assert_eq!(session.take_told(), []);
+}
+
+#[test]
+fn a_long_talk_keeps_its_newest_entries() {
+    let agents = TestAgents::new().with::<Assistant>();
+    let session = agents.agent::<Assistant>("default", "ann");
+    // The first character is the largest one in JSON, and the second is the largest one in UTF-8.
+    for character in ["\u{1}", "\u{1f600}"].repeat(4) {
+        let (longest, too_long) = (character.repeat(MAX_TEXT_CHARS), character.repeat(MAX_TEXT_CHARS + 1));
+        assert!(send(&session, person("ann"), Command::Say(too_long.clone())).unwrap_err().contains("8001"));
+        send(&session, person("ann"), Command::Say(longest.clone())).unwrap();
+        send(&session, sink("model"), Command::ModelAnswered(too_long)).unwrap();
+        let talk = session.query(()).unwrap();
+        assert!(json(&talk).len() <= MAX_TALK_BYTES && talk.last() == Some(&Entry::Model(longest)));
+    }
+}
