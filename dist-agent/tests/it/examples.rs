@@ -7,6 +7,8 @@
 mod assistant;
 #[path = "../../examples/cart.rs"]
 mod cart;
+#[path = "../../examples/chat/main.rs"]
+mod chat;
 #[path = "../../examples/embedded.rs"]
 mod embedded;
 #[path = "../../examples/locks.rs"]

@@ -11,6 +11,8 @@ mod backup_over_http;
 mod bad_starts;
 mod budgets;
 mod built_nodes;
+#[cfg(unix)]
+mod chat;
 mod clients_in_process;
 mod clients_over_http;
 mod cluster_over_http;

@@ -1,4 +1,4 @@
-/** Starts real nodes on the loopback interface, and a proxy that serves one of them under a path prefix. */
+/** Starts real nodes on the loopback interface, a proxy that serves one under a path prefix, and a load balancer. */
 
 import { spawn, type ChildProcess } from "node:child_process";
 import { once } from "node:events";
@@ -73,6 +73,58 @@ export class Proxy {
 
   get page(): string {
     return `http://127.0.0.1:${(this.#server.address() as AddressInfo).port}/ops/da/`;
+  }
+
+  stop(): void {
+    this.#server.close();
+    this.#server.closeAllConnections();
+  }
+}
+
+/** A load balancer. It forwards all requests to one node. When a request fails, it answers 502 and takes the next node. */
+export class Balancer {
+  /** If set, the next answer to a command is not forwarded. The balancer calls this function instead, and then answers 502. */
+  insteadOfNextReply: (() => Promise<void>) | undefined;
+  /** The index of the node that gets the requests. */
+  current: number;
+  readonly #server: Server;
+
+  private constructor(nodes: readonly string[], first: number) {
+    this.current = first;
+    this.#server = createServer((asked, answer) => {
+      const node = this.current;
+      const fail = (): void => {
+        if (answer.destroyed) return;
+        if (this.current === node) this.current = (node + 1) % nodes.length;
+        if (answer.headersSent) answer.destroy();
+        else answer.writeHead(502).end("Bad Gateway");
+      };
+      const options = { method: asked.method, headers: asked.headers, agent: false };
+      const passed = request(`${nodes[node]}${asked.url}`, options, (given) => {
+        given.on("error", fail);
+        const instead = asked.method === "POST" && given.statusCode === 200 ? this.insteadOfNextReply : undefined;
+        if (instead) {
+          this.insteadOfNextReply = undefined;
+          void instead().then(fail);
+          return;
+        }
+        answer.writeHead(given.statusCode ?? 502, given.headers);
+        given.pipe(answer);
+      });
+      passed.on("error", fail);
+      answer.on("close", () => passed.destroy());
+      asked.pipe(passed);
+    });
+  }
+
+  static async start(nodes: readonly string[], first: number): Promise<Balancer> {
+    const balancer = new Balancer(nodes, first);
+    await new Promise<void>((resolve) => balancer.#server.listen(0, "127.0.0.1", resolve));
+    return balancer;
+  }
+
+  get address(): string {
+    return `http://127.0.0.1:${(this.#server.address() as AddressInfo).port}`;
   }
 
   stop(): void {
