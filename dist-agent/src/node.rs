@@ -162,8 +162,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer and budget. If
-    /// your program has its own module named `budget`, that module is used instead.
+    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer, topic and budget.
+    /// If your program has its own module named `topic` or `budget`, that module is used instead.
     pub fn built_in_modules(mut self) -> Self {
         self.has_built_in_modules = true;
         self.agent::<modules::Counter>()
@@ -174,7 +174,6 @@ impl NodeBuilder {
             .show_state::<modules::Counter>()
             .show_state::<modules::Register>()
             .show_state::<modules::Log>()
-            .listeners::<modules::Log>()
             .show_state::<modules::Lease>()
     }
 
@@ -195,6 +194,9 @@ impl NodeBuilder {
         }
         if !self.modules.has_name(<modules::Budget as crate::agent::Agent>::MODULE) {
             self = self.agent::<modules::Budget>().show_state::<modules::Budget>();
+        }
+        if !self.modules.has_name(<modules::Topic as crate::agent::Agent>::MODULE) {
+            self = self.agent::<modules::Topic>().show_state::<modules::Topic>().listeners::<modules::Topic>();
         }
         // This replaces any `show_state::<Timer>()`, which could not read the states of version 2.
         self.show_state::<modules::SinkTimer>()

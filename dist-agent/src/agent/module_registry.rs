@@ -604,7 +604,7 @@ fn encode_outcome<A: Agent, R>(
     let told = (!outcome.told.is_empty())
         .then(|| outcome.told.into_iter().collect())
         .transpose()
-        .map_err(HandlerError::Failed)?;
+        .map_err(HandlerError::Malformed)?;
     let form = state_format_id::<A>(version);
     Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick: outcome.on_tick, effects, told })
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::feed::{MAX_MESSAGE_BYTES, Told};
-use super::versions::description::UNKNOWN_FORMAT;
 use super::versions::{FIRST_VERSION, Part, Versioned, decode_version, encode_version};
 use super::{Agent, Outcome};
 
@@ -56,17 +55,10 @@ impl<A: Tells, R> Outcome<A, R> {
     /// committed. The agent never waits for a listener.
     ///
     /// The agent keeps its last 1,000 messages, up to 128 KiB, for listeners that reconnect. If a message has more than
-    /// 32 KiB, the command fails, and changes nothing.
+    /// 32 KiB, the command is refused as [`Malformed`](crate::AgentError::Malformed), and changes nothing.
     #[must_use]
     pub fn tell(mut self, message: A::Message) -> Self {
         self.told.push(write(&message));
-        self
-    }
-
-    /// Like [`Outcome::tell`], but a message that is too large is no error. Listeners get `Missed` in its place.
-    #[cfg(feature = "node")]
-    pub(crate) fn tell_if_small(mut self, message: &A::Message) -> Self {
-        self.told.push(Ok(write(message).unwrap_or(Told { form: UNKNOWN_FORMAT, bytes: Vec::new() })));
         self
     }
 
@@ -84,8 +76,7 @@ fn write<T: Versioned>(message: &T) -> Result<Told, String> {
     match told {
         Some(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
         Some(Told { bytes, .. }) => Err(format!(
-            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: tell less, and let \
-             listeners query the rest",
+            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: send less",
             bytes.len()
         )),
         None => Err("a message for listeners cannot be encoded".to_owned()),
@@ -95,8 +86,7 @@ fn write<T: Versioned>(message: &T) -> Result<Told, String> {
 /// Decodes a message. Returns `None` if no version of `T` has the message's format.
 pub(crate) fn read<T: Versioned>(told: &Told) -> Option<T> {
     let formats = format_ids::<T>();
-    let is_known = |form: u32| form == told.form && form != UNKNOWN_FORMAT;
-    let (version, _) = (FIRST_VERSION..).zip(formats.iter()).find(|(_, form)| is_known(**form))?;
+    let (version, _) = (FIRST_VERSION..).zip(formats.iter()).find(|(_, form)| **form == told.form)?;
     decode_version(version, &told.bytes).ok()
 }
 

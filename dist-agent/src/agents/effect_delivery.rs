@@ -64,12 +64,15 @@ pub(super) struct EffectSender {
 /// The deduplication records that targets keep of this node's senders.
 #[derive(Default)]
 struct TargetRecords {
-    /// The records that may still be needed, by sender, epoch and target. The value is the last log time at which the
-    /// target accepts an effect from the sender.
-    needed: BTreeMap<(Arc<str>, OutboxEpoch, Arc<str>), u64>,
+    /// The records that may still be needed. The value is the last log time at which the target accepts an effect from
+    /// the sender.
+    needed: BTreeMap<RecordId, u64>,
     /// The records of epochs that are over, in the order in which the targets may delete them.
     to_forget: VecDeque<Forget>,
 }
+
+/// The sender, the epoch of its outbox, and the target.
+type RecordId = (Arc<str>, OutboxEpoch, Arc<str>);
 
 struct Forget {
     due: Instant,
@@ -198,7 +201,7 @@ impl EffectSender {
 
 impl TargetRecords {
     /// Removes the records of an agent's epochs before `end` from `needed`, and returns them.
-    fn take(&mut self, agent: &Arc<str>, end: OutboxEpoch) -> Vec<((Arc<str>, OutboxEpoch, Arc<str>), u64)> {
+    fn take(&mut self, agent: &Arc<str>, end: OutboxEpoch) -> Vec<(RecordId, u64)> {
         let bound = |epoch| (agent.clone(), epoch, Arc::default());
         let taken = self.needed.range(bound(OutboxEpoch::FIRST)..bound(end));
         let taken: Vec<_> = taken.map(|(key, use_by)| (key.clone(), *use_by)).collect();

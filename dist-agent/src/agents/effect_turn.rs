@@ -124,7 +124,11 @@ pub(super) async fn run_turns(
     };
     let turns: FuturesUnordered<_> = lanes.into_iter().map(turn).collect();
     drop(waiting);
-    let sending = turns.for_each(move |turn| std::future::ready(drop(ended.send(turn))));
+    let sending = turns.for_each(move |turn| {
+        // This cannot fail, because `settling` receives until `ended` is dropped.
+        let _ = ended.send(turn);
+        std::future::ready(())
+    });
     // Settle each turn as soon as it ends, so that it does not wait for a slow lane. Turns that end while a command is
     // in flight share the next command.
     let settling = async {

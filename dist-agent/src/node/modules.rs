@@ -1,12 +1,13 @@
-//! The modules (agent types) that are built into the program `dist-agent`: counter, register, log, lease, timer and
-//! [budget](crate::budget).
+//! The modules (agent types) that are built into the program `dist-agent`: counter, register, log, lease, timer, topic
+//! and [budget](crate::budget).
 //!
 //! Leases and timers measure time in *ticks*, which last one second by default.
 
 mod timer;
+mod topic;
 
 pub(crate) use self::timer::SinkTimer;
-use crate::agent::telling::Tells;
+pub use self::topic::{Published, Topic, TopicCommand, TopicQuery};
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Outcome};
 pub use crate::budget::Budget;
@@ -50,14 +51,6 @@ crate::messages! {
     pub enum LogCommand {
         /// Appends a value. The reply is the number of values.
         Append(Json),
-    }
-    /// The message that a [`Log`] tells its listeners for each new value.
-    #[non_exhaustive]
-    pub struct Appended {
-        /// The index of the value. The first value has index 0.
-        pub index: u64,
-        /// The value.
-        pub value: Json,
     }
     /// Queries of a [`Log`].
     pub enum LogQuery {
@@ -178,19 +171,15 @@ impl Agent for Log {
     fn handle_command(_: &AgentId, state: Option<&Self>, command: LogCommand) -> Outcome<Self, u64> {
         let LogCommand::Append(entry) = command;
         let mut entries = state.map(|state| state.entries.clone()).unwrap_or_default();
-        let appended = Appended { index: entries.len() as u64, value: entry.clone() };
         entries.push(entry);
-        Outcome::set(Self { entries }, appended.index + 1).tell_if_small(&appended)
+        let length = entries.len() as u64;
+        Outcome::set(Self { entries }, length)
     }
 
     fn handle_query(&self, _: &AgentId, LogQuery::From(first): LogQuery) -> Vec<Json> {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         self.entries.get(first..).map(<[Json]>::to_vec).unwrap_or_default()
     }
-}
-
-impl Tells for Log {
-    type Message = Appended;
 }
 
 impl Agent for Lease {

@@ -324,26 +324,26 @@ fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
     let nodes: Vec<String> = (0..3).map(|node| cluster.client(node).address.to_string()).collect();
     let listen = |flags: &[&str]| {
         let mut command = program();
-        command.args(["ctl", "--http", &nodes.join(","), "listen", "q", "log", "l"]).args(flags);
+        command.args(["ctl", "--http", &nodes.join(","), "listen", "q", "topic", "l"]).args(flags);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         (BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap), Process::adopt(child))
     };
     for entry in ["1", "1"] {
-        cluster.client(2).command("log/l", &format!(r#"{{"append": {entry}}}"#)).expect(200);
+        cluster.client(2).command("topic/l", &format!(r#"{{"publish": {entry}}}"#)).expect(200);
     }
     let entry = |index: u64, value: u64| json!({"index": index, "value": value}).to_string();
     let (mut lines, mut process) = listen(&["--after", "0"]);
     assert_eq!([lines.next().unwrap(), lines.next().unwrap()], [entry(0, 1), entry(1, 1)]);
     cluster.nodes[0].kill();
-    let append = || {
+    let publish = || {
         cluster.client(2).send(
             "POST",
-            "/v1/agents/q/log/l/command",
+            "/v1/agents/q/topic/l/command",
             &[("Idempotency-Key", "k")],
-            Some(br#"{"append": 2}"#),
+            Some(br#"{"publish": 2}"#),
         )
     };
-    until(START, "the cluster has a leader", || (append().status == 200).then_some(()));
+    until(START, "the cluster has a leader", || (publish().status == 200).then_some(()));
     assert_eq!(lines.next().unwrap(), entry(2, 2));
     drop(lines);
     assert!(process.wait(START).success());

@@ -172,27 +172,29 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
     let config = ureq::Agent::config_builder().timeout_recv_body(Some(TIMEOUT)).proxy(None).build();
     let agent = ureq::Agent::from(config);
     let listen = |query: &str, last: &str| {
-        let url = format!("http://{}/v1/agents/default/log/l/listen{query}", client.address);
+        let url = format!("http://{}/v1/agents/default/topic/l/listen{query}", client.address);
         let response = agent.get(url).header("Last-Event-ID", last).call().unwrap();
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         let mut lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
         move || lines.by_ref().take_while(|line| !line.is_empty()).collect::<Vec<_>>()
     };
-    let append =
-        |value: &str| client.post("/v1/agents/default/log/l/command", format!(r#"{{"append": {value}}}"#)).expect(200);
+    let publish = |value: &str| client.post("/v1/agents/default/topic/l/command", format!(r#"{{"publish": {value}}}"#));
 
     let mut first = listen("", "");
     assert_eq!(first(), ["retry: 500", "event: ready", "id: 0", "data: {}"]);
-    append(r#""a\nb""#);
-    append(&format!("\"{}\"", "x".repeat(40_000)));
-    append("7");
-    let (one, too_large, three) = (first(), first(), first());
-    assert_eq!((&*one[1], &*too_large[0]), (r#"data: {"index":0,"value":"a\nb"}"#, "event: missed"));
-    let (mut resumed, mut from_start) = (listen("?after=0", &too_large[1]["id: ".len()..]), listen("?after=0", ""));
-    assert_eq!((resumed().remove(2), resumed()), (too_large[1].clone(), three));
-    assert_eq!((from_start().remove(2), from_start()), ("id: 0".to_owned(), one));
+    publish(r#""a\nb""#).expect(200);
+    publish(&format!("\"{}\"", "x".repeat(40_000))).expect_error(400, "invalid_request");
+    publish("7").expect(200);
+    let (one, two) = (first(), first());
+    assert_eq!(one[1], r#"data: {"index":0,"value":"a\nb"}"#);
+    let (mut resumed, mut unknown) = (listen("?after=0", &one[0]["id: ".len()..]), listen("?after=abc-1", ""));
+    assert_eq!((resumed().remove(2), resumed()), (one[0].clone(), two));
+    assert_eq!(
+        (unknown().remove(2), unknown().remove(0), unknown()),
+        ("id: abc-1".into(), "event: missed".into(), one)
+    );
 
-    let path = "/v1/agents/default/log/l/listen";
+    let path = "/v1/agents/default/topic/l/listen";
     client.get(path).expect_error(429, "overloaded");
     client.get(&format!("{path}?after=yesterday")).expect_error(400, "invalid_request");
     client.get("/v1/agents/default/counter/c/listen").expect_error(400, "invalid_request");
@@ -201,7 +203,7 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
         metrics.lines().filter(|line| line.starts_with("dist_agent_listen")).collect::<Vec<_>>().join(", ")
     };
     assert_eq!(gauges(), "dist_agent_listeners 3, dist_agent_listened_agents 1");
-    drop((resumed, from_start));
+    drop((resumed, unknown));
     until(TIMEOUT, "closed listeners free their slots", || {
         gauges().starts_with("dist_agent_listeners 1,").then_some(())
     });

@@ -170,13 +170,13 @@ def test_tasks_count_exactly_while_their_node_is_killed(nodes: Nodes, second_fir
 def test_listeners_get_each_message_once_while_their_node_is_killed(nodes: Nodes, second_first: list[str]) -> None:
     async def main() -> None:
         interruption = Interruption(nodes, MESSAGES)
-        left = iter(range(MESSAGES))
+        left, entries = iter(range(MESSAGES)), [0] * MESSAGES
         async with AsyncClient(second_first, timeout=TIMEOUT) as cluster, asyncio.timeout(TIMEOUT):
-            log = cluster.agent("acme", "log", "killed")
+            topic = cluster.agent("acme", "topic", "killed")
 
-            async def append() -> None:
+            async def publish() -> None:
                 for number in left:
-                    await log.command({"append": 2**63 + number})
+                    entries[await topic.command({"publish": 2**63 + number}) - 1] = 2**63 + number
                     interruption.count()
 
             async def read() -> list[Message | Missed]:
@@ -184,16 +184,15 @@ def test_listeners_get_each_message_once_while_their_node_is_killed(nodes: Nodes
 
             with (
                 Client(second_first, timeout=TIMEOUT) as other,
-                other.agent("acme", "log", "killed").listen() as blocking,
+                other.agent("acme", "topic", "killed").listen() as blocking,
             ):
-                async with await log.listen() as listener:
+                async with await topic.listen() as listener:
                     in_thread = asyncio.to_thread(lambda: list(itertools.islice(blocking, MESSAGES)))
-                    appending = asyncio.gather(*(append() for _ in range(8)))
+                    publishing = asyncio.gather(*(publish() for _ in range(8)))
                     try:
-                        items, same, _ = await asyncio.gather(read(), in_thread, appending)
+                        items, same, _ = await asyncio.gather(read(), in_thread, publishing)
                     finally:
                         await asyncio.to_thread(interruption.wait)
-            entries = await log.query({"from": 0})
             assert sorted(entries) == [2**63 + number for number in range(MESSAGES)]
             expected = [{"index": index, "value": value} for index, value in enumerate(entries)]
             assert [item.value if isinstance(item, Message) else item for item in items] == expected
@@ -204,25 +203,25 @@ def test_listeners_get_each_message_once_while_their_node_is_killed(nodes: Nodes
 
 def test_a_listener_begins_now_at_the_start_or_at_a_position(nodes: Nodes) -> None:
     def first(after: str | None, count: int) -> list[Any]:
-        with Client(nodes.addresses, timeout=TIMEOUT) as other, other.agent("acme", "log", "l").listen(after) as items:
+        with Client(nodes.addresses, timeout=TIMEOUT) as other, other.agent("acme", "topic", "l").listen(after) as items:
             return [
                 item.value["index"] if isinstance(item, Message) else None for item in itertools.islice(items, count)
             ]
 
     with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
-        log = cluster.agent("acme", "log", "l")
-        log.command({"append": "before"})
-        with log.listen() as listener:
+        topic = cluster.agent("acme", "topic", "l")
+        topic.command({"publish": "before"})
+        with topic.listen() as listener:
             began = listener.position
-            log.command({"append": "one"})
-            log.command({"append": "two"})
+            topic.command({"publish": "one"})
+            topic.command({"publish": "two"})
             position = next(listener).position
         assert (first(START, 3), first(began, 2), first(position, 1)) == ([0, 1, 2], [1, 2], [2])
         # An agent keeps 128 KiB of messages, so only the last four of these remain.
         for _ in range(5):
-            log.command({"append": "x" * 30_000})
+            topic.command({"publish": "x" * 30_000})
         assert first(position, 2) == first(START, 2) == [None, 4]
-        for agent, after in [(log, "nonsense"), (cluster.agent("acme", "counter", "c"), None)]:
+        for agent, after in [(topic, "nonsense"), (cluster.agent("acme", "counter", "c"), None)]:
             with pytest.raises(Refused, match="invalid_request"):
                 agent.listen(after)
 

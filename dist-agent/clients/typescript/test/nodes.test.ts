@@ -124,27 +124,31 @@ void describe("on real nodes", { skip }, () => {
     const [first = "", ...others] = nodes.known.nodes;
     const client = new Client([...others, first], { timeout });
     order.mock.restore();
-    const log = client.agent<{ append: bigint }, number, { from: number }, bigint[]>("acme", "log", "typescript");
+    const topic = client.agent<{ publish: bigint }, number>("acme", "topic", "typescript");
     const messages = 300;
-    const listener = await log.listen();
+    const listener = await topic.listen();
     context.after(() => listener.close());
     const reading = collect(listener, messages);
+    const entries: bigint[] = [];
     let [next, sent] = [0, Promise.resolve()];
     await parallel(8, async () => {
       while (next < messages) {
         next += 1;
-        if ((await log.command({ append: 2n ** 63n + BigInt(next) })) === messages / 3) sent = nodes.send("kill 2");
+        const value = 2n ** 63n + BigInt(next);
+        const count = await topic.command({ publish: value });
+        entries[count - 1] = value;
+        if (count === messages / 3) sent = nodes.send("kill 2");
       }
     });
     await sent;
     await nodes.send("start 2");
-    const [items, entries] = [await reading, await log.query({ from: 0 })];
+    const items = await reading;
     assert.equal(new Set(entries).size, messages);
     assert.deepEqual(items.map((item) => item.missed || item.value), entries.map((value, index) => ({ index, value })));
 
-    assert.deepEqual(await collect(await log.listen({ after: START }), 2), items.slice(0, 2));
-    assert.deepEqual(await collect(await log.listen({ after: items[6]?.position }), 2), items.slice(7, 9));
-    await assert.rejects(log.listen({ after: "nonsense" }), { name: "Refused", code: "invalid_request" });
+    assert.deepEqual(await collect(await topic.listen({ after: START }), 2), items.slice(0, 2));
+    assert.deepEqual(await collect(await topic.listen({ after: items[6]?.position }), 2), items.slice(7, 9));
+    await assert.rejects(topic.listen({ after: "nonsense" }), { name: "Refused", code: "invalid_request" });
   });
 
   test("dead letters are listed, sent again and dropped", { timeout }, async ({ signal }) => {
