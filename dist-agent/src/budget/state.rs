@@ -1,9 +1,9 @@
 //! The state of a budget, and its rules. All times are in *log time*, which is the cluster's own clock.
 //!
-//! A budget needs a timer only to send notices (`notices.rs`). Each command and query first ends the *holds* (reservations of units) that have timed out.
-//! It handles them in the order of their deadlines, as if each had ended exactly at its deadline. So the result does
-//! not depend on when commands arrive. A refused command does not need to store that these holds have ended, because
-//! the next command ends them in the same way.
+//! A budget uses its timer only to send notices (`notices.rs`). Each command and query first ends the *holds*
+//! (reservations of units) that have timed out. It handles them in the order of their deadlines, as if each had ended
+//! exactly at its deadline. So the result does not depend on when commands arrive. A refused command does not need to
+//! store that these holds have ended, because the next command ends them in the same way.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

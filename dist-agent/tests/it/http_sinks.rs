@@ -1,5 +1,5 @@
-//! Tests HTTP sinks with a real node: requests, statuses, answers, HTTPS, dead letters and flags. The clients' tests run
-//! Flask and Express, and kill sinks and nodes.
+//! Tests HTTP sinks with a real node: requests, statuses, answers, HTTPS, dead letters and flags. The clients' tests
+//! run Flask and Express, and kill sinks and nodes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read, Write};
@@ -295,9 +295,10 @@ fn wrong_flags_are_explained_without_secrets() {
 fn dev_passes_sinks_to_its_nodes() {
     let sink = Sink::start(None);
     let mut script = tempfile::NamedTempFile::new().unwrap();
+    let agent = json!({"module": "timer", "key": "t", "letters": 1, "last_reason": "the sink answered 410 Gone"});
     let lines = [
         r#"command default timer t {"after":{"ticks":1,"note":[[410]],"sink":"b"}}"#,
-        r#"until dead-letters default --output json '{"agents":[{"module":"timer","key":"t","letters":1,"last_reason":"the sink answered 410 Gone"}]}'"#,
+        &format!("until dead-letters default --output json '{}'", json!({"agents": [agent]})),
     ];
     writeln!(script, "{}", lines.join("\n")).unwrap();
     let mut dev = program();

@@ -128,6 +128,8 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "agent/feed.rs",
             "budget/state.rs",
             "budget/holds.rs",
+            "budget/notices.rs",
+            "node/modules/timer.rs",
             "quotas/state.rs",
             "quotas/state/usage_by_hash.rs",
             "quotas/state/hash_set.rs",

@@ -16,11 +16,11 @@ use crate::id::{AgentId, check_name};
 use crate::node::json::Json;
 
 /// The maximum size of a note for a sink, as JSON. It is below the 100 kB that common web frameworks accept by default.
-pub(super) const MAX_NOTE_BYTES: usize = 64 << 10;
+const MAX_NOTE_BYTES: usize = 64 << 10;
 
 /// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The limit
 /// is half of an agent's room for effects, so that the next notes fit while these are being delivered.
-pub(super) const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
+const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
 
 /// Like [`MAX_NOTES_PER_TICK`], but for the size of the notes.
 const MAX_BYTES_PER_TICK: usize = MAX_EFFECT_BYTES / 2;
@@ -55,6 +55,9 @@ crate::messages! {
         #[since(2)]
         sink: Option<String>,
     }
+
+    /// The fired notes. `versions!` needs a type of `messages!`. It is encoded like the list that it wraps.
+    pub(crate) struct Fired(Vec<Json>);
 }
 
 /// Reads the arguments of `after`, and refuses a note that could never be sent. Commands of version 2 are only ever
@@ -185,11 +188,6 @@ impl From<SinkTimer> for Timer {
     fn from(SinkTimer { pending, fired }: SinkTimer) -> Self {
         Self { pending: pending.into_iter().map(|Scheduled { due, note, .. }| Pending { due, note }).collect(), fired }
     }
-}
-
-crate::messages! {
-    /// The fired notes. `versions!` needs a type of `messages!`. It is encoded like the list that it wraps.
-    pub(crate) struct Fired(Vec<Json>);
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ connection fails, and a retried command still runs only once.
 from ._async import AsyncAgent, AsyncClient, AsyncKeyspace
 from ._async_budget import AsyncBudget, AsyncHold
 from ._budget import Budget, Hold
-from ._budget_requests import Limit, OpenHold, Usage
+from ._budget_requests import Limit, Notify, OpenHold, Usage
 from ._errors import (
     DistAgentError,
     ExpiryIgnored,
@@ -49,6 +49,7 @@ __all__ = [
     "Missed",
     "NotFound",
     "NotHappened",
+    "Notify",
     "OpenHold",
     "PreconditionFailed",
     "Refused",

@@ -78,3 +78,20 @@ fn both_versions_encode_a_timer_without_sinks_in_the_same_way() {
     assert_eq!(encode_version(1, &after(json!({"ticks": 3, "note": note()})).unwrap()), Some(old));
     assert_eq!(encode_version(1, &after(json!({"ticks": 3, "note": 1, "sink": "s"})).unwrap()), None);
 }
+
+#[tokio::test]
+async fn a_program_can_call_version_2_with_the_types_of_version_1() {
+    let config = crate::AgentsConfig::default().with_tick_interval(Duration::from_millis(10)).unwrap();
+    let agents = crate::Agents::builder("n1").agent::<SinkTimer>().config(config).start().await.unwrap();
+    let with_sink = after(json!({"ticks": 1_000_000, "note": 1, "sink": "s"})).unwrap();
+    agents.agent::<SinkTimer>("default", "t").unwrap().command(with_sink).await.unwrap();
+    let timer = agents.agent::<Timer>("default", "t").unwrap();
+    timer.command(TimerCommand::After(After { ticks: 1, note: Json::Unsigned(2) })).await.unwrap();
+    let has_fired = async {
+        while timer.query(TimerQuery::Fired).await.unwrap() != [Json::Unsigned(2)] {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), has_fired).await.unwrap();
+    agents.shutdown().await;
+}
