@@ -103,6 +103,8 @@ async fn listeners_that_join_a_quiet_agent_do_not_delay_its_next_message() {
     // If each of these listeners left a watch at the leader, the leader would check for news only every 200 ms.
     for _ in 0..640 {
         square.listen(None).await.unwrap();
+        // Let virtual time pass, so that a new watch would reach the leader.
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     cry(&nodes[0], 1).await;
     let told = tokio::time::Instant::now();
