@@ -189,13 +189,12 @@ fn the_stand_ins_book_a_table_in_the_console() {
     let script = directory.path().join("script");
     let first = r#"{"person":"book a table"},{"proposed":{"call":1,"action":"book a table"}}"#;
     let rest = r#"{"approved":{"call":1,"by":"anonymous"}},{"tool":"done: book a table"}"#;
+    let last = r#"{"model":"The tool reports: done: book a table"}"#;
     let lines = [
         r#"command default assistant ann {"say": "book a table"}"#.to_owned(),
         format!("until query default assistant ann null [{first}]"),
         r#"command default assistant ann {"approve": {"call": 1}}"#.to_owned(),
-        format!(
-            r#"until query default assistant ann null [{first},{rest},{{"model":"The tool reports: done: book a table"}}]"#
-        ),
+        format!("until query default assistant ann null [{first},{rest},{last}]"),
     ];
     std::fs::write(&script, lines.join("\n")).unwrap();
     let mut dev = command_of(&example("assistant"));
