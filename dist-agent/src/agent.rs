@@ -183,6 +183,14 @@ pub trait Agent: Wire {
         false
     }
 
+    /// The sinks that a command asks the agent to deliver to. An HTTP client may name only the sinks that the operator
+    /// has given to the node. Only built-in modules implement this method.
+    #[doc(hidden)]
+    fn named_sinks(command: &Self::Command) -> Vec<&str> {
+        let _ = command;
+        Vec::new()
+    }
+
     /// Decodes a command that was encoded for a different [`Agent::VERSION`]. Commands of earlier versions stay in the
     /// log, and an upgraded program may replay them. A replayed command must have the same outcome as it had in the
     /// older program.

@@ -29,7 +29,7 @@ use crate::agent::{Agent, Moment, StateChange};
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::error::{AgentError, NOT_ALLOWED};
-use crate::id::{AgentId, IdError, check_name};
+use crate::id::{AgentId, IdError, MAX_NAME_BYTES, check_name};
 
 /// The modules that a node knows. All nodes of a cluster need the same modules.
 #[derive(Clone, Default)]
@@ -39,6 +39,9 @@ pub struct Registry {
     oldest_states: BTreeMap<&'static str, u32>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
+    /// The sinks that a client may name in a command to a built-in module. The other sinks trust their payloads to
+    /// come from the program's own handlers.
+    pub(crate) public_sinks: BTreeSet<String>,
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
     pub(crate) new_effects: Arc<NewEffects>,
@@ -365,7 +368,13 @@ pub(crate) trait Module: Send + Sync {
     /// Returns an error unless the module allows this command from this caller. The process that sends the command
     /// makes this check, because it always knows the caller. Replicas do not repeat it: an older log entry has no caller,
     /// and must have the same result in every program.
-    fn check_caller(&self, id: &AgentId, command: (u32, &[u8]), caller: &Caller) -> Result<(), AgentError>;
+    fn check_caller(
+        &self,
+        id: &AgentId,
+        command: (u32, &[u8]),
+        caller: &Caller,
+        public_sinks: &BTreeSet<String>,
+    ) -> Result<(), AgentError>;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
@@ -456,14 +465,18 @@ impl<A: Agent> Module for TypedModule<A> {
         read_command::<A>(A::VERSION, command).is_ok_and(|command| A::runs_when_full(&command))
     }
 
-    fn check_caller(&self, id: &AgentId, (version, command): (u32, &[u8]), caller: &Caller) -> Result<(), AgentError> {
+    fn check_caller(
+        &self,
+        id: &AgentId,
+        (version, command): (u32, &[u8]),
+        caller: &Caller,
+        public_sinks: &BTreeSet<String>,
+    ) -> Result<(), AgentError> {
         // A command that cannot be read passes. It is refused later, with a more helpful error.
-        let allows = || read_command::<A>(version, command).ok().is_none_or(|command| A::allows(caller, &command));
-        match catch_panic(id, allows) {
-            Ok(true) => Ok(()),
-            Ok(false) => {
-                Err(AgentError::Malformed { module: A::MODULE.to_owned(), reason: format!("{caller} {NOT_ALLOWED}") })
-            }
+        let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
+        match catch_panic(id, refusal) {
+            Ok(None) => Ok(()),
+            Ok(Some(reason)) => Err(AgentError::Malformed { module: A::MODULE.to_owned(), reason }),
             Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }),
         }
     }
@@ -550,6 +563,19 @@ impl<A: Agent> Module for TypedModule<A> {
     fn types(&self) -> Vec<ModuleType> {
         conversions::types::<A>()
     }
+}
+
+/// Returns the reason why `caller` may not send this command, if there is one.
+fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<String> {
+    if !A::allows(caller, command) {
+        return Some(format!("{caller} {NOT_ALLOWED}"));
+    }
+    if matches!(caller, Caller::Program | Caller::Agent(_)) {
+        return None;
+    }
+    let sink = A::named_sinks(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
+    let shown: String = sink.chars().take(MAX_NAME_BYTES).collect();
+    Some(format!("this node has no HTTP sink {shown:?}: correct the name, or start the nodes with --sink NAME=URL"))
 }
 
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`

@@ -159,7 +159,12 @@ impl<'a> CommandExecution<'a> {
     }
 
     async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
-        self.module.check_caller(self.id, (self.version, &self.command), &self.caller)?;
+        self.module.check_caller(
+            self.id,
+            (self.version, &self.command),
+            &self.caller,
+            &self.agents.registry.public_sinks,
+        )?;
         let published = self.agents.nodes.published();
         if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
             // Box this rarely needed future. Otherwise it would enlarge the future of every command.

@@ -200,7 +200,10 @@ impl<'a> Sender<'a> {
                     turn.done.push(serial);
                     continue;
                 }
-                Ok(Some(answer)) => self.answer(&mut turn, serial, answer).await,
+                Ok(Some(answer)) => match self.settle_before(&mut turn, serial).await {
+                    Ok(()) => self.answer(&turn.report.lane, serial, answer).await,
+                    Err(error) => Err(error),
+                },
                 Err(error) => Err(error),
             };
             let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
@@ -219,8 +222,9 @@ impl<'a> Sender<'a> {
                 }
                 Err(NotDelivered::Later(reason)) => {
                     tracing::debug!(agent, target, reason, "effect not carried out; will retry");
-                    if is_claimed && serial == first.serial {
-                        self.release(first).await;
+                    // Settling the earlier effects removes the claim. If there are none, this effect has the claim.
+                    if is_claimed && !turn.has(first.serial) {
+                        self.release(self.effect_id(serial)).await;
                     }
                     turn.report.end = TurnEnd::Failed(reason.chars().take(MAX_REASON_CHARS).collect());
                 }
@@ -310,7 +314,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Sends a sink's answer to the agent. Retries for a while, because otherwise the sink would be called again.
-    async fn answer(&self, turn: &mut Unsettled, serial: u64, answer: EncodedCommand) -> Result<(), NotDelivered> {
+    async fn answer(&self, lane: &LaneId, serial: u64, answer: EncodedCommand) -> Result<(), NotDelivered> {
         let (inner, EncodedCommand { module, version, bytes }) = (&self.agents.inner, answer);
         if module != self.id.module() {
             return Err(NotDelivered::Never(format!(
@@ -320,28 +324,43 @@ impl<'a> Sender<'a> {
         }
         let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
         inner.nodes.require_forms(OUTGOING_FORMS, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
-        // The answer removes its effect, so settle the earlier effects first. Otherwise, after a crash, the sink would get
-        // the earlier effects again, but not this one.
-        self.settle(std::slice::from_mut(turn)).await;
-        if let TurnEnd::Failed(reason) = &turn.report.end {
-            return Err(NotDelivered::Later(reason.clone()));
-        }
         let (deadline, mut backoff) = (Instant::now() + SETTLE_TIMEOUT, ANSWER_BACKOFF);
-        loop {
+        let error = loop {
             let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
-            let sent = sending.into_answer(&turn.report.lane.target, version, self.effect_id(serial)).run().await;
-            match sent.map_err(not_delivered) {
-                Ok(_) => return Ok(()),
-                Err(NotDelivered::Later(_)) if Instant::now() < deadline => tokio::time::sleep(backoff.step()).await,
-                // An outbox may be full of effects that wait behind this one. Retrying would then never help.
-                Err(NotDelivered::Later(reason)) if !reason.contains(TOO_MANY_EFFECTS) => {
-                    return Err(NotDelivered::Later(format!("its answer: {reason}")));
-                }
-                Err(NotDelivered::Later(reason) | NotDelivered::Never(reason)) => {
-                    return Err(NotDelivered::Never(format!("the sink was called, but its answer failed: {reason}")));
-                }
+            let Err(error) = sending.into_answer(&lane.target, version, self.effect_id(serial)).run().await else {
+                return Ok(());
+            };
+            if is_permanent(&error) || Instant::now() >= deadline {
+                break error;
             }
+            tokio::time::sleep(backoff.step()).await;
+        };
+        // If the outbox is full of effects that wait behind this one, the answer will never fit.
+        let is_full = matches!(&error, AgentError::Overloaded { reason, .. } if reason.ends_with(TOO_MANY_EFFECTS));
+        Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
+            true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),
+            false => NotDelivered::Later(format!("its answer: {error}")),
+        })
+    }
+
+    /// Whether all waiting effects of the agent belong to this lane.
+    async fn is_only_lane(&self, lane: &LaneId) -> bool {
+        let read = self.agents.inner.keyspace.query(&lane.agent, AgentQuery::Effects).await;
+        let Ok(AgentAnswer::Effects { outbox: Some(outbox), .. }) = read else { return false };
+        outbox.waiting.iter().all(|effect| effect.kind.has_target(&lane.target))
+    }
+
+    /// Settles the effects that a turn has finished before the effect `serial`. Call this before you send the answer to
+    /// that effect, because the answer removes it. Otherwise, after a crash, the sink would get the earlier effects
+    /// again, but not this one.
+    async fn settle_before(&self, turn: &mut Unsettled, serial: u64) -> Result<(), NotDelivered> {
+        if turn.done.is_empty() && turn.dead.is_empty() {
+            return Ok(());
         }
+        // Settling removes the turn's claim, so claim this effect first. Without the claim, the call may be repeated.
+        let _ = self.claim(&turn.report.lane, self.effect_id(serial)).await;
+        self.settle(std::slice::from_mut(turn)).await;
+        if let TurnEnd::Failed(reason) = &turn.report.end { Err(NotDelivered::Later(reason.clone())) } else { Ok(()) }
     }
 
     /// Removes the finished effects of these turns from the outbox, and updates the turns' reports.
@@ -384,16 +403,14 @@ fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
     })
 }
 
-/// Decides whether a command that failed is tried again.
+/// Whether a command that has failed with this error would always fail again.
+fn is_permanent(error: &AgentError) -> bool {
+    use AgentError::{AgentFailed, Id, Malformed, QuotaNotFound, TooLarge};
+    matches!(error, Id(_) | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. })
+}
+
 fn not_delivered(error: AgentError) -> NotDelivered {
-    match error {
-        AgentError::Id(_)
-        | AgentError::Malformed { .. }
-        | AgentError::QuotaNotFound { .. }
-        | AgentError::AgentFailed { .. }
-        | AgentError::TooLarge { .. } => NotDelivered::Never(error.to_string()),
-        _ => NotDelivered::Later(error.to_string()),
-    }
+    if is_permanent(&error) { NotDelivered::Never(error.to_string()) } else { NotDelivered::Later(error.to_string()) }
 }
 
 /// Returns the client name that targets use to deduplicate the effects from one outbox.

@@ -5,15 +5,14 @@ use std::time::Duration;
 use super::{malformed, not_found, other_version, read_answer, unexpected_answer};
 use crate::agent::message::{AgentAnswer, AgentReply, Refusal};
 use crate::agent::module_registry::Module;
-use crate::agent::outbox::MAX_EFFECTS;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
 /// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
 const EFFECTS_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A part of the `reason` in [`AgentError::Overloaded`] if a command's effects do not fit into its agent's outbox.
-pub(super) const TOO_MANY_EFFECTS: &str = "has too many effects waiting";
+/// The suffix of the `reason` in [`AgentError::Overloaded`] if a command's effects do not fit into its agent's outbox.
+pub(super) const TOO_MANY_EFFECTS: &str = "has too many effects waiting: at most 256 are allowed, and 1 MiB in total";
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
@@ -26,7 +25,7 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
         AgentReply::Failed(reason) => Err(AgentError::AgentFailed { reason }),
         AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
         AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
-            reason: format!("the agent {id} {TOO_MANY_EFFECTS}: at most {MAX_EFFECTS} are allowed"),
+            reason: format!("the agent {id} {TOO_MANY_EFFECTS}"),
             retry_after: EFFECTS_RETRY_AFTER,
         }),
         AgentReply::Refused(Refusal::TooLate) => {

@@ -117,6 +117,16 @@ impl Agent for Budget {
         matches!(command, Settle(_) | Extend { .. } | Release { .. } | Drop(_))
     }
 
+    fn named_sinks(command: &BudgetCommand) -> Vec<&str> {
+        let limits = match command {
+            BudgetCommand::Set(limits) => limits,
+            BudgetCommand::Take(take) => &take.limits,
+            BudgetCommand::Reserve(reserve) => &reserve.limits,
+            _ => return Vec::new(),
+        };
+        limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
+    }
+
     fn invalid_command(reply: &BudgetReply) -> Option<&str> {
         if let BudgetReply::Invalid(reason) = reply { Some(reason) } else { None }
     }

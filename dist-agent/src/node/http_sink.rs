@@ -47,7 +47,10 @@ pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &
         let connections = Connections::new(url.clone(), tls.clone());
         let sink = Arc::new(HttpSink { url: url.clone(), connections, codecs: codecs.clone() });
         let call = move |_, delivery| sink.clone().call(delivery);
-        modules.add(|registry| registry.sink_fn(name, DEFAULT_PATIENCE, call));
+        modules.add(|registry| {
+            registry.public_sinks.insert(name.to_owned());
+            registry.sink_fn(name, DEFAULT_PATIENCE, call)
+        });
     }
     Ok(())
 }

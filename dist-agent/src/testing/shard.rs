@@ -121,7 +121,7 @@ impl TestShard {
         (version, command): (u32, Vec<u8>),
         (caller, origin): (Caller, Option<Origin>),
     ) -> Result<Vec<u8>, AgentError> {
-        module.check_caller(id, (version, &command), &caller)?;
+        module.check_caller(id, (version, &command), &caller, &BTreeSet::new())?;
         let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
         let command =
             UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };

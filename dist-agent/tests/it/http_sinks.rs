@@ -131,7 +131,8 @@ fn ctl(cluster: &Cluster, line: &str) -> (i32, String) {
 fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
     let sink = Sink::start(None);
     let url = format!("s=http://ann:s3cr%2Ft@localhost:{}/hook/hush-hush?token=t0ps3cret", sink.address.port());
-    let cluster = start_node(&["--sink", &url, "--sink-patience", "s=1s"]);
+    let impatient = format!("impatient=http://{}", sink.address);
+    let cluster = start_node(&["--sink", &url, "--sink", &impatient, "--sink-patience", "impatient=1s"]);
 
     send(&cluster, "a%2Fb%20%C3%BC", "s", &json!({"order": 7}));
     let Call { head, note, .. } = sink.calls("a%2Fb%20%C3%BC", 1).remove(0);
@@ -149,7 +150,7 @@ fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
     let statuses = [301, 307, 401, 404, 409, 429, 500, 503].map(|status| json!([status]));
     let retried: Vec<Value> = statuses.into_iter().chain([json!("close"), json!("hang")]).collect();
     for (number, first) in retried.iter().enumerate() {
-        send(&cluster, &format!("retried{number}"), "s", &json!([first]));
+        send(&cluster, &format!("retried{number}"), if first == "hang" { "impatient" } else { "s" }, &json!([first]));
     }
     let echo = format!("Cannot POST /hook/hush-hush?token=t0ps3cret as s3cr/t\n\u{1b}[0m{}", "x".repeat(300));
     for status in [400, 410, 413, 422] {
@@ -216,9 +217,12 @@ fn a_timer_that_has_ended_still_recognizes_a_retry() {
 }
 
 #[test]
-fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_missing() {
+fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_down() {
     let sink = Sink::start(None);
-    let cluster = start_node(&["--sink", &format!("mail=http://{}", sink.address)]);
+    // This sink never answers, because nothing accepts its connections.
+    let down = TcpListener::bind("127.0.0.1:0").unwrap();
+    let urls = [format!("mail=http://{}", sink.address), format!("down=http://{}", down.local_addr().unwrap())];
+    let cluster = start_node(&["--sink", &urls[0], "--sink", &urls[1]]);
     let client = cluster.client(0);
     let limit = |sink| json!({"units": 10, "notify": {"sink": sink, "at_percent": [80]}});
     let take = |key: &str, units: Value, limits: Value| {
@@ -231,9 +235,15 @@ fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_missing(
     assert_eq!(sink.calls("acme", 1)[0].note, notice);
 
     let for_all = |value: Value| Value::from_iter((0..300).map(|number| (number.to_string(), value.clone())));
-    take("full", for_all(json!(8)), for_all(limit("missing")));
+    take("full", for_all(json!(8)), for_all(limit("down")));
     cluster.nodes[0].wait_until_logged("too many effects waiting");
-    take("full", json!({"new": 8, "0": 1}), json!({"new": limit("missing")}));
+    take("full", json!({"new": 8, "0": 1}), json!({"new": limit("down")}));
+
+    let timer = ("timer/t", json!({"after": {"ticks": 1, "note": 1, "sink": "maill"}}));
+    for (agent, command) in [timer, ("budget/b", json!({"set": {"credits": limit("maill")}}))] {
+        let refused = client.command(agent, &command.to_string()).expect_error(400, "invalid_request").json();
+        assert!(refused["message"].as_str().unwrap().contains("no HTTP sink \"maill\""), "{refused}");
+    }
 }
 
 #[test]

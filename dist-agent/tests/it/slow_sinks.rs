@@ -214,6 +214,13 @@ async fn an_answer_whose_effects_never_fit_becomes_a_dead_letter() {
     eventually("the next answer arrives", 1, async || notes(&nodes[0], "ann").await.len()).await;
     let letters = nodes[0].agents.dead_letters(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
     assert!(letters[0].reason.contains("too many effects") && model.calls().len() == 2, "{letters:?}");
+
+    // This answer does not fit because an effect to another target waits. That may pass, so the answer is retried.
+    nodes[0].agents.quotas().put("late", Some(0), TIMEOUT).await.unwrap();
+    clerk(&nodes[0], "bob").command(ClerkCommand::Leave { count: 1 }).await.unwrap();
+    ask(&nodes[0], "bob", &["flood"], None).await;
+    eventually("the sink is called again", 4, async || model.calls().len()).await;
+    assert_eq!(nodes[0].agents.dead_letters(clerk(&nodes[0], "bob").id(), TIMEOUT).await, Ok(vec![]));
     stop(nodes).await;
 }
 

@@ -353,8 +353,8 @@ def test_a_block_settles_releases_or_charges_its_hold(nodes: Nodes) -> None:
             raise ZeroDivisionError
         with budget.reserve({"tokens": 200}):
             pass
-        budget.set({"mails": {"units": 5, "notify": {"sink": "mail", "at_percent": [80]}}})
-        assert budget.usage()["mails"]["limit"]["notify"] == {"sink": "mail", "at_percent": [80]}
+        budget.set({"mails": {"units": 5, "notify": {"sink": "refusing", "at_percent": [80]}}})
+        assert budget.usage()["mails"]["limit"]["notify"] == {"sink": "refusing", "at_percent": [80]}
         budget.drop("mails")
         tokens = budget.usage()["tokens"]
         assert (tokens["used"], tokens["held"], tokens["left"]) == (250, 0, 750)

@@ -245,7 +245,7 @@ void describe("on real nodes", { skip }, () => {
     await assert.rejects(budget.hold(name).extend(600_000), HoldEnded);
     await assert.rejects(budget.withHold({ tokens: 900 }, {}, () => Promise.reject(new RangeError())), RangeError);
     await budget.withHold({ tokens: 200 }, {}, () => {});
-    const notifying = { units: 5, notify: { sink: "mail", at_percent: [80] } };
+    const notifying = { units: 5, notify: { sink: "refusing", at_percent: [80] } };
     await budget.set({ mails: notifying });
     const { tokens, mails } = await budget.usage();
     assert.deepEqual(mails?.limit, notifying);

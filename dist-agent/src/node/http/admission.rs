@@ -159,7 +159,8 @@ impl Admission {
     /// Checks a request to a route of the program. Such a route is public, so the client need not be known.
     fn check_public(&self, request: &mut Request) -> Result<OwnedSemaphorePermit, ApiError> {
         // A WebSocket begins with a GET, but the page that opens it can then send anything.
-        self.check_site(request, !request.method().is_safe() || request.headers().contains_key(header::UPGRADE))?;
+        let may_write = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
+        self.check_site(request, may_write)?;
         let reserved = self.max_open / RESERVED_FOR_NODE_DIVISOR;
         if self.permits.available_permits() <= reserved as usize {
             let message = format!(
@@ -168,16 +169,16 @@ impl Admission {
             );
             return Err(ApiError::new(Code::OVERLOADED, message));
         }
-        let caller = self.caller_of_public(request);
+        let caller = self.caller_of_public(request, if may_write { Role::Write } else { Role::Read });
         request.extensions_mut().insert(Authenticated(caller));
         self.permit()
     }
 
-    fn caller_of_public(&self, request: &Request) -> Result<Caller, ApiError> {
+    fn caller_of_public(&self, request: &Request, needed: Role) -> Result<Caller, ApiError> {
         let Some(clients) = &self.clients else { return Ok(Caller::Client { name: None, role: Role::Admin }) };
         let clients = clients.borrow().clone();
         let client = identify(&clients, request.headers(), request.extensions().get())?;
-        require_role(client, if request.method().is_safe() { Role::Read } else { Role::Write })?;
+        require_role(client, needed)?;
         if client.quotas.is_some() {
             return Err(forbidden(client, ONLY_QUOTAS));
         }

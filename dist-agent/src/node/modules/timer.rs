@@ -106,6 +106,10 @@ impl Agent for SinkTimer {
     fn handle_query(&self, _: &AgentId, _: super::TimerQuery) -> Fired {
         Fired(self.fired.clone())
     }
+
+    fn named_sinks(SinkTimerCommand::After(after): &SinkTimerCommand) -> Vec<&str> {
+        after.sink.as_deref().into_iter().collect()
+    }
 }
 
 impl SinkTimer {
