@@ -16,6 +16,8 @@ use dist_agent::{Agent, AgentId, Caller, Effect, Moment, Node, OnTick, Outcome, 
 
 /// A request for approval is withdrawn after this many ticks. A tick is one second by default.
 const APPROVAL_TICKS: u64 = 7 * 86_400;
+/// If the model or the tool has not answered after this many ticks, the person may continue.
+const ANSWER_TICKS: u64 = 3_600;
 /// The maximum length of a text. A person's longer text is refused, and a sink's longer text is cut.
 const MAX_TEXT_CHARS: usize = 8_000;
 /// The maximum size of the talk as JSON. If the talk grows larger, its older half is forgotten.
@@ -34,6 +36,7 @@ messages! {
         Denied { call: u64, by: String },
         Withdrawn { call: u64 },
         Tool(String),
+        Unanswered,
     }
 
     enum Command {
@@ -91,7 +94,7 @@ impl Agent for Assistant {
                 session.add(proposed, Ok(())).on_tick(OnTick::Timeout { ticks: APPROVAL_TICKS })
             }
             (Command::Approve { call }, Some(Entry::Proposed { call: open, action })) if call == open => {
-                session.add(Entry::Approved { call, by }, Ok(())).effect(Effect::deliver("tool", json(&action)))
+                session.call("tool", json(&action), Entry::Approved { call, by })
             }
             (Command::Deny { call }, Some(Entry::Proposed { call: open, .. })) if call == open => {
                 session.add(Entry::Denied { call, by }, Ok(()))
@@ -104,7 +107,10 @@ impl Agent for Assistant {
     }
 
     fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
-        self.clone().add(Entry::Withdrawn { call: self.tool_calls }, ())
+        match self.talk.last() {
+            Some(&Entry::Proposed { call, .. }) => self.clone().add(Entry::Withdrawn { call }, ()),
+            _ => self.clone().add(Entry::Unanswered, ()),
+        }
     }
 
     fn handle_query(&self, _: &AgentId, (): ()) -> Vec<Entry> {
@@ -115,7 +121,7 @@ impl Agent for Assistant {
 type Step = Outcome<Assistant, Result<(), String>>;
 
 impl Assistant {
-    /// Stores an entry, sends it to the listeners, and stops the timer of an open proposal.
+    /// Stores an entry, sends it to the listeners, and stops the timer.
     fn add<R>(mut self, entry: Entry, reply: R) -> Outcome<Self, R> {
         self.talk.push(entry.clone());
         while json(&self.talk).len() > MAX_TALK_BYTES {
@@ -127,7 +133,12 @@ impl Assistant {
     /// Adds an entry, and sends the talk with that entry to the model.
     fn ask_model(self, entry: Entry) -> Step {
         let question = json(&[self.talk.as_slice(), std::slice::from_ref(&entry)].concat());
-        self.add(entry, Ok(())).effect(Effect::deliver("model", question))
+        self.call("model", question, entry)
+    }
+
+    /// Adds an entry, calls a sink, and sets the timer for the sink's answer.
+    fn call(self, sink: &str, payload: Vec<u8>, entry: Entry) -> Step {
+        self.add(entry, Ok(())).effect(Effect::deliver(sink, payload)).on_tick(OnTick::Timeout { ticks: ANSWER_TICKS })
     }
 }
 

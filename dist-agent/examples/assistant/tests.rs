@@ -43,7 +43,6 @@ fn an_approval_after_three_days_calls_the_tool_once() {
     assert_eq!(send(&session, person("bob"), Command::Approve { call: 1 }), Ok(()));
     assert!(send(&session, person("eve"), Command::Approve { call: 1 }).is_err());
     assert_eq!(agents.take_effects(), [Effect::deliver("tool", r#""book""#)]);
-    agents.pass(30 * DAY);
     assert_eq!(session.take_told(), [Entry::Approved { call: 1, by: "bob".into() }]);
 }
 
@@ -110,4 +109,15 @@ fn a_long_talk_keeps_its_newest_entries() {
         let talk = session.query(()).unwrap();
         assert!(json(&talk).len() <= MAX_TALK_BYTES && talk.last() == Some(&Entry::Model(longest)));
     }
+}
+
+#[test]
+fn the_person_may_continue_if_a_sink_has_not_answered_for_an_hour() {
+    let agents = TestAgents::new().with::<Assistant>();
+    let session = with_proposal(&agents);
+    send(&session, person("ann"), Command::Approve { call: 1 }).unwrap();
+    assert!(send(&session, person("ann"), Command::Say("well?".into())).is_err());
+    agents.pass(DAY / 24);
+    assert_eq!(session.take_told().last(), Some(&Entry::Unanswered));
+    assert_eq!(send(&session, person("ann"), Command::Say("well?".into())), Ok(()));
 }

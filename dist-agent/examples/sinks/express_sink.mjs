@@ -1,7 +1,7 @@
 import express from "express";
 
 const app = express();
-app.use(express.json({ strict: false }));
+app.use(express.json({ strict: false, limit: "1mb" }));
 app.post("/hook", (request, response) => {
   const [key, agent] = [request.get("Idempotency-Key"), request.get("X-Agent")];
   console.log(`${key} from ${agent}: ${JSON.stringify(request.body)}`);

@@ -46,6 +46,8 @@ const FORGET_AFTER: Duration = EFFECT_LIFETIME.saturating_mul(2);
 const MAX_TO_FORGET: usize = 65_536;
 /// The maximum number of targets that are asked to forget a sender at the same time.
 const MAX_FORGETTING: usize = 256;
+/// The minimum time between two warnings about the same sink.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Lanes with waiting effects, each with the Raft group of its agent's shard.
 type Found = Vec<(LaneId, Arc<str>)>;
@@ -59,6 +61,8 @@ pub(super) struct EffectSender {
     turns: JoinSet<()>,
     records: TargetRecords,
     forgetting: JoinSet<()>,
+    /// The sinks whose failure was logged recently, each with the time of that warning.
+    warned: BTreeMap<Arc<str>, Instant>,
 }
 
 /// The deduplication records that targets keep of this node's senders.
@@ -85,7 +89,16 @@ impl EffectSender {
     pub(super) fn new(agents: Weak<Inner>, kv: Kv, config: AgentsConfig) -> Self {
         let (schedule, config) = (EffectSchedule::new(config.clone()), Arc::new(config));
         let (turns, forgetting) = (JoinSet::new(), JoinSet::new());
-        Self { agents, kv, config, schedule, turns, records: TargetRecords::default(), forgetting }
+        Self {
+            agents,
+            kv,
+            config,
+            schedule,
+            turns,
+            records: TargetRecords::default(),
+            forgetting,
+            warned: BTreeMap::new(),
+        }
     }
 
     /// Runs until this future is dropped, or until all `Agents` handles are dropped.
@@ -118,6 +131,7 @@ impl EffectSender {
             let Some(inner) = self.agents.upgrade() else { return };
             if next_summary <= Instant::now() {
                 *inner.stuck.lock() = self.schedule.stuck(Instant::now().into_std());
+                self.warned.retain(|_, warned| warned.elapsed() < WARNING_INTERVAL);
                 next_summary = Instant::now() + SEARCH_INTERVAL;
             }
             self.forget(&inner);
@@ -164,6 +178,13 @@ impl EffectSender {
         let (now, agent) = (Instant::now(), lane.agent.clone());
         if let Some((epoch, use_by)) = record.filter(|_| self.records.needed.len() < MAX_TO_FORGET) {
             self.records.needed.insert((agent.clone(), epoch, lane.target.clone()), use_by);
+        }
+        if let TurnEnd::Failed(reason) = &end
+            && lane.is_to_sink()
+            && !self.warned.contains_key(&lane.target)
+        {
+            self.warned.insert(lane.target.clone(), now);
+            tracing::warn!(sink = &*lane.target, agent = &*agent, reason, "a sink has failed; its effects are retried");
         }
         self.schedule.end(lane, end, now.into_std());
         for ((_, epoch, target), use_by) in self.records.take(&agent, over_before) {

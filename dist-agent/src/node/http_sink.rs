@@ -85,6 +85,7 @@ impl HttpSink {
             .header(CONTENT_TYPE, content_type(&payload))
             // Some servers refuse a POST without this header, and hyper omits it for an empty body.
             .header(hyper::header::CONTENT_LENGTH, payload.len())
+            .header(hyper::header::ACCEPT_ENCODING, "identity")
             .header("idempotency-key", id)
             .header("x-agent", format!("{}/{}/{}", sender.quota(), sender.module(), escaped(sender.key())));
         if let Some(authorization) = &self.url.authorization {
@@ -101,7 +102,11 @@ impl HttpSink {
             #[serde(borrow)]
             command: Option<&'a RawValue>,
         }
-        let body = answer.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&answer.body);
+        if answer.is_compressed && !answer.body.is_empty() {
+            return Err("its body is compressed: answer without Content-Encoding".to_owned());
+        }
+        let text = batched_comm::text::decode(&answer.body);
+        let body = text.as_deref().map_or(&answer.body[..], str::as_bytes);
         if !body.trim_ascii_start().starts_with(b"{") {
             return Ok(SinkAnswer::done());
         }

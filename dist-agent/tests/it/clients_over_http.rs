@@ -1,5 +1,6 @@
 //! Tests the authentication and permissions of HTTP and HTTPS clients, with a real node and `ctl`.
 
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
@@ -70,6 +71,35 @@ fn a_node_with_https_serves_known_clients_and_reloads_their_list() {
     assert_eq!(run(&["tls", "issue", &other, "--name", "ann"]).0, 0);
     let (is_ok, text) = ctl(&["--certificate", &file("other/ann.pem"), "remove", "n9"]);
     assert!(!is_ok && text.contains("no node answered"), "{text}");
+}
+
+#[test]
+fn the_streams_of_a_client_end_when_its_token_is_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let clients = directory.path().join("clients.toml");
+    let writer = "[[client]]\nname = 'writer'\nrole = 'write'\ntoken = 'the-token-of-the-writer'\n";
+    write_secret(&clients, &[CLIENT, writer].concat());
+    let (listen, http) = (free_udp().to_string(), free_tcp());
+    let mut command = program();
+    command.args(["node", "--name", "n1", "--memory", "--listen", &listen, "--http", &http.to_string(), "--tokens"]);
+    let _node = Process::spawn(command.arg(&clients));
+    let agent = ureq::Agent::from(ureq::Agent::config_builder().timeout_recv_body(Some(START)).proxy(None).build());
+    let topic = format!("http://{http}/v1/agents/default/topic/t");
+    let open = |url: String, name: &str| {
+        let call = || agent.get(&url).header("Authorization", format!("Bearer the-token-of-the-{name}")).call().ok();
+        until(START, "the stream begins", call).into_body()
+    };
+    let mut kept = BufReader::new(open(format!("{topic}/listen"), "writer").into_reader()).lines();
+    let urls = [format!("{topic}/listen"), format!("{topic}/watch"), format!("http://{http}/v1/events")];
+    let revoked = urls.map(|url| open(url, "watcher"));
+
+    write_secret(&clients, &[&CLIENT.replace("the-token", "a-new-token"), writer].concat());
+    for mut stream in revoked {
+        stream.read_to_string().unwrap();
+    }
+    let publish = agent.post(format!("{topic}/command")).header("Authorization", "Bearer the-token-of-the-writer");
+    publish.send(r#"{"publish": 7}"#).unwrap();
+    assert!(kept.any(|line| line.unwrap().contains(r#""value":7"#)), "the other client's stream continues");
 }
 
 #[test]

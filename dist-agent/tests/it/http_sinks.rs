@@ -88,7 +88,8 @@ fn serve(stream: impl Read + Write, connection: usize, calls: &Mutex<Vec<Call>>)
         }
         let body = answer[1].as_u64().map(|bytes| "{".repeat(bytes as usize));
         let (status, body) = (answer[0].as_u64().unwrap_or(204), body.as_deref().or(answer[1].as_str()).unwrap_or(""));
-        let text = format!("HTTP/1.1 {status} X\r\nLocation: /other\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let header = if body == "zipped" { "Content-Encoding: gzip" } else { "Location: /other" };
+        let text = format!("HTTP/1.1 {status} X\r\n{header}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         stream.get_mut().write_all(text.as_bytes()).ok()?;
     }
 }
@@ -165,6 +166,7 @@ fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
         assert!(calls.len() == 2 && calls[0].head == calls[1].head, "{first}: {calls:?}");
     }
     let log = cluster.nodes[0].logged();
+    assert!(log.contains("a sink has failed"), "{log}");
     assert!(["s3cr", "hush-hush"].iter().all(|secret| !log.contains(secret)), "{log}");
 
     let (_, list) = ctl(&cluster, "dead-letters q --module timer");
@@ -176,7 +178,9 @@ fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
     wait_for_timers(&cluster, &[]);
     assert_eq!([sink.calls("400", 2).len(), sink.calls("410", 1).len()], [2, 1]);
     assert_eq!(ctl(&cluster, "dead-letters q --send --drop").0, 2);
-    assert_eq!(ctl(&cluster, "dead-letters nobody").0, 1);
+    for unknown in ["nobody", "q timers", "q timers t --send"] {
+        assert_eq!(ctl(&cluster, &format!("dead-letters {unknown}")).0, 1, "{unknown}");
+    }
 }
 
 #[test]
@@ -190,6 +194,7 @@ fn an_answer_is_a_command_of_the_sending_agent() {
     }
     let invalid = [
         ("big", json!((1 << 20) + 1), "more than the 1048576 bytes"),
+        ("gzip", json!("zipped"), "is compressed"),
         ("nan", json!(r#"{"command": NaN}"#), "is not valid JSON"),
         ("typo", json!(r#"{"command": {"afterr": 1}}"#), r#"not valid for the module "timer" (unknown name `afterr`"#),
     ];
@@ -198,7 +203,7 @@ fn an_answer_is_a_command_of_the_sending_agent() {
         let reason = dead_letter(&cluster, key);
         assert!(reason.contains(expected), "{reason}");
     }
-    wait_for_timers(&cluster, &["answered", "big", "nan", "typo"]);
+    wait_for_timers(&cluster, &["answered", "big", "gzip", "nan", "typo"]);
     let fired = || client.query("timer/answered", r#""fired""#).json()["answer"] == json!(["hi"]);
     until(START, "the answer has run", || fired().then_some(()));
 }

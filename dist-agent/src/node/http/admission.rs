@@ -17,11 +17,12 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::dashboard;
 use super::error::{ApiError, Code};
+use super::{dashboard, sse};
 use crate::caller::Caller;
 use crate::node::http::auth::{ApiClient, Clients, Role};
 use crate::node::http::connections::CertifiedNames;
@@ -94,6 +95,9 @@ const WHO_AM_I: &str = "/v1/whoami";
 /// begins.
 const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
 
+/// The routes that answer with an event stream.
+const STREAMS: [&str; 3] = [LISTEN, "/v1/agents/{quota}/{module}/{key}/watch", "/v1/events"];
+
 /// Returns the role that a request requires. If the router does not serve the path or method, the request requires only
 /// `Read`. The client then gets 404 or 405, whatever its role. If the router serves a path that is missing from
 /// [`ROUTES`], the request requires `Admin`.
@@ -154,6 +158,24 @@ impl Admission {
             }
         }
         self.permit()
+    }
+
+    /// If the request may open an event stream, returns a future that completes when its client is removed from the list
+    /// of clients, or gets other rights. The stream must then end.
+    fn revocation(&self, request: &Request) -> Option<BoxFuture<'static, ()>> {
+        let path = self.clients.as_ref().and(request.extensions().get::<MatchedPath>())?.as_str();
+        let mut clients = self.clients.clone().filter(|_| STREAMS.contains(&path))?;
+        let tokens = request.headers().get_all(header::AUTHORIZATION).iter();
+        let headers: HeaderMap = tokens.map(|token| (header::AUTHORIZATION, token.clone())).collect();
+        let names = request.extensions().get::<CertifiedNames>().cloned();
+        let client_in = move |clients: &Arc<Clients>| identify(clients, &headers, names.as_ref()).ok().cloned();
+        let admitted = client_in(&clients.borrow());
+        Some(Box::pin(async move {
+            if clients.wait_for(|clients| client_in(clients) != admitted).await.is_err() {
+                // The list will never change again.
+                std::future::pending::<()>().await;
+            }
+        }))
     }
 
     /// Checks a request to a route of the program. Such a route is public, so the client need not be known.
@@ -218,9 +240,15 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     let Some(needed) = needed(request.method(), path).filter(|_| !is_for_all) else {
         return next.run(request).await;
     };
+    let revoked = admission.revocation(&request);
     match admission.check(&mut request, needed).await {
-        Ok(_permit) if is_listener => next.run(request).await,
-        Ok(permit) => next.run(request).await.map(|body| Body::new(OpenRequestBody { body, _permit: permit })),
+        Ok(permit) => {
+            let mut answer = next.run(request).await;
+            if let Some(revoked) = revoked {
+                answer = sse::until(answer, revoked);
+            }
+            if is_listener { answer } else { answer.map(|body| Body::new(OpenRequestBody { body, _permit: permit })) }
+        }
         Err(error) => {
             let asks_for_password = is_page && error.code == Code::UNAUTHENTICATED;
             let mut response = error.into_response();

@@ -111,6 +111,7 @@ pub(super) async fn list(
     let module = listed.module.as_deref();
     let agents = &shared.serving()?.agents;
     if listed.dead_letters {
+        module.map(|module| codec(&shared, module)).transpose()?;
         let found = agents.with_dead_letters(&quota, module, after.as_deref(), limit, options.timeout()).await?;
         let rows = found.agents.iter().map(|DeadLetterSummary { id, letters, last_reason }| {
             json!({"module": id.module(), "key": id.key(), "letters": letters, "last_reason": last_reason})

@@ -33,8 +33,8 @@ pub(super) fn respond_encoded(events: impl Stream<Item = Bytes> + Send + 'static
     (headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response()
 }
 
-/// If `answer` is an event stream, closes the stream when the future `end` completes. That future signals that the
-/// client has disconnected. The number of open streams is limited, so ending this one makes room for another.
+/// If `answer` is an event stream, closes the stream when the future `end` completes. For instance, that future may
+/// signal that the client has disconnected. The number of open streams is limited, so this makes room for another.
 pub(super) fn until(answer: Response, end: impl Future<Output = ()> + Send + 'static) -> Response {
     let is_stream = answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream");
     if !is_stream {

@@ -50,6 +50,7 @@ pub(super) struct Answer {
     pub(super) body: Vec<u8>,
     /// Whether the body was too large, so that `body` is only its start.
     pub(super) is_cut: bool,
+    pub(super) is_compressed: bool,
 }
 
 pub(super) struct Connections {
@@ -89,7 +90,9 @@ impl Connections {
         };
         let lost = |error: &dyn Error| format!("no complete answer from {}: {}", self.url, first_cause(error));
         let response = connection.send_request(request).await.map_err(|error| lost(&error))?;
-        let mut answer = Answer { status: response.status(), body: Vec::new(), is_cut: false };
+        let encoding = response.headers().get(hyper::header::CONTENT_ENCODING);
+        let is_compressed = encoding.is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"));
+        let mut answer = Answer { status: response.status(), body: Vec::new(), is_cut: false, is_compressed };
         let mut chunks = Body::new(response.into_body()).into_data_stream();
         while let Some(chunk) = chunks.next().await {
             answer.body.extend_from_slice(&chunk.map_err(|error| lost(&error))?);

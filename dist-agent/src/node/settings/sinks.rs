@@ -49,7 +49,7 @@ impl SinkArgs {
         let mut known: BTreeSet<&str> = in_program.iter().copied().collect();
         for (name, _) in self.urls() {
             if in_program.contains(&name.as_str()) {
-                return Err(format!("--sink: this program has its own sink {name:?}: choose another name"));
+                return Err(format!("--sink: this program has its own sink {name:?}: remove that sink or this flag"));
             }
             if !known.insert(name) {
                 return Err(format!("--sink: the sink {name:?} is given twice: give each sink one URL"));

@@ -162,7 +162,7 @@ class Cluster(Generic[H]):
         - `certificate`: the paths of a client certificate and its private key, to authenticate without a token.
         - `timeout`: the default timeout of a whole call, including retries, in seconds.
         """
-        given = [nodes] if isinstance(nodes, str) else list(nodes)
+        given = [node.strip() for node in nodes.split(",")] if isinstance(nodes, str) else list(nodes)
         if not given:
             raise ValueError("no nodes given: pass at least one, such as http://127.0.0.1:8101")
         # Shuffle the nodes, so that the clients of a failed node do not all fail over to the same node.
