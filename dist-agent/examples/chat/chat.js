@@ -1,4 +1,4 @@
-/** The chat page. It listens to its room and to its person, and repeats each command until a node has answered it. */
+/** The chat page. It listens to the user's `room` and `person` agents, and retries unanswered commands. */
 
 const RETRY_MS = 500;
 const REQUEST_TIMEOUT_MS = 10_000;

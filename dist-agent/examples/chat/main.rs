@@ -19,7 +19,7 @@ const MAX_TEXT_CHARS: usize = 1_000;
 const END_WHEN_IDLE: OnTick = OnTick::Deactivate { ticks: 30 * 86_400 };
 
 messages! {
-    /// A room only counts its lines. The lines themselves are among the messages that every agent keeps for listeners.
+    /// A room only counts its lines. Their text is stored in the messages that the agent keeps for its listeners.
     struct Room { lines: u64 }
     enum RoomCommand { Say { from: String, text: String } }
     struct Line { number: u64, from: String, text: String }

@@ -1,8 +1,8 @@
 /**
  * Tests the page of the example `chat` (`CHAT_PROGRAM`): three people on three nodes, of which one is killed.
  *
- * If `CHAT_LOAD` is set, it is a shell command for the load test in `tests/it/chat.rs`, which then runs on the same nodes.
- * If `CHAT_SCREENSHOT` is set, it is the path of a PNG file, which gets a picture of the page whose node was killed.
+ * To run the load test in `tests/it/chat.rs` on the same nodes, set `CHAT_LOAD` to a shell command that starts it.
+ * To save a picture of the page whose node was killed, set `CHAT_SCREENSHOT` to the path of a PNG file.
  */
 
 import assert from "node:assert/strict";

@@ -71,7 +71,7 @@ def get(node: Node, path: str) -> Any:
 
 
 def all_delivered(node: Node) -> bool:
-    """A timer is listed until its last note is delivered, and also while it has dead letters."""
+    """Returns whether all timers have ended. A timer is listed as long as it has undelivered notes or dead letters."""
     return not get(node, "/v1/agents/default")["agents"]
 
 
@@ -209,7 +209,7 @@ def nodes(tmp_path: Path, slow: SlowSink) -> Iterator[dict[str, Node]]:
 @needs_nodes
 @pytest.mark.skipif("SINK_SECONDS" not in os.environ, reason="long: SINK_SECONDS is not set")
 def test_a_slow_sink_is_called_once_although_the_leader_changes(slow: SlowSink, nodes: dict[str, Node]) -> None:
-    # A node that returns gets its leaderships back. So they move while the calling nodes live.
+    # A restarted node becomes the leader of its shards again. So the leaders change while the calling nodes still run.
     absent = get(nodes["n1"], "/v1/agents/default/timer/0")["leader"]
     present = next(node for name, node in nodes.items() if name != absent)
     nodes[absent].kill()

@@ -29,7 +29,7 @@ export interface Limit {
   readonly resets?: "hourly" | "daily" | "weekly" | "monthly" | "yearly";
   /**
    * A sink that gets a notice, once per period, when the use reaches a percentage from 1 to 100. For example,
-   * `{ sink: "mail", at_percent: [80, 100] }`. A rate needs a fixed window to notify.
+   * `{ sink: "mail", at_percent: [80, 100] }`. A rate can notify only if it has a fixed window.
    */
   readonly notify?: { readonly sink: string; readonly at_percent: readonly number[] };
 }

@@ -145,7 +145,7 @@ export class Client {
   }
 
   /**
-   * Yields the agents of a quota that have dead letters. With `module`, yields only the agents of this module. The
+   * Yields each agent in a quota that has dead letters. With `module`, yields only the agents of this module. The
    * nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page.
    */
   async *agentsWithDeadLetters(
@@ -399,8 +399,8 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
 export interface ListenOptions extends CallOptions {
   /**
    * The position after which the listener begins: the `position` of an earlier item, or `START` for the oldest message
-   * that the agent keeps. If there were older messages, `START` first yields a gap. By default, and with `null`, you
-   * get only new messages.
+   * that the agent keeps. If the agent has already dropped older messages, `START` first yields an item with `missed`
+   * set. By default, and with `null`, you get only new messages.
    */
   readonly after?: string | null | undefined;
 }

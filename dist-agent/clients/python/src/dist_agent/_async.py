@@ -84,7 +84,7 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None
     ) -> AsyncIterator[AgentWithDeadLetters]:
-        """Yields the agents of a quota that have dead letters. With `module`, yields only the agents of this module.
+        """Yields each agent in a quota that has dead letters. With `module`, yields only the agents of this module.
         The nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page."""
         cursor = None
         while True:
@@ -238,8 +238,8 @@ class AsyncAgent:
         The first messages may describe changes that this state already contains.
 
         By default, you get only new messages. To continue after an earlier item, pass its `position` as `after`. To
-        begin at the oldest message that the agent keeps, pass `START`. If there were older messages, the first item
-        is then `Missed`.
+        begin at the oldest message that the agent keeps, pass `START`. If the agent has already dropped older
+        messages, the first item is `Missed`.
 
         If a node fails, the listener continues on another node, and you still get each message once and in order.
         `timeout` applies only to starting the listener.

@@ -44,7 +44,7 @@ class Limit(TypedDict):
     window: NotRequired[Literal["fixed"]]
     resets: NotRequired[Literal["hourly", "daily", "weekly", "monthly", "yearly"]]
     notify: NotRequired[Notify]
-    """For example, `{"sink": "mail", "at_percent": [80, 100]}`. A rate needs a fixed window to notify."""
+    """For example, `{"sink": "mail", "at_percent": [80, 100]}`. A rate can notify only if it has a fixed window."""
 
 
 class Usage(TypedDict):

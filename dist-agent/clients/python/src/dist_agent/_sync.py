@@ -52,7 +52,7 @@ class Client(Cluster[httpx2.Client]):
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None
     ) -> Iterator[AgentWithDeadLetters]:
-        """Yields the agents of a quota that have dead letters. With `module`, yields only the agents of this module.
+        """Yields each agent in a quota that has dead letters. With `module`, yields only the agents of this module.
         The nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page."""
         cursor = None
         while True:
@@ -192,8 +192,8 @@ class Agent:
         The first messages may describe changes that this state already contains.
 
         By default, you get only new messages. To continue after an earlier item, pass its `position` as `after`. To
-        begin at the oldest message that the agent keeps, pass `START`. If there were older messages, the first item
-        is then `Missed`.
+        begin at the oldest message that the agent keeps, pass `START`. If the agent has already dropped older
+        messages, the first item is `Missed`.
 
         If a node fails, the listener continues on another node, and you still get each message once and in order.
         `timeout` applies only to starting the listener.
