@@ -73,8 +73,9 @@ pub trait Agent: Wire {
     /// this.
     #[doc(hidden)]
     const FORMS: u32 = Forms::FIRST;
-    /// Like `FORMS`, but only for the module's newest version. Until these formats are released, commands are sent in
-    /// the version before, and commands that need the newest version are refused. Only built-in modules set this.
+    /// Like `FORMS`, but only for the module's newest version. Until the formats for that version are released,
+    /// commands are sent in the module's previous version. A command that needs the newest version is refused until
+    /// then. Only built-in modules set this.
     #[doc(hidden)]
     const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
     /// The type of commands, which can change an agent.
@@ -183,7 +184,7 @@ pub trait Agent: Wire {
         false
     }
 
-    /// The sinks that a command asks the agent to deliver to. An HTTP client may name only the sinks that the operator
+    /// Returns the sinks that `command` names as destinations. An HTTP client may name only the sinks that the operator
     /// has given to the node. Only built-in modules implement this method.
     #[doc(hidden)]
     fn named_sinks(command: &Self::Command) -> Vec<&str> {
@@ -256,7 +257,8 @@ impl Effect {
 }
 
 impl SinkAnswer {
-    /// The delivery is done, and this command is sent to the agent that caused it. `A` must be that agent's type.
+    /// Marks the delivery as done, and sends `command` to the agent that caused the delivery. `A` must be that agent's
+    /// type.
     ///
     /// The command runs once, even if the sink was called several times. Its caller is [`Caller::Sink`]. If the command
     /// fails or is not allowed, the delivery becomes a dead letter.
@@ -350,7 +352,7 @@ impl<S, R> Outcome<S, R> {
     /// send the same request again later. Use this if the command may succeed later, for instance after a rate limit
     /// has refilled.
     ///
-    /// A refusal cannot have effects, tell listeners or set the timer.
+    /// A refusal cannot have effects, send messages to listeners, or set the timer.
     ///
     /// Some commands are never sent again with the same key after a refusal: those from other agents, and those with
     /// the HTTP header `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the

@@ -164,9 +164,9 @@ impl AgentsBuilder {
     /// Adds a sink that is an async function. The function gets this node's [`Agents`], and its result can be a
     /// [command for the agent](SinkAnswer::command) that caused the delivery. Every node needs the same sinks.
     ///
-    /// `patience` is the time limit for one call. It is raised to at least 100 ms, and lowered to at most 1 hour. A call
-    /// that takes longer is cancelled and retried. If the patience is over 5 s, a running call is not repeated unless
-    /// its node stops or becomes unreachable.
+    /// `patience` is the time limit for one call. It is clamped to the range from 100 ms to 1 hour. A call that takes
+    /// longer is cancelled and retried. If `patience` is over 5 s, a call that is still running is repeated only if its
+    /// node stops or becomes unreachable.
     ///
     /// ```
     /// # use std::time::Duration;

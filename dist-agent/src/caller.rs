@@ -20,7 +20,7 @@ pub enum Caller {
     Program,
     /// A client of the HTTP interface.
     Client {
-        /// The client's name in the file `--tokens`. `None` if the node runs without that file.
+        /// The client's name in the file that `--tokens` names. `None` if the node runs without that file.
         name: Option<String>,
         /// The client's role. Without `--tokens`, every client is an admin.
         role: Role,

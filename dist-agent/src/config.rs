@@ -153,8 +153,8 @@ impl AgentsConfig {
     }
 
     /// Sets the *patience* of a sink: the time limit for one call, 100 ms to 1 hour. A call that takes longer is
-    /// cancelled and retried. With `None` as `sink`, the setting applies to all sinks that have no setting of their own.
-    /// It overrides the patience with which a sink was added.
+    /// cancelled and retried. With `None` as `sink`, the setting applies to all sinks that have no setting of their
+    /// own. The setting overrides the patience that was given when the sink was added.
     pub fn with_sink_patience(mut self, sink: Option<&str>, patience: Duration) -> Result<Self, ConfigError> {
         if !SINK_PATIENCES.contains(&patience) {
             let given = format!("{patience:?}");
@@ -165,8 +165,8 @@ impl AgentsConfig {
     }
 
     /// Sets how many calls of a sink may run at the same time on this node, 1 to 4,096. Default: 256. With `None` as
-    /// `sink`, the setting applies to each sink that has no setting of its own. The effects of one agent to one sink are
-    /// always delivered one after another.
+    /// `sink`, the setting applies to each sink that has no setting of its own. The effects of one agent to one sink
+    /// are always delivered one after another.
     pub fn with_sink_concurrency(mut self, sink: Option<&str>, calls: u32) -> Result<Self, ConfigError> {
         if !(1..=MAX_SINK_CONCURRENCY).contains(&calls) {
             return Err(ConfigError { setting: "sink_concurrency", given: calls.to_string(), allowed: "1 to 4096" });

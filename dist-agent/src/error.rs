@@ -164,7 +164,7 @@ impl AgentError {
         matches!(self, Self::Unknown { .. })
     }
 
-    /// Whether the agent does not [allow](crate::Agent::allows) the command from this caller.
+    /// Whether the command was refused because [`Agent::allows`](crate::Agent::allows) returned `false` for its caller.
     pub fn is_forbidden(&self) -> bool {
         matches!(self, Self::Malformed { reason, .. } if reason.ends_with(NOT_ALLOWED))
     }

@@ -122,8 +122,8 @@ impl NodeBuilder {
     }
 
     /// Lets HTTP clients that have the role `read` listen to the agents of this type. The route
-    /// `GET /v1/agents/{quota}/{module}/{key}/listen` sends each message that an agent [tells](crate::Outcome::tell) as
-    /// a server-sent event.
+    /// `GET /v1/agents/{quota}/{module}/{key}/listen` sends one server-sent event for each message of
+    /// [`Outcome::tell`](crate::Outcome::tell).
     pub fn listeners<A: Tells<Message: Serialize>>(mut self) -> Self {
         self.codecs.show_messages::<A>();
         self
@@ -187,7 +187,8 @@ impl NodeBuilder {
         program::main(self)
     }
 
-    /// Adds the parts of the built-in modules that must follow the program's own calls. A second call changes nothing.
+    /// Finishes registering the built-in modules. This must run after the program has registered its own modules.
+    /// Calling this method again changes nothing.
     fn completed(mut self) -> Self {
         if !self.has_built_in_modules {
             return self;

@@ -210,7 +210,8 @@ impl<A: Agent> TestAgent<'_, A> {
 }
 
 impl<A: Tells> TestAgent<'_, A> {
-    /// Returns the messages that the agent has [told](crate::Outcome::tell) since the last call, in order.
+    /// Returns the messages that the agent has sent with [`Outcome::tell`](crate::Outcome::tell) since the last call,
+    /// in order.
     pub fn take_told(&self) -> Vec<A::Message> {
         let told = self.agents.shard.borrow_mut().told.remove(self.id.as_stored());
         told.iter().flatten().filter_map(telling::read).collect()

@@ -123,8 +123,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the flags for sinks as environment variables for the nodes. The old program of an upgrade would refuse
-    /// flags that it does not know, but it ignores variables.
+    /// Returns the flags for sinks as environment variables for the nodes. During an upgrade, some nodes run an older
+    /// program. That program would refuse unknown flags, but it ignores unknown variables.
     fn sink_variables(&self) -> Vec<(String, String)> {
         let lists = [
             ("DIST_AGENT_SINK", &self.sink[..]),

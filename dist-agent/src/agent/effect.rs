@@ -145,8 +145,8 @@ pub(crate) const SINK_TRAIT_PATIENCE: Duration = Duration::from_secs(5);
 /// A running call of a sink.
 pub(crate) type SinkCall = Pin<Box<dyn Future<Output = Result<SinkAnswer, NotDelivered>> + Send>>;
 
-/// Starts a call of a sink. The first argument is the node's `Agents`. Its type is erased, because the code in this
-/// directory must not depend on the code that runs it.
+/// Starts a call of a sink. The first argument is the node's `Agents`. It is passed as `dyn Any`, because the code in
+/// `agent/` must not depend on the runtime in `agents/`.
 pub(crate) type CallSink = dyn Fn(&dyn Any, Delivery) -> SinkCall + Send + Sync;
 
 /// A registered sink.

@@ -1,4 +1,4 @@
-//! An agent's *feed*: the latest messages that it has told its listeners ([`Outcome::tell`](crate::Outcome::tell)).
+//! An agent's *feed*: the latest messages that it has sent to its listeners ([`Outcome::tell`](crate::Outcome::tell)).
 //! The feed is stored with the agent, so a listener can continue on any node and after any election.
 
 use std::fmt;
@@ -14,7 +14,8 @@ pub(crate) const MAX_KEPT_MESSAGES: u64 = 1_000;
 pub(crate) const MAX_KEPT_BYTES: usize = 128 << 10;
 /// The maximum size of one encoded message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 10;
-/// An agent that has ended keeps its feed for this long after its last message, so that listeners get that message.
+/// How long the feed of an ended agent is kept, counted from its last message. This gives listeners time to receive
+/// that message.
 pub(crate) const KEPT_AFTER_END: Duration = Duration::from_secs(60);
 
 /// The size of a record's header, which has the length and the format id of the message.
@@ -33,7 +34,7 @@ rafted_value::messages! {
     pub(crate) struct Feed {
         /// Distinguishes this feed from the feeds of earlier agents with the same address. It is never 0.
         pub(crate) epoch: u64,
-        /// The number of the oldest message. The first message that an agent tells has the number 1.
+        /// The number of the oldest message. An agent's first message has the number 1.
         pub(crate) first: u64,
         /// The number that the next message will get.
         pub(crate) next: u64,
@@ -97,7 +98,7 @@ impl Feed {
         Self { epoch: fingerprint(entry.as_flattened()).max(1), first: 1, next: 1, told_at: 0, records: Vec::new() }
     }
 
-    /// Returns this feed with more messages, and without the oldest messages that no longer fit.
+    /// Returns a copy of this feed with `messages` appended. If the copy is too large, its oldest messages are dropped.
     pub(crate) fn with(&self, context: &Context<'_>, messages: &[Told]) -> Self {
         let mut new = Vec::new();
         for Told { form, bytes } in messages {
@@ -115,7 +116,8 @@ impl Feed {
         Self { epoch: self.epoch, first, next, told_at: context.log_time().as_millis(), records: kept.concat() }
     }
 
-    /// Returns the part of this feed that follows `position`. If the position belongs to another feed, returns all.
+    /// Returns the part of this feed that follows `position`. If the position belongs to another feed, returns the
+    /// whole feed.
     pub(crate) fn after(&self, position: Position) -> Self {
         let (mut first, mut records) = (self.first, &self.records[..]);
         while position.epoch == self.epoch

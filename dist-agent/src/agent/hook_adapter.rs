@@ -46,7 +46,7 @@ impl KeyedHook<AgentCell> for HookAdapter {
     }
 
     async fn timeout_ran(&self, key: &KeyEvent<'_, AgentCell>) {
-        // The timer of an agent that has already ended only deletes its remaining data.
+        // If the agent has already ended, its timer only deletes the remaining data.
         if key.before.is_some_and(|cell| cell.state.is_some()) {
             self.dispatch(key, RanBytes::Timeout).await;
         }

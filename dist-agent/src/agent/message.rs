@@ -46,7 +46,8 @@ pub(crate) const REFUSES_SINCE: u32 = 4;
 /// Starting with this version of [`AgentCell`], an agent keeps the messages for its listeners.
 pub(crate) const TELLS_SINCE: u32 = 4;
 
-/// The first set of data formats with callers, listeners, claims, answers of sinks, and requests on dead letters.
+/// The first version of the cluster's data formats that supports callers, listeners, claims, answers of sinks, and
+/// requests to resend or drop dead letters.
 pub(crate) const OUTGOING_FORMS: u32 = 3;
 
 /// The version of `SavedCell`, the format in which the first two releases of dist-agent stored an agent. Backups also
@@ -85,8 +86,8 @@ rafted_value::messages! {
         claims: Vec<Claim>,
     }
 
-    /// Records that a process is calling a sink with this effect. A new leader waits for that call instead of repeating
-    /// it, unless the process has died.
+    /// Records that a process is calling a sink with this effect. A new leader of the shard waits for that call instead
+    /// of repeating it. If the process has died, the leader does not wait.
     pub(crate) struct Claim {
         pub(crate) effect: EffectId,
         pub(crate) process: Process,
@@ -108,7 +109,7 @@ rafted_value::messages! {
         pub(crate) process: Process,
         /// How long the claim lasts. A value of 0 releases the claim.
         pub(crate) millis: u64,
-        /// A process that has died. If it has the claim, the claim is taken from it.
+        /// A process that has died. If that process holds the claim, this request takes the claim over.
         pub(crate) replaces: Option<Process>,
     }
 
@@ -225,7 +226,7 @@ rafted_value::messages! {
         Restored { is_written: bool },
         /// The command did not run, for this reason.
         Refused(Refusal),
-        /// The reply to [`AgentCommand::Claim`]: `false` if another process has the claim, or the effect is done.
+        /// The reply to [`AgentCommand::Claim`]: `false` if the effect is done, or if another process holds the claim.
         Claimed(bool),
         /// The reply to [`AgentCommand::DeadLetters`]: how many letters were sent or dropped, and how many are left.
         DeadLetters { removed: u64, left: u64 },
@@ -243,8 +244,8 @@ rafted_value::messages! {
         Malformed(String),
         /// With the command's new effects, the agent would have more waiting effects than allowed.
         TooManyEffects,
-        /// The command is an effect that arrived after its `use_by` time, so it may already have been carried out.
-        /// Or the command is a sink's answer to an effect that no longer waits.
+        /// The command is an effect that arrived after its `use_by` time, so it may already have been carried out. A
+        /// sink's answer also gets this refusal if the effect that it answers is no longer waiting in the outbox.
         TooLate,
     }
 
@@ -348,8 +349,9 @@ impl Outgoing {
         self.outbox == cell.outbox && self.extras == cell.extras
     }
 
-    /// Returns the timer for the cell of an ended agent, or `None` if the cell is not needed any more. The cell stays
-    /// while effects wait. After that, it stays for a limited time if it has dead letters or recent messages.
+    /// Returns the timer for the cell of an ended agent, or `None` if the cell is not needed any more. The cell is kept
+    /// while it has waiting effects. After that, it is kept for a limited time if it has dead letters or recent
+    /// messages.
     pub(crate) fn schedule_after_end(&self, context: &Context<'_>, moment: Moment) -> Option<Schedule> {
         let kept_for = match (self.outbox.as_deref(), self.extras.as_ref().and_then(|extras| extras.feed.as_ref())) {
             (Some(outbox), _) if !outbox.waiting.is_empty() => return Some(Schedule::Idle),
@@ -386,7 +388,7 @@ impl AgentCell {
         self.state.as_ref().map(|state| StoredState { version: self.version, form: self.form, bytes: state })
     }
 
-    /// Ends the agent. Its cell is kept as long as [`Outgoing::schedule_after_end`] says.
+    /// Ends the agent. [`Outgoing::schedule_after_end`] decides how long its cell is kept.
     pub(crate) fn end_agent<R>(&self, context: &Context<'_>, outgoing: Outgoing, reply: R) -> Outcome<Self, R> {
         let Some(schedule) = outgoing.schedule_after_end(context, self.moment(context)) else {
             return Outcome::remove(reply);

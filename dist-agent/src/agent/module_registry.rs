@@ -39,8 +39,8 @@ pub struct Registry {
     oldest_states: BTreeMap<&'static str, u32>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
-    /// The sinks that a client may name in a command to a built-in module. The other sinks trust their payloads to
-    /// come from the program's own handlers.
+    /// The sinks that a client may name in a command to a built-in module. Clients must not reach the other sinks,
+    /// which assume that every payload comes from the program's own handlers.
     pub(crate) public_sinks: BTreeSet<String>,
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
@@ -366,8 +366,8 @@ pub(crate) trait Module: Send + Sync {
     /// Whether a command in the newest format runs even while a node of the cluster is at its data limit.
     fn runs_when_full(&self, command: &[u8]) -> bool;
     /// Returns an error unless the module allows this command from this caller. The process that sends the command
-    /// makes this check, because it always knows the caller. Replicas do not repeat it: an older log entry has no caller,
-    /// and must have the same result in every program.
+    /// makes this check, because it always knows the caller. Replicas do not repeat the check, because older log
+    /// entries do not record their caller. Such an entry must have the same result in every version of the program.
     fn check_caller(
         &self,
         id: &AgentId,
@@ -472,7 +472,7 @@ impl<A: Agent> Module for TypedModule<A> {
         caller: &Caller,
         public_sinks: &BTreeSet<String>,
     ) -> Result<(), AgentError> {
-        // A command that cannot be read passes. It is refused later, with a more helpful error.
+        // If the command cannot be decoded, it passes this check. It is refused later, with a more helpful error.
         let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
         match catch_panic(id, refusal) {
             Ok(None) => Ok(()),

@@ -1,10 +1,10 @@
-//! Passes the news of new effects from the replicas of this node to the task that carries effects out.
+//! The queue through which this node's replicas report new effects to the delivery task, which carries the effects out.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The maximum number of reports that wait for the task. Further reports are dropped. The task finds their effects
-/// when it next searches its shards.
+/// The maximum number of reports that wait for the task. Further reports are dropped. The task still finds the
+/// unreported effects when it next searches its shards.
 const MAX_REPORTS: usize = 16_384;
 
 /// The agents that have new effects, each with the target of such an effect.
@@ -24,7 +24,7 @@ impl NewEffects {
         }
     }
 
-    /// Waits for reports, and removes them. If you drop the future, no report is lost.
+    /// Waits for reports, and takes them out of the queue. If you drop the future, no report is lost.
     pub(crate) async fn take(&self) -> Vec<(String, String)> {
         self.arrived.notified().await;
         std::mem::take(&mut self.reports.lock())

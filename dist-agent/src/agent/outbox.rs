@@ -129,7 +129,8 @@ impl Outbox {
         left.unless_empty()
     }
 
-    /// Turns the dead letters into waiting effects, oldest first. Letters that find no room stay dead letters.
+    /// Turns the dead letters into waiting effects, oldest first. Letters that do not fit among the waiting effects
+    /// stay dead letters.
     pub(crate) fn with_letters_sent(&self, context: &Context<'_>) -> Option<Box<Self>> {
         let mut bytes: usize = self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum();
         let fits = |letter: &&DeadLetter| {
@@ -153,7 +154,7 @@ impl Outbox {
         self.epoch == effect.epoch && self.waiting.iter().any(|waiting| waiting.serial == effect.serial)
     }
 
-    /// Returns the waiting effects that the earlier outbox `before` did not have.
+    /// Returns the waiting effects that are new since `before`, an earlier state of the outbox.
     pub(crate) fn added_since(&self, before: Option<&Self>) -> &[PendingEffect] {
         let first = before.filter(|before| before.epoch == self.epoch).map_or(0, |before| before.next_serial);
         &self.waiting[self.waiting.partition_point(|waiting| waiting.serial < first)..]

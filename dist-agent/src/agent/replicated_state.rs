@@ -63,8 +63,9 @@ use crate::config::DEFAULT_HANDLER_LIMIT;
 
 impl KeyedValue for AgentCell {
     const NAME: &'static str = TYPE_NAME;
-    /// Version 3 is the format of the first two releases of dist-agent. In version 4, handlers normally run only on
-    /// the leader, and commands name their callers. The constants `…_SINCE` list its other changes.
+    /// Version 3 is the format of the first two releases of dist-agent. In version 4, handlers normally run only on the
+    /// leader, and commands name their callers. The constants whose names end in `_SINCE` describe the other changes in
+    /// version 4.
     const VERSION: u32 = 4;
     type Command = AgentCommand;
     type Reply = AgentReply;

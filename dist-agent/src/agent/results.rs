@@ -165,8 +165,9 @@ pub(crate) fn take_outgoing(
 ) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
     let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
-    // Older formats cannot store messages, so drop them. Listening is refused while the cluster writes those formats. A
-    // log entry may still have an older format just after that. If the agent has a feed by then, keep its messages.
+    // Older formats cannot store messages, so drop the messages if the log entry has such a format. Listening is
+    // refused while the cluster writes those formats. But just after the switch to the new format, an entry may still
+    // have an older one. So if the agent already has a feed, keep the messages anyway.
     let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
@@ -220,7 +221,7 @@ fn activate(
     let Some(schedule) = schedule else {
         return Outcome::keep(AgentReply::Ran { reply: handled.reply, activated: false });
     };
-    // An agent without a state is still stored for its effects and messages, so it needs a slot in its quota, too.
+    // Even an agent without a state needs a slot in its quota, because its effects and messages are stored.
     let Some(grant) = &command.grant else { return refuse(Refusal::NeedsSlot) };
     let log_time = moment.log_time().as_millis();
     if log_time > grant.use_by {

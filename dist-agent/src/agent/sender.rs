@@ -5,7 +5,7 @@ use super::outbox::EffectId;
 use crate::caller::{Caller, Role};
 use crate::id::AgentId;
 
-/// The roles, each at the index that stands for it in [`Sender::Client`].
+/// All roles. [`Sender::Client`] encodes a role as its index in this array.
 const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
 
 /// A command for a handler, with its sender.
@@ -35,7 +35,8 @@ impl From<Call> for AgentCommand {
 impl TryFrom<AgentCommand> for Call {
     type Error = AgentCommand;
 
-    /// Gives the command back unless it is a command for a handler that has not run yet.
+    /// Succeeds if the command is for a handler, and the handler has not run yet. Any other command is returned as the
+    /// error.
     fn try_from(command: AgentCommand) -> Result<Self, AgentCommand> {
         let (caller, answers, command) = match command {
             AgentCommand::FromProgram(command) => (Caller::Program, None, command),

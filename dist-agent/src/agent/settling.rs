@@ -25,8 +25,8 @@ pub(super) fn settle(
     store(context, with_outbox(cell, outbox), reply)
 }
 
-/// Runs a sink's answer to an effect, and removes that effect in the same step. So the answer runs at most once, however
-/// often the sink is called. `run` gets the agent without the effect.
+/// Runs a sink's answer to an effect, and removes that effect in the same step. So the answer runs at most once, even
+/// if the sink is called several times. `run` gets the agent's cell after the effect has been removed.
 pub(super) fn answer(
     context: &Context<'_>,
     current: Option<&AgentCell>,
@@ -90,7 +90,8 @@ pub(super) fn dead_letters(
     store(context, with_outbox(cell, outbox), reply)
 }
 
-/// Returns the cell with another outbox, and without the claims on effects that no longer wait.
+/// Copies the cell, and replaces the copy's outbox with `outbox`. The copy keeps only the claims on effects that are
+/// still waiting.
 fn with_outbox(cell: &AgentCell, outbox: Option<Box<Outbox>>) -> AgentCell {
     let waits = |claim: &&Claim| outbox.as_ref().is_some_and(|outbox| outbox.waits(claim.effect));
     let extras = Extras::new(cell.feed().cloned(), cell.claims().iter().filter(waits).cloned().collect());

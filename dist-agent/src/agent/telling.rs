@@ -1,7 +1,7 @@
-//! The messages that an agent tells its listeners, and their encoding.
+//! The messages that an agent sends to its listeners, and their encoding.
 //!
 //! A stored message carries the id of its format, not a version number. So a program never misreads a message that
-//! another program has written with a different type. It reports such a message as missed.
+//! another program has written with a different type. The listener gets `Received::Missed` in place of such a message.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;

@@ -137,13 +137,13 @@ impl<'a> CommandExecution<'a> {
         Self { version, fingerprint, caller, effect: Some(name), ..self }
     }
 
-    /// Marks the command as a sink's answer to one of the agent's effects. The command runs only if that effect still
-    /// waits. Otherwise, it succeeds without running.
+    /// Marks the command as a sink's answer to one of the agent's effects. The command runs only if that effect is
+    /// still waiting in the outbox. Otherwise, the request succeeds, but the command does not run.
     pub(super) fn into_answer(self, sink: &str, version: u32, effect: EffectId) -> Self {
         Self { version, caller: Caller::Sink(sink.to_owned()), answers: Some(effect), ..self }
     }
 
-    /// Whether an effect has caused this command, so that no caller waits for its reply.
+    /// Whether an effect has caused this command. If so, no caller waits for the reply.
     fn is_from_effect(&self) -> bool {
         self.effect.is_some() || self.answers.is_some()
     }
@@ -241,7 +241,8 @@ impl<'a> CommandExecution<'a> {
     }
 
     /// A built-in module may have a version that earlier releases of dist-agent cannot read. While the cluster can be
-    /// rolled back to such a release, converts the command to the version before, or refuses it.
+    /// rolled back to such a release, this method converts the command to the module's previous version. If that is
+    /// impossible, the command is refused.
     async fn convert_for_rollback(&mut self) -> Result<(), AgentError> {
         let (nodes, forms, version) = (&self.agents.nodes, self.module.newest_version_forms(), self.version);
         if forms <= self.module.forms() || version < self.module.version() || nodes.published().writes_forms(forms) {

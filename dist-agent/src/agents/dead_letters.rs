@@ -52,7 +52,7 @@ pub struct DeadLetterSummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LettersSent {
-    /// The number of dead letters that are waiting effects again.
+    /// The number of dead letters that were queued for delivery again.
     pub sent: u64,
     /// The number of dead letters that are left, because the agent has no room for more waiting effects.
     pub left: u64,
@@ -60,7 +60,7 @@ pub struct LettersSent {
 
 impl Agents {
     /// Lists an agent's dead letters, oldest first. A dead letter is an effect that has failed permanently. An agent
-    /// keeps its last 256 dead letters, up to 1 MiB. If it ends, it keeps them for seven more days.
+    /// keeps its last 256 dead letters, up to 1 MiB. If the agent ends, its dead letters are kept for seven more days.
     pub async fn dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<Vec<DeadEffect>, AgentError> {
         let (_, left) = self.incarnation(id.quota(), timeout).await?;
         let answer = self.inner.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await;
@@ -94,9 +94,9 @@ impl Agents {
         Ok(DeadLetterPage { agents: found.into_iter().flatten().collect(), next: page.next })
     }
 
-    /// Turns an agent's dead letters into waiting effects again, oldest first. Each one becomes a new effect, so a sink
-    /// gets it under a new [`Delivery::id`](crate::Delivery::id). If two callers send the letters at the same time,
-    /// each letter is still sent once.
+    /// Queues an agent's dead letters for delivery again, oldest first. Each one becomes a new effect, so a sink gets
+    /// it under a new [`Delivery::id`](crate::Delivery::id). If two callers send the letters at the same time, each
+    /// letter is still sent once.
     pub async fn send_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<LettersSent, AgentError> {
         let (sent, left) = self.remove_dead_letters(id, true, None, timeout).await?;
         Ok(LettersSent { sent, left })

@@ -1,8 +1,10 @@
-//! The task that carries out the effects of agents in the shards that this node leads. An *effect* is a handler's
-//! request to send a command to another agent, or data to a sink. Effects wait in the *outbox* of the sending agent.
+//! The task that carries out the effects of agents. It covers the shards that this node leads. An *effect* is a
+//! handler's request to send a command to another agent, or data to a sink. Effects wait in the *outbox* of the sending
+//! agent.
 //!
 //! This task finds the waiting effects. `effect_schedule.rs` decides which of them go next, and `effect_turn.rs`
-//! carries them out.
+//! carries them out. The effects of one agent to one target form a *lane*, and a *turn* is one attempt to carry out a
+//! lane's effects.
 //!
 //! A target agent deduplicates effects by idempotency key, in the same way as it deduplicates HTTP requests. A key
 //! consists of a client name and a serial number. The outbox assigns the serial numbers, and its *epoch* is the log
@@ -31,10 +33,10 @@ use crate::agent::outbox::OutboxEpoch;
 use crate::config::AgentsConfig;
 
 /// How often a node searches its shards for waiting effects. A new effect is normally reported immediately. The search
-/// finds the effects for which that did not happen, for instance after an election.
+/// finds the effects that were not reported, for instance after an election.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// If a search finds many effects, the next search is delayed by this time for each of them. So searching takes a small
-/// share of the CPU even while a sink is down for long.
+/// The extra delay before the next search, for each lane that the last search found. This keeps the CPU cost of
+/// searching low, even if a sink is down for a long time and many lanes wait.
 const SEARCH_DELAY_PER_LANE: Duration = Duration::from_micros(20);
 /// The number of search results that are added to the schedule before other tasks may run.
 const LANES_PER_STEP: usize = 1_024;
@@ -65,13 +67,13 @@ pub(super) struct EffectSender {
     warned: BTreeMap<Arc<str>, Instant>,
 }
 
-/// The deduplication records that targets keep of this node's senders.
+/// Tracks the deduplication records that target agents keep about the sending agents on this node.
 #[derive(Default)]
 struct TargetRecords {
     /// The records that may still be needed. The value is the last log time at which the target accepts an effect from
     /// the sender.
     needed: BTreeMap<RecordId, u64>,
-    /// The records of epochs that are over, in the order in which the targets may delete them.
+    /// The records of finished epochs, ordered by the time at which their targets may delete them.
     to_forget: VecDeque<Forget>,
 }
 
@@ -119,8 +121,8 @@ impl EffectSender {
                 Some(found) = searched.recv() => self.add(found),
                 () = &mut searching => {}
                 Some(ended) = self.turns.join_next() => {
-                    // The lanes of a task that has panicked would never get another turn. So start again from scratch:
-                    // the supervisor restarts this task.
+                    // If a turn's task has panicked, its lanes would never get another turn. So pass the panic on. The
+                    // supervisor then restarts the delivery task from scratch.
                     if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
                         std::panic::resume_unwind(panic);
                     }
@@ -193,7 +195,8 @@ impl EffectSender {
                 self.records.to_forget.push_back(Forget { due: now + FORGET_AFTER, target, client, use_by });
             }
         }
-        // If another node now leads the agent's shard, that node may still need the remaining records. They expire.
+        // If another node now leads the agent's shard, that node may still need the remaining records. So only stop
+        // tracking them here, and let them expire at their targets.
         if !self.schedule.has_agent(&agent) {
             self.records.take(&agent, OutboxEpoch::LAST);
         }
@@ -221,7 +224,7 @@ impl EffectSender {
 }
 
 impl TargetRecords {
-    /// Removes the records of an agent's epochs before `end` from `needed`, and returns them.
+    /// Removes an agent's records from `needed` if their epoch is before `end`. Returns the removed records.
     fn take(&mut self, agent: &Arc<str>, end: OutboxEpoch) -> Vec<(RecordId, u64)> {
         let bound = |epoch| (agent.clone(), epoch, Arc::default());
         let taken = self.needed.range(bound(OutboxEpoch::FIRST)..bound(end));
@@ -257,8 +260,8 @@ async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
     }
 }
 
-/// If the shard has waiting effects, returns its group and a copy of it. A copy shares its data with the shard, so it
-/// is cheap, and the search does not block the shard's commands.
+/// If the shard has waiting effects, returns its Raft group and a copy of the shard. The copy is cheap, because it
+/// shares its data with the shard. Searching the copy does not block the shard's commands.
 fn copy_if_busy(shard: &LedShard<AgentCell>) -> Option<(Arc<str>, raft_kv::Shard<AgentCell>)> {
     let copy = shard.read(|shard, _| (!shard.with_work(1).is_empty()).then(|| shard.clone()))??;
     Some((shard.group().into(), copy))

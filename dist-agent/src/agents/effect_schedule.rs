@@ -8,9 +8,9 @@
 //!              '---------- paused <--- failed ----'
 //! ```
 //!
-//! Lanes do not wait for each other. They only share *pools*, which limit the number of turns at the same time. Each
-//! sink has its own pool, and all lanes to agents share one more. So a sink that is slow or down delays only its own
-//! effects.
+//! Lanes do not wait for each other. They only share *pools*, which limit the number of concurrent turns. Each sink has
+//! its own pool. All lanes whose target is an agent share a single pool. So a sink that is slow or down delays only its
+//! own effects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use rafted_value::Backoff;
 
 use crate::config::AgentsConfig;
 
-/// The maximum number of turns at the same time whose targets are agents.
+/// The maximum number of concurrent turns in the pool of lanes to agents.
 const MAX_TURNS_TO_AGENTS: usize = 256;
 /// A lane is reported as stuck if its turns have kept failing for this long, or if it has waited this long for a turn.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The pauses after the failed turns of a lane.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-/// While all its turns fail, a sink's pool retries only one lane in this interval. So a sink that is down gets few
-/// requests, however many agents wait for it. The pool of agents has no such limit, because its lanes have different
+/// While all turns to a sink fail, the sink's pool retries only one lane per interval. So a sink that is down gets few
+/// requests, even if many agents wait for it. The pool of agents has no such limit, because its lanes have different
 /// targets.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target is back.
@@ -81,7 +81,7 @@ pub(crate) struct StuckEffects {
 pub(super) struct EffectSchedule {
     config: AgentsConfig,
     lanes: BTreeMap<LaneId, Lane>,
-    /// The pools that have lanes that are ready or have their turn.
+    /// The pools that have at least one ready lane or running turn.
     pools: BTreeMap<Arc<str>, Pool>,
     /// The paused lanes, by the end of their pause.
     paused: BTreeSet<(Instant, LaneId)>,
@@ -93,7 +93,8 @@ struct Lane {
     /// The Raft group of the shard in which the agent was last found.
     group: Arc<str>,
     backoff: Backoff,
-    /// If the last turn has failed: the end of the first failed turn in a row, and the reason of the last one.
+    /// Set if the last turn has failed. It holds the time at which the current series of failures began, and the reason
+    /// for the latest failure.
     failure: Option<(Instant, String)>,
 }
 
@@ -216,7 +217,8 @@ impl EffectSchedule {
         self.paused.insert((now + pause, id));
     }
 
-    /// Returns the next time at which [`Self::begin`] may begin a turn, even if no turn ends before.
+    /// Returns the next time at which a pause ends or a retry is due. Call [`Self::begin`] then, even if no turn has
+    /// ended in the meantime.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
         let retries = self.pools.values().filter(|pool| !pool.failed.is_empty()).filter_map(|pool| pool.next_retry);
         retries.filter(|due| *due > now).chain(self.paused.first().map(|(until, _)| *until)).min()

@@ -44,14 +44,15 @@ pub(super) const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
 const MAX_LAG: Duration = Duration::from_secs(2);
 /// The timeout for one attempt to send a command to an agent.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time, a turn begins no further effect. It settles the finished effects, and lets other lanes go first.
+/// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
+/// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between the attempts to store a sink's answer.
 const ANSWER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// A claim lasts this much longer than the sink's patience. This covers the rest of the turn: its earlier effects, the
-/// sink's answer, and the settling.
+/// How much longer a claim lasts than the sink's *patience*, which is the time limit for one call. The margin covers
+/// the rest of the turn: its earlier effects, the sink's answer, and the settling.
 const CLAIM_MARGIN: Duration = SETTLE_TIMEOUT.saturating_mul(3);
 /// The maximum length of the reason in a dead letter, in characters.
 const MAX_REASON_CHARS: usize = 1_000;
@@ -60,10 +61,10 @@ const MAX_REASON_CHARS: usize = 1_000;
 pub(super) struct TurnReport {
     pub(super) lane: LaneId,
     pub(super) end: TurnEnd,
-    /// Set if the target may now have a deduplication record of the sender: the epoch of the sender's outbox, and the
-    /// last log time at which the target accepts the effects of this turn.
+    /// Set if the target may now have a deduplication record of the sender. It holds the epoch of the sender's outbox,
+    /// and the last log time at which the target accepts the effects of this turn.
     pub(super) record: Option<(OutboxEpoch, u64)>,
-    /// The sender's epochs before this one are over: none of their effects waits.
+    /// All earlier epochs of the sender's outbox are finished: they have no waiting effects left.
     pub(super) over_before: OutboxEpoch,
 }
 
@@ -142,8 +143,8 @@ pub(super) async fn run_turns(
 }
 
 impl<'a> Sender<'a> {
-    /// Reads an agent's waiting effects. If there are none, or the read fails, returns how the turns end, and the value
-    /// for [`TurnReport::over_before`].
+    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. The error holds the
+    /// values for the turns' reports: `end` and [`TurnReport::over_before`].
     async fn read(
         agents: &'a Agents,
         config: &'a AgentsConfig,
@@ -222,7 +223,8 @@ impl<'a> Sender<'a> {
                 }
                 Err(NotDelivered::Later(reason)) => {
                     tracing::debug!(agent, target, reason, "effect not carried out; will retry");
-                    // Settling the earlier effects removes the claim. If there are none, this effect has the claim.
+                    // If this turn has earlier effects to settle, settling them removes the claim. Otherwise, the claim
+                    // is on this effect, so release it here.
                     if is_claimed && !turn.has(first.serial) {
                         self.release(self.effect_id(serial)).await;
                     }
@@ -234,8 +236,8 @@ impl<'a> Sender<'a> {
         turn
     }
 
-    /// Claims an effect if it goes to a slow sink. Returns whether a claim was needed. A quick sink gets no claim, which
-    /// saves a log entry for each turn.
+    /// Claims an effect if its sink is slow, that is, if a call may take longer than [`SINK_TRAIT_PATIENCE`]. Returns
+    /// whether a claim was needed. Effects to other sinks are not claimed, which saves a log entry for each turn.
     async fn claim(&self, lane: &LaneId, effect: EffectId) -> Result<bool, TurnEnd> {
         let patience = self.patience(&lane.target).filter(|patience| *patience > SINK_TRAIT_PATIENCE);
         let (Some(patience), Some(fleet)) = (patience, self.agents.fleet()) else { return Ok(false) };
@@ -350,14 +352,15 @@ impl<'a> Sender<'a> {
         outbox.waiting.iter().all(|effect| effect.kind.has_target(&lane.target))
     }
 
-    /// Settles the effects that a turn has finished before the effect `serial`. Call this before you send the answer to
-    /// that effect, because the answer removes it. Otherwise, after a crash, the sink would get the earlier effects
-    /// again, but not this one.
+    /// Settles the turn's finished effects, which all precede the effect `serial`. Call this before you send the sink's
+    /// answer for `serial`, because the answer removes that effect from the outbox. Otherwise, after a crash, the sink
+    /// would get the earlier effects again, but not this one.
     async fn settle_before(&self, turn: &mut Unsettled, serial: u64) -> Result<(), NotDelivered> {
         if turn.done.is_empty() && turn.dead.is_empty() {
             return Ok(());
         }
-        // Settling removes the turn's claim, so claim this effect first. Without the claim, the call may be repeated.
+        // Settling removes the turn's claim, so claim this effect first. If claiming fails, the sink may be called
+        // again.
         let _ = self.claim(&turn.report.lane, self.effect_id(serial)).await;
         self.settle(std::slice::from_mut(turn)).await;
         if let TurnEnd::Failed(reason) = &turn.report.end { Err(NotDelivered::Later(reason.clone())) } else { Ok(()) }
@@ -395,7 +398,7 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// Whether the process is another node that is connected to this one.
+/// Whether `process` runs on another node, and is connected to this node.
 fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
     fleet.endpoint().peers().iter().any(|peer| {
         let is_connected = matches!(peer.state, PeerState::Up { .. } | PeerState::Suspect { .. });

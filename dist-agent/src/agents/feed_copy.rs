@@ -1,5 +1,6 @@
 //! A process's copy of an agent's feed (its latest messages). All listeners of the agent in this process read the same
-//! copy. A listener is only a position in it, so a slow listener takes no memory, and delays no other listener.
+//! copy. Each listener stores only its position in the copy. So a slow listener takes no extra memory, and delays no
+//! other listener.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use crate::agent::feed::{Feed, MAX_KEPT_BYTES, MAX_KEPT_MESSAGES, Position, Told
 #[derive(Debug)]
 pub(crate) struct CopiedMessage {
     pub(crate) told: Told,
-    /// The message as a server-sent event. It is encoded once, however many listeners get it.
+    /// The message as a server-sent event. It is encoded once for all listeners.
     #[cfg(feature = "node")]
     pub(crate) event: std::sync::OnceLock<bytes::Bytes>,
 }
@@ -57,9 +58,9 @@ impl FeedCopy {
         self.end() != before
     }
 
-    /// Returns the next step for a listener at `position`: its new position, and the message. If messages may be
-    /// missing, the step has no message, and moves the listener to the oldest message. Returns `None` if the listener
-    /// has all messages.
+    /// Returns the next step for a listener at `position`: its new position, and the message. If the listener may have
+    /// missed messages, the step has no message, and the new position is just before the oldest message. Returns `None`
+    /// if the listener is up to date.
     pub(super) fn after(&self, position: Position) -> Option<(Position, Option<Arc<CopiedMessage>>)> {
         let position =
             if position == Position::START { Position { epoch: self.begin.epoch, number: 0 } } else { position };
@@ -81,7 +82,8 @@ mod tests {
 
     use super::*;
 
-    /// An agent tells numbers, and sometimes ends. Its copy and a listener follow it at random times.
+    /// An agent sends numbers to its listeners, and sometimes ends. At random times, the copy of its feed is updated,
+    /// and a listener reads from the copy.
     #[test]
     fn a_listener_gets_each_message_once_and_in_order_or_learns_of_the_gap() {
         let (mut messages, mut gaps) = (0, 0);

@@ -76,7 +76,8 @@ pub struct KeyDeleteRequest {
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
-    /// The request has a name, key, lifetime or page size that is not allowed, or needs to run on a node.
+    /// The request has an invalid name, key, lifetime or page size. You also get this error if a request that needs a
+    /// node is made in another process.
     #[error("{0}")]
     Invalid(String),
     /// The value is larger than 1 MiB.
@@ -93,8 +94,8 @@ pub enum KeysError {
         /// The current version of the value; `None` if the key does not exist.
         version: Option<u64>,
     },
-    /// The cluster refuses the write for now. Either a node has reached its limit for data, or the key has an expiry
-    /// and an upgrade is not released yet.
+    /// The cluster refuses the write for now. This happens if a node has reached its limit for data. It also happens to
+    /// a write with an expiry while an upgrade is not released yet.
     #[error(transparent)]
     Refused(AgentError),
     /// The keyspace does not exist, has another value type, or did not answer.
@@ -119,8 +120,9 @@ impl Agents {
 }
 
 impl Keys {
-    /// The value type of these keyspaces, for [`AgentsBuilder::keyspace_types`](crate::AgentsBuilder::keyspace_types).
-    /// Only nodes from [`Agents::builder`] need it. Nodes with the HTTP interface always have this type.
+    /// Returns the value type of the keyspaces of `/v1/kv`. Pass it to
+    /// [`AgentsBuilder::keyspace_types`](crate::AgentsBuilder::keyspace_types). Only nodes from [`Agents::builder`]
+    /// need it. Nodes with the HTTP interface always have this type.
     pub fn types() -> KeyedTypes {
         KeyedTypes::new().with::<Blob>()
     }
@@ -173,9 +175,9 @@ impl Keys {
         KeyDeleteRequest { keys: self.clone(), key: key.to_owned(), condition: Precondition::None }
     }
 
-    /// Lists the keys that begin with `prefix`, sorted bytewise. A page has at most `limit` keys, which is 1 to 1,000.
-    /// Pass `None` as `after` for the first page. While [`Page::more`] is `true`, pass the page's last key to get the
-    /// next page.
+    /// Lists the keys that begin with `prefix`, sorted bytewise. A page has at most `limit` keys, and `limit` must be 1
+    /// to 1,000. Pass `None` as `after` for the first page. While [`Page::more`] is `true`, pass the page's last key to
+    /// get the next page.
     pub fn list<'a>(
         &'a self,
         prefix: &'a str,
@@ -267,7 +269,7 @@ impl IntoFuture for KeyDeleteRequest {
 }
 
 impl KeysError {
-    /// Whether the request may have happened.
+    /// Whether the outcome is unknown: the request may have taken effect despite this error.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Keyspace(error) if error.is_unknown())
     }

@@ -1,4 +1,4 @@
-//! Listeners, which receive the messages that an agent tells ([`Outcome::tell`](crate::Outcome::tell)).
+//! Listeners, which receive the messages that an agent sends ([`Outcome::tell`](crate::Outcome::tell)).
 //!
 //! ```text
 //!   the agent's feed, in its shard <--- one watch --- a hub in this process <--- any number of listeners
@@ -26,7 +26,7 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// The maximum number of agents that have listeners in one process. Each such agent costs a watch at its shard's leader.
+/// The maximum number of agents that one process can listen to. Each such agent costs a watch at its shard's leader.
 const MAX_LISTENED_AGENTS: usize = 1_024;
 /// The pause after a hub has failed to read its agent.
 const RETRY: Duration = Duration::from_millis(250);
@@ -46,8 +46,8 @@ pub struct Listener<A> {
 pub enum Received<M> {
     /// The agent's next message.
     Message(M),
-    /// Messages may be missing, because the agent no longer keeps them. Query the agent to learn its state. The listener
-    /// continues with the oldest message that is kept.
+    /// The listener may have missed messages that the agent no longer keeps. Query the agent to learn its state. The
+    /// listener continues with the oldest message that is kept.
     Missed,
 }
 
@@ -109,13 +109,15 @@ pub(super) struct Hubs(Arc<Mutex<HashMap<String, Weak<Hub>>>>);
 struct Hub {
     agent: String,
     state: watch::Receiver<HubState>,
-    /// New listeners ask here for a fresh read. The channel needs no limit, because each listener asks once.
+    /// New listeners use this channel to request a fresh read of the agent's feed. The channel needs no limit, because
+    /// each listener asks once.
     joining: mpsc::UnboundedSender<Joiner>,
     task: AbortHandle,
     hubs: Hubs,
 }
 
-/// Gets the end of the agent's feed, from a read that began after the listener had asked.
+/// The reply channel of a new listener. The reply is the position at the end of the agent's feed. It comes from a read
+/// that began after the listener's request.
 type Joiner = oneshot::Sender<Result<Position, AgentError>>;
 
 #[derive(Debug)]
@@ -128,7 +130,7 @@ struct HubState {
 }
 
 impl Agents {
-    /// Begins to listen after the position `after`, or after the agent's last message.
+    /// Begins to listen after the position `after`. With `None`, begins after the agent's last message.
     pub(crate) async fn listen_encoded(
         &self,
         id: &AgentId,
@@ -257,7 +259,8 @@ impl HubTask {
         opened
     }
 
-    /// Admits new listeners, until the read for one of them changes the copy.
+    /// Keeps admitting new listeners, which takes a fresh read each time. Returns as soon as such a read changes the
+    /// copy.
     async fn admit_until_news(
         &self,
         asking: &mut mpsc::UnboundedReceiver<Joiner>,
@@ -287,8 +290,8 @@ impl HubTask {
         Ok(())
     }
 
-    /// Adds the watch's next answer to the copy. Returns whether the copy has changed. In that case, the watch asks for
-    /// an outdated position, and must be replaced.
+    /// Adds the watch's next answer to the copy. Returns whether the copy has changed. If it has, you must replace the
+    /// watch, because the watch still asks for the messages after the old position.
     async fn read(&self, watch: &mut Watch<AgentCell>) -> Result<bool, AgentError> {
         let news = match watch.next().await?.value {
             Some((AgentAnswer::Told(news), _)) => Some(news),

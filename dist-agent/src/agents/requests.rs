@@ -83,11 +83,11 @@ impl<A: Agent> AgentHandle<A> {
 }
 
 impl<A: Tells> AgentHandle<A> {
-    /// Listens to the messages that the agent [tells](crate::Outcome::tell). The agent does not have to exist yet. Await
-    /// the returned request to get the [`Listener`](crate::Listener).
+    /// Listens to the messages that the agent sends with [`Outcome::tell`](crate::Outcome::tell). The agent does not
+    /// have to exist yet. Await the returned request to get the [`Listener`](crate::Listener).
     ///
-    /// With `None`, the listener gets all messages that are told from now on. With a [`Position`], it gets the messages
-    /// after that position. [`Position::START`] begins at the oldest message that the agent keeps.
+    /// With `None`, the listener gets all messages that the agent sends from now on. With a [`Position`], it gets the
+    /// messages after that position. [`Position::START`] begins at the oldest message that the agent keeps.
     ///
     /// All listeners of one agent in this process share a single request to the agent's shard.
     pub fn listen(&self, after: Option<Position>) -> ListenRequest<A> {

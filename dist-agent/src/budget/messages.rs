@@ -41,7 +41,9 @@ crate::messages! {
         pub notify: Option<Box<Notify>>,
     }
 
-    /// A sink that gets a notice, once per period, when the use of a limit reaches a percentage.
+    /// A sink that gets a notice when the usage of a limit reaches one of the given percentages. Each percentage is
+    /// reported once per period. If more units bring the usage back below a percentage, that percentage can be reported
+    /// again.
     #[derive(Eq)]
     #[non_exhaustive]
     pub struct Notify {
@@ -295,8 +297,8 @@ impl Limit {
         Self { units, every_ms: None, window: None, resets: Some(resets), notify: None }
     }
 
-    /// Sends a notice in JSON to `sink` when the use reaches one of these percentages, once per period. A
-    /// [rate](Limit::rate) has no periods, so it cannot notify.
+    /// Sends a notice in JSON to `sink` when the limit's usage reaches one of these percentages. Each percentage is
+    /// reported once per period; see [`Notify`]. A [rate](Limit::rate) has no periods, so it cannot notify.
     #[must_use]
     pub fn notifying(self, sink: &str, at_percent: impl Into<Vec<u8>>) -> Self {
         Self { notify: Some(Box::new(Notify { sink: sink.to_owned(), at_percent: at_percent.into() })), ..self }

@@ -1,7 +1,7 @@
 //! Notices: the messages that a budget sends to a sink when the use of a limit reaches a percentage.
 //!
-//! A command only records a notice, and a timeout sends it. If the command sent the notice itself, the command would be
-//! refused as soon as a sink that is down had filled the agent's room for effects. A timeout is retried instead.
+//! A command only records a notice, and the budget's timeout handler sends it. The reason is that the agent's outbox
+//! fills up while a sink is down. A command that sent a notice would then be refused, whereas a timeout is retried.
 
 use std::fmt::Write as _;
 
@@ -15,10 +15,11 @@ rafted_value::messages! {
     pub(super) struct Notices {
         /// The end of the window or calendar period, if the limit has one.
         period_end: Option<u64>,
-        /// The highest percentage that has been noticed in this period.
+        /// The highest percentage that has caused a notice in this period.
         reached: u8,
-        /// For a limit whose units never come back: the units that were used up before the last `add`. Percentages
-        /// ignore them. Otherwise, the balance of a long-time customer would count as almost used up after each `add`.
+        /// The units that were used up before the last `add`. This is set only for limits that never refill or reset.
+        /// Percentages ignore these units. Otherwise, the balance of a long-time customer would count as almost used up
+        /// after each `add`.
         used_up: u64,
         /// The notice that waits for the timeout. A later notice replaces it.
         pub(super) unsent: Option<Notice>,
@@ -47,7 +48,8 @@ impl Notices {
         }
     }
 
-    /// Call this after the limit has got other units. A percentage above the new use can then be noticed again.
+    /// Call this after the limit's number of units has changed. Percentages above the current usage can then cause a
+    /// notice again.
     pub(super) fn rearm(&mut self, limit: &Limit, meter: &Meter) {
         self.reached = self.reached.min(self.current(limit, meter).percent);
     }

@@ -28,8 +28,8 @@ use crate::id::AgentId;
 /// The maximum number of holds in the answer to a query.
 const MAX_HOLDS_PER_PAGE: usize = 1_000;
 
-/// The maximum number of notices that one timeout sends. Even the largest notices then fit into the agent's room for
-/// effects. Further notices wait for the next tick.
+/// The maximum number of notices that one timeout sends. This many notices fit into the agent's outbox, even if each
+/// has the maximum size. Further notices wait for the next tick.
 const MAX_NOTICES_PER_TICK: usize = 128;
 
 rafted_value::messages! {

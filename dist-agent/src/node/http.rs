@@ -232,7 +232,7 @@ async fn common_layer(
     around(&shared, request, |request| admission::admit(State(admission), request, next)).await
 }
 
-/// The steps of [`common_layer`] other than admission. The routes of the program have these steps, too.
+/// Runs all steps of [`common_layer`] except admission. The program's own routes use these steps, too.
 async fn around<F: Future<Output = Response>>(
     shared: &SharedState,
     request: Request,

@@ -31,7 +31,7 @@ const DEFAULT_PATIENCE: Duration = Duration::from_secs(30);
 /// The maximum size of a sink's answer. It equals the maximum size of a command that a client sends.
 const MAX_ANSWER_BYTES: usize = MAX_BODY_BYTES;
 
-/// The maximum number of characters that the reason for a failure quotes from an answer.
+/// The maximum number of characters of a sink's answer that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 200;
 
 /// The statuses that reject the effect itself. Statuses such as 401 and 404 are not among them. Those usually mean that
@@ -123,7 +123,8 @@ impl HttpSink {
         Ok(SinkAnswer::encoded(module, codec.version(), command))
     }
 
-    /// Returns the start of a body as the last part of a message. The result is empty if the body is empty.
+    /// Returns an excerpt of `body`, formatted to be appended to an error message. The result is empty if the body is
+    /// empty.
     fn quote(&self, body: &[u8]) -> String {
         match body.trim_ascii() {
             [] => String::new(),

@@ -66,8 +66,8 @@ impl NodeBuilder {
     /// call this method several times. All the functions then run concurrently.
     ///
     /// - If `code` returns `Ok`, the node keeps running.
-    /// - If `code` returns an error or panics, the node prints the message, stops, and exits with the code 1. So retry
-    ///   after errors that may pass, such as a request that failed during an election.
+    /// - If `code` returns an error or panics, the node prints the message, stops, and exits with the code 1. So your
+    ///   code should retry after temporary errors, such as a request that failed during an election.
     /// - When the node stops, [`NodeHandle::stopping`] completes. The node then keeps serving until `code` returns, but
     ///   for at most 10 seconds. After that, `code` is cancelled.
     ///
@@ -109,11 +109,11 @@ impl NodeBuilder {
     /// Serves your own routes on the node's HTTP port. Each node calls `routes` once, just before it serves requests.
     /// Until then, your routes answer 503. If you call this method several times, the routers are merged.
     ///
-    /// **Your routes are public**, even with `--tokens`. To require a client of that file, give the handler a
-    /// [`Caller`](crate::Caller) argument.
+    /// **Your routes are public**, even with `--tokens`. To accept only the clients that are listed in that file, give
+    /// the handler a [`Caller`](crate::Caller) argument.
     ///
-    /// The node keeps the paths `/`, `/healthz`, `/readyz`, `/metrics`, `/dashboard/…` and `/v1/…`. If you add a route
-    /// with such a path, the node stops with an error that names the route.
+    /// The node reserves the paths `/`, `/healthz`, `/readyz`, `/metrics`, `/dashboard/…` and `/v1/…`. If you add a
+    /// route with such a path, the node stops with an error that names the route.
     /// [Your own server](https://github.com/dist-agent/dist-agent/blob/main/docs/own-server.md) has all rules.
     ///
     /// ```no_run
@@ -180,7 +180,8 @@ pub(super) struct OwnTasks {
     is_stopping: watch::Sender<bool>,
 }
 
-/// The part of the program's code that the node's startup task runs. If this is dropped early, the tasks never begin.
+/// The handle with which the node's startup task builds the program's routes and starts the program's tasks. If it is
+/// dropped before [`OwnStart::begin`], the tasks never begin.
 pub(super) struct OwnStart {
     routers: Vec<Box<dyn FnOnce(NodeHandle) -> Router + Send>>,
     is_stopping: watch::Receiver<bool>,

@@ -63,7 +63,7 @@ fn a_raised_limit_notifies_again() {
     }
 }
 
-/// A command with effects would be refused while a sink is down and the agent's room for effects is full.
+/// While a sink is down, the agent's outbox fills up. A command with effects would then be refused.
 #[test]
 fn commands_have_no_effects_and_timeouts_send_all_notices() {
     use crate::agent::Agent as _;

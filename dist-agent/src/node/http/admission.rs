@@ -109,12 +109,13 @@ fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
     of_path.find(|(its_method, _, _)| its_method == method).map_or(Some(otherwise), |(_, _, role)| *role)
 }
 
-/// The routes of the program leave `--max-open-requests` / this number of requests to the node's routes. Otherwise,
-/// clients without a token could lock the operator out.
+/// A part of `--max-open-requests` is reserved for the node's routes: the limit divided by this number. Without this
+/// reserve, clients without a token could fill the limit through the program's public routes, and lock the operator
+/// out.
 const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 
-/// An extension of each request to a route of the program. It has the client, or the error for a handler that requires
-/// one.
+/// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
+/// extension. An error is sent to the client only if the handler requires a `Caller`.
 #[derive(Clone)]
 pub(super) struct Authenticated(pub(super) Result<Caller, ApiError>);
 
@@ -261,7 +262,7 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     }
 }
 
-/// Answers a request to a route of the program if it is admitted.
+/// Checks a request to one of the program's own routes, and runs the request if it is admitted.
 pub(super) async fn admit_public<F: Future<Output = Response>>(
     admission: &Admission,
     mut request: Request,

@@ -64,7 +64,8 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const MAX_CONNECTIONS: usize = 131_072;
 
 /// The number of file descriptors that connections must leave for the Raft log and for sinks. The node stalls if it
-/// cannot open a log file. If the process has fewer than twice as many descriptors, half of them are reserved.
+/// cannot open a log file. If the process's limit is less than twice this number, half of the limit is reserved
+/// instead.
 #[cfg(unix)]
 const RESERVED_FILES: usize = 4_096;
 
@@ -119,8 +120,9 @@ pub(crate) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Returns how many listeners the node accepts. This is `configured`, unless the limit on open files is too low for it.
-/// Listeners may take only three quarters of the connections, so that commands and health checks can still connect.
+/// Returns how many listeners (clients that stream an agent's messages) the node accepts. This is `configured`, unless
+/// the limit on open files is too low for it. Listeners may take only three quarters of the connections, so that
+/// commands and health checks can still connect.
 pub(super) fn max_listeners(configured: u32) -> usize {
     (configured as usize).min(max_connections() / 4 * 3)
 }

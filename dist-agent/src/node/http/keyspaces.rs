@@ -75,7 +75,8 @@ pub(super) async fn put(
     let type_name = if keyspace == AGENTS_KEYSPACE { AgentCell::NAME } else { Blob::NAME };
     let put = |type_name: &str| kv.put_keyspace(&keyspace, type_name, policy.clone()).timeout(options.timeout());
     let outcome = match put(type_name).await {
-        // The keyspace exists, and has a value type of the program. Change its policy, and keep its type.
+        // The keyspace exists, and its value type is one that the program has defined. Change its policy, and keep its
+        // type.
         Err(KvError::WrongType { type_name, .. }) => put(&type_name).await,
         outcome => outcome,
     };

@@ -31,14 +31,14 @@ use crate::error::AgentError;
 /// The paths of the node. A test compares them, and [`NODE_PREFIXES`], with the node's routes.
 const NODE_PATHS: [&str; 5] = ["/", "/healthz", "/readyz", "/metrics", "/v1"];
 
-/// The node keeps all paths that begin like this, because later versions may add routes there.
+/// The node reserves all paths with these prefixes, because later versions may add routes there.
 const NODE_PREFIXES: [&str; 2] = ["/v1/", "/dashboard/"];
 
 /// How long a handler waits for the next part of a request's body. Without this limit, silent clients could keep their
 /// requests open forever.
 const BODY_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The place for the program's router, which exists only once the node has joined its cluster. Clones share the place.
+/// A slot for the program's router. The slot is empty until the node has joined its cluster. Clones share the slot.
 #[derive(Clone)]
 pub(crate) struct OwnRoutes {
     router: Arc<OnceLock<Router>>,
@@ -72,7 +72,8 @@ impl OwnRoutes {
     }
 }
 
-/// Returns an error if a route of the program has a path of the node. Requests would never reach such a route.
+/// Returns an error if one of the program's routes uses a path that the node reserves. Requests would never reach such
+/// a route.
 pub(crate) fn check_paths(router: &Router) -> Result<(), String> {
     match paths(router).into_iter().filter(|path| is_node_path(path)).min() {
         None => Ok(()),
@@ -102,7 +103,8 @@ fn paths(router: &Router) -> Vec<String> {
     routes.split("RouteId(").filter_map(path).collect()
 }
 
-/// Unlike the error of `/v1`, this error does not say why the node is waiting, because the client may be anybody.
+/// Returns the error for a node that is starting or stopping. Unlike the error of `/v1`, it omits why the node is
+/// waiting, because the client may be unauthenticated.
 fn not_ready() -> ApiError {
     ApiError::new(Code::NOT_READY, "this node is starting or stopping; retry, or ask another node")
 }
@@ -140,12 +142,13 @@ fn with_pause_timeout(body: Body) -> Body {
     Body::from_stream(parts.fuse())
 }
 
-/// In a route of [`NodeBuilder::router`](crate::NodeBuilder::router), a `Caller` argument requires a client from the
-/// file `--tokens`. Without a valid token or certificate, the answer is 401, and the handler does not run.
+/// In a route of [`NodeBuilder::router`](crate::NodeBuilder::router), a handler with a `Caller` argument accepts only
+/// the clients that are listed in the `--tokens` file. Without a valid token or certificate, the answer is 401, and the
+/// handler does not run.
 ///
 /// `GET`, `HEAD` and `OPTIONS` need the role `read`, and methods that write need `write`. A client with a lower role
-/// gets 403. So does a client that is limited to certain quotas, because the node cannot know which quotas the route
-/// uses. On a node without `--tokens`, every client is an admin without a name.
+/// gets 403. A client that is limited to certain quotas also gets 403, because the node cannot know which quotas the
+/// route uses. On a node without `--tokens`, every client is an admin without a name.
 impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = Response;
 

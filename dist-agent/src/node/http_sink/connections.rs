@@ -28,10 +28,11 @@ use crate::node::settings::SinkUrl;
 use crate::node::settings::toml_file::{self, FileError};
 
 /// The time limit for opening a connection, including the DNS lookup and the TLS handshake. It is independent of the
-/// sink's patience, so that an unreachable host is retried soon, even if calls may take an hour.
+/// time limit for a whole call, so that an unreachable host is retried soon, even if calls may take an hour.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for each of a host's addresses except the last. So an unreachable address leaves time for the next.
+/// The time limit for connecting to one of a host's addresses. The limit leaves time to try the next address. The last
+/// address has no such limit.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that has been idle for this long is not used again. Proxies usually drop idle connections after 60 s.
@@ -82,7 +83,8 @@ impl Connections {
     }
 
     /// Sends a request, and reads the answer until its body exceeds `max_body_bytes`. Dropping the future closes the
-    /// connection. After any error, the caller must retry, because the sink may just have closed an idle connection.
+    /// connection. After any error, the caller must retry: the cause may simply be that the sink has closed an idle
+    /// connection.
     pub(super) async fn send(&self, request: Request<Body>, max_body_bytes: usize) -> Result<Answer, String> {
         let mut connection = match self.take_idle() {
             Some(connection) => connection,

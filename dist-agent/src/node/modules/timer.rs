@@ -19,7 +19,7 @@ use crate::node::json::Json;
 const MAX_NOTE_BYTES: usize = 64 << 10;
 
 /// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The limit
-/// is half of an agent's room for effects, so that the next notes fit while these are being delivered.
+/// is half of the capacity of an agent's outbox, so that the next notes fit while these are being delivered.
 const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
 
 /// Like [`MAX_NOTES_PER_TICK`], but for the size of the notes.
@@ -56,7 +56,8 @@ crate::messages! {
         sink: Option<String>,
     }
 
-    /// The fired notes. `versions!` needs a type of `messages!`. It is encoded like the list that it wraps.
+    /// The fired notes. This wrapper exists because `versions!` needs a type that is declared in `messages!`. The
+    /// wrapper is encoded like the list inside it.
     pub(crate) struct Fired(Vec<Json>);
 }
 
@@ -139,7 +140,8 @@ impl SinkTimer {
         effects.into_iter().fold(self.wait(moment), Outcome::effect)
     }
 
-    /// Waits for the next note. A timer without any pending or fired notes ends.
+    /// Returns an outcome that stores the timer, and sets a timeout for the next pending note. If the timer has neither
+    /// pending nor fired notes, the outcome removes it.
     fn wait<S: From<Self>>(self, moment: Moment) -> Outcome<S, ()> {
         let on_tick = match self.pending.first() {
             Some(next) => OnTick::Timeout { ticks: moment.ticks_until(LogTime::from_millis(next.due)) },

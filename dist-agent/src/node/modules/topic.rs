@@ -25,7 +25,7 @@ crate::messages! {
         /// Reads the number of values that were published so far.
         Count,
     }
-    /// The message that a [`Topic`] tells its listeners.
+    /// The message that a [`Topic`] sends to its listeners.
     #[non_exhaustive]
     pub struct Published {
         /// The index of the value. The first value has index 0.

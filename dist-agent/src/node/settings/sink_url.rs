@@ -61,7 +61,8 @@ impl SinkUrl {
 
     /// Removes the secrets of this URL from a text. A server's answer may repeat them, as in "Cannot POST /hook/3f9a".
     pub(crate) fn without_secrets(&self, text: &str) -> String {
-        // Mark the places with one character first, so that a short secret cannot match inside `HIDDEN`.
+        // First replace each secret with a single marker character. If `HIDDEN` were inserted directly, a short secret
+        // could match inside it.
         const MARK: &str = "\u{fffc}";
         self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, MARK)).replace(MARK, HIDDEN)
     }

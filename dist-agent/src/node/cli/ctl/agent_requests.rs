@@ -34,7 +34,7 @@ pub(super) fn watch(client: &Client, agent: &AgentArgs, output: Output) -> Resul
     events::follow_agent(client, &format!("{}{}", path(agent, "watch"), query.unwrap_or_default()), output)
 }
 
-/// Prints the agent's messages to its listeners, until the program is interrupted.
+/// Prints the messages that the agent sends to its listeners, until the program is interrupted.
 pub(super) fn listen(client: &Client, agent: &ListenArgs, output: Output) -> Result<Infallible, CtlError> {
     let ListenArgs { quota, module, key, after } = agent;
     let after = after.as_ref().map(|id| format!("?after={}", encode(id.trim()))).unwrap_or_default();

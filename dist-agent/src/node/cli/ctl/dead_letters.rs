@@ -59,7 +59,8 @@ fn change(client: &Client, args: &DeadLetterArgs, agents: &[Value]) -> Answer {
     Answer { json, text, failure: result.err() }
 }
 
-/// Removes the advice to retry with an idempotency key. This command needs none: a letter that was handled is gone.
+/// Removes the advice to retry with an idempotency key. This command is safe to retry without a key, because a dead
+/// letter is gone once it has been sent or dropped.
 fn without_key(error: CtlError) -> CtlError {
     match error {
         CtlError::Unknown { why, .. } => CtlError::Refused {

@@ -29,7 +29,7 @@ pub(super) fn follow_agent(client: &Client, path: &str, output: Output) -> Resul
     follow(client, path, |event| Some(shown(event, output, answer)))
 }
 
-/// Prints an agent's messages to its listeners. After a reconnect, the messages continue without a gap.
+/// Prints the messages that an agent sends to its listeners. After a reconnect, the messages continue without a gap.
 pub(super) fn follow_messages(client: &Client, path: &str, output: Output) -> Result<Infallible, CtlError> {
     follow(client, path, |Event { name, id, data }| {
         let id = Value::from(id.as_str());
@@ -54,7 +54,7 @@ fn shown(event: &Event, output: Output, show: fn(&str) -> String) -> String {
     }
 }
 
-/// Prints the line that `line` returns for each event.
+/// Calls `line` for each event, and prints the text that it returns, if any.
 fn follow(client: &Client, path: &str, line: impl Fn(&Event) -> Option<String>) -> Result<Infallible, CtlError> {
     exit_when_pipe_closes();
     let failed = client.follow(path, |seen| {

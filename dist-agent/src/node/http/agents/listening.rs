@@ -23,7 +23,8 @@ use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
 use crate::node::http::state::Serving;
 use crate::node::json::codec::ShowMessage;
 
-/// A listener that is behind gets several events in one write, until the write has this size.
+/// If a listener is behind, several events are combined into one write. Events are added until the write reaches this
+/// size.
 const MAX_WRITE_BYTES: usize = 16 << 10;
 
 /// How long a browser waits before it reconnects. Its default is several seconds.
@@ -100,7 +101,7 @@ impl ListenerLimit {
 
 impl MessageStream {
     /// Returns the next events. Returns `None` if the node stops or cannot read the agent. The client then reconnects,
-    /// perhaps to a node that can.
+    /// perhaps to another node that can read the agent.
     async fn next(&mut self) -> Option<Bytes> {
         let first = tokio::select! {
             next = self.listener.next() => next.ok()?,

@@ -42,7 +42,7 @@ pub(super) struct Socket {
 pub(super) struct SocketWatch(Arc<TcpStream>);
 
 impl Socket {
-    /// Also returns a future that completes when the socket is dropped.
+    /// Wraps `stream`. The returned receiver completes when the socket is dropped.
     pub(super) fn new(stream: TcpStream) -> (Self, SocketWatch, oneshot::Receiver<()>) {
         // Ignore errors. Without these socket options, the connection is only slower, or a disconnect is detected
         // later.
