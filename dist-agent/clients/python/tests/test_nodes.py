@@ -203,7 +203,7 @@ def test_listeners_get_each_message_once_while_their_node_is_killed(nodes: Nodes
 
 def test_a_listener_begins_now_at_the_start_or_at_a_position(nodes: Nodes) -> None:
     def first(after: str | None, count: int) -> list[Any]:
-        with Client(nodes.addresses, timeout=TIMEOUT) as other, other.agent("acme", "topic", "l").listen(after) as items:
+        with Client(nodes.addresses, timeout=TIMEOUT) as own, own.agent("acme", "topic", "l").listen(after) as items:
             return [
                 item.value["index"] if isinstance(item, Message) else None for item in itertools.islice(items, count)
             ]

@@ -135,9 +135,9 @@ void describe("on real nodes", { skip }, () => {
       while (next < messages) {
         next += 1;
         const value = 2n ** 63n + BigInt(next);
-        const count = await topic.command({ publish: value });
-        entries[count - 1] = value;
-        if (count === messages / 3) sent = nodes.send("kill 2");
+        const published = await topic.command({ publish: value });
+        entries[published - 1] = value;
+        if (published === messages / 3) sent = nodes.send("kill 2");
       }
     });
     await sent;

@@ -29,7 +29,7 @@ pub(crate) struct AgentArgs {
 pub(crate) struct ListenArgs {
     /// The quota (tenant) that the agent belongs to
     pub(crate) quota: String,
-    /// The agent's module (its type), such as `log`
+    /// The agent's module (its type), such as `topic`
     pub(crate) module: String,
     /// The agent's key
     pub(crate) key: String,
