@@ -308,6 +308,13 @@ impl Client {
         sent
     }
 
+    /// Makes later calls start at the next node. Call this if a node has accepted a request, but could not handle it.
+    pub fn prefer_next_node(&self) {
+        if let FirstNode::LastSuccessful(index) = &self.first {
+            index.store((index.load(Ordering::Relaxed) + 1) % self.targets().len().max(1), Ordering::Relaxed);
+        }
+    }
+
     /// Sends the request only to `node`, even if that node is marked as down. The request is not retried, with one
     /// exception: a write with an idempotency key is retried if its outcome is unknown.
     pub fn send_to(&self, node: &str, request: &Request<'_>) -> Result<Response, Problem> {

@@ -25,8 +25,9 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 20] = [
+pub const CTL_NAMES: [&str; 21] = [
     "command",
+    "load",
     "query",
     "watch",
     "listen",
@@ -82,8 +83,8 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, quota, recover, restore,
-  top, upgrade, wait-safe, watch, workers
+  agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, load, quota, recover,
+  restore, top, upgrade, wait-safe, watch, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

@@ -444,6 +444,14 @@ impl<'a> CommandExecution<'a> {
     }
 }
 
+#[cfg(feature = "node")]
+impl super::Agents {
+    /// Identifies the shard of an agent by the start of its hash range, according to the cached routing data.
+    pub(crate) fn shard_of(&self, id: &AgentId) -> Option<raft_kv::KeyHash> {
+        self.inner.keyspace.range_of(id.as_stored()).map(|range| range.lower())
+    }
+}
+
 /// Converts the error of a command that was sent with the idempotency key `key`.
 pub(super) async fn refused(
     error: KvError,

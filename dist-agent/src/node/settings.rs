@@ -31,7 +31,8 @@ use self::host_address::host_address;
 pub(crate) use self::http::{CredentialArgs, HttpArgs};
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::requests::{
-    AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, MAX_BODY_BYTES, OnceArgs, ValueArgs,
+    AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MAX_BATCH_COMMANDS, MAX_BODY_BYTES,
+    OnceArgs, Unsure, ValueArgs,
 };
 pub(crate) use self::seeds::SeedArgs;
 pub(crate) use self::sink_url::SinkUrl;
@@ -244,6 +245,8 @@ pub(crate) enum CtlCommand {
         #[command(flatten)]
         once: OnceArgs,
     },
+    /// Sends the commands in a file of JSON lines. If the load is interrupted, run it again: each line runs once
+    Load(LoadArgs),
     /// Sends a query to an agent, and prints the answer
     Query(AgentArgs),
     /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it

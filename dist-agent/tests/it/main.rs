@@ -41,6 +41,8 @@ mod keys;
 #[cfg(unix)]
 mod listening;
 #[cfg(unix)]
+mod loading;
+#[cfg(unix)]
 mod failing_disk;
 mod metrics_over_http;
 mod numbers_over_http;

@@ -94,3 +94,15 @@ fn the_desk_continues_when_a_node_is_killed() {
     assert_eq!(cluster.client(2).get(&format!("/tickets/{id}")).json()["closed_by"], "boss");
     assert!(mails(cluster.client(2), 2)[1].ends_with("was closed by boss"));
 }
+
+#[test]
+fn each_command_of_a_request_has_the_client_as_its_caller() {
+    let (cluster, _tokens) = start(1);
+    let node = cluster.client(0);
+    let (id, _) = open(node);
+    let item = |command: Value| json!({"module": "ticket", "key": id, "command": command});
+    let body = json!({"commands": [item(json!({"assign": "eve"})), item(json!("close"))]}).to_string();
+    let answer = send_as("ann", node, "POST", "/v1/agents/default", Some(&body)).expect(200).json();
+    assert_eq!((&answer["results"][0]["error"], &answer["results"][1]["reply"]), (&json!("forbidden"), &json!(true)));
+    assert_eq!(node.get(&format!("/tickets/{id}")).json()["closed_by"], "ann");
+}

@@ -54,6 +54,7 @@ impl Proof {
             ("POST", ["v1", "agents", _, _, _, "query"]) => Proof::Member("answer"),
             ("POST", ["v1", "agents", _, _, _, "dead_letters"]) => Proof::Member("sent"),
             ("DELETE", ["v1", "agents", _, _, _, "dead_letters"]) => Proof::Member("dropped"),
+            ("POST", ["v1", "agents", _]) => Proof::Member("results"),
             ("GET", ["v1", "kv", _, _]) => Proof::Tag,
             ("PUT", ["v1", "kv", _, _]) => Proof::NewTag,
             ("PUT", ["v1", "upgrade"]) | ("POST", ["v1", "upgrade", "release"]) => Proof::Member("forms"),

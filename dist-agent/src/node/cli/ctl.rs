@@ -7,6 +7,7 @@ mod credentials;
 mod dead_letters;
 mod events;
 mod keys;
+mod load;
 mod input;
 mod once;
 mod quota;
@@ -95,6 +96,9 @@ enum CtlError {
     /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
     #[error("not everything can be restored: {0}")]
     NotRestorable(String),
+    /// A load has stopped, or some of its lines have failed.
+    #[error("{0}")]
+    Load(String),
     /// The listed groups were not recovered.
     #[error("some groups were not recovered: {0}")]
     NotRecovered(String),
@@ -171,6 +175,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Command { agent, once } => {
             return agent_requests::command(client, agent, once, args.output).map(|()| None);
         }
+        CtlCommand::Load(args) => load::run(client, args),
         CtlCommand::Query(agent) => return agent_requests::query(client, agent, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},

@@ -1,6 +1,7 @@
 //! The routes that send commands and queries to agents, and that list and end agents. In their paths, a *quota* is a
 //! tenant, and a *module* is an agent type.
 
+mod batch;
 pub(super) mod dead_letters;
 mod inspecting;
 mod listening;
@@ -23,6 +24,7 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::json::codec::Codec;
 
+pub(super) use self::batch::commands;
 pub(super) use self::inspecting::inspect;
 pub(crate) use self::listening::ListenerLimit;
 pub(super) use self::listening::listen;

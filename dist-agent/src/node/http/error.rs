@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::error::{
     ASK_ANOTHER_NODE, AgentError, IdempotencyKeyError, NOT_ALLOWED, REPLY_GONE, SEND_AGAIN, UPGRADE_FIRST,
@@ -66,6 +66,8 @@ impl Code {
     /// The request failed here, but nodes that run another version of the program accept it.
     pub(crate) const OTHER_VERSION: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "other_version");
     pub(crate) const NOT_READY: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "not_ready");
+    /// The node did not start this command of a request with many commands.
+    pub(crate) const NOT_RUN: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "not_run");
     pub(crate) const UNKNOWN_OUTCOME: Self = Self(StatusCode::GATEWAY_TIMEOUT, "unknown_outcome");
 }
 
@@ -83,17 +85,25 @@ impl ApiError {
     pub(crate) fn wrong_cursor() -> Self {
         Self::invalid("the cursor is not valid for this list: pass `next` from the previous page unchanged")
     }
+
+    /// The body of the answer.
+    pub(crate) fn body(&self) -> Value {
+        let mut body = json!({"error": self.code.1, "message": self.message});
+        if let Some(millis) = self.retry_millis() {
+            body["retry_after_ms"] = millis.into();
+        }
+        body
+    }
+
+    fn retry_millis(&self) -> Option<u64> {
+        self.retry_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX))
+    }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let Code(status, text) = self.code;
-        let mut body = json!({"error": text, "message": self.message});
-        let retry_millis = self.retry_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX));
-        if let Some(millis) = retry_millis {
-            body["retry_after_ms"] = millis.into();
-        }
-        let mut response = (status, axum::Json(body)).into_response();
+        let Code(status, _) = self.code;
+        let mut response = (status, axum::Json(self.body())).into_response();
         if self.code == Code::UNAUTHENTICATED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -102,7 +112,7 @@ impl IntoResponse for ApiError {
             // choose a node per connection, not per request.
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        if let Some(millis) = retry_millis {
+        if let Some(millis) = self.retry_millis() {
             // The header takes whole seconds. Round up, so that it is never less than `retry_after_ms` in the body.
             response.headers_mut().insert(header::RETRY_AFTER, millis.div_ceil(1_000).max(1).into());
         }

@@ -111,13 +111,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Options {
 impl Options {
     fn read(headers: &HeaderMap, now: Instant) -> Result<Self, ApiError> {
         let timeout = text(headers, &TIMEOUT_HEADER)?.map_or(Ok(DEFAULT_TIMEOUT), read_timeout)?;
-        let mut idempotency = text(headers, &IDEMPOTENCY_HEADER)?.map(read_key).transpose()?;
-        if let Some(given) = text(headers, &KEEP_HEADER)? {
-            idempotency = idempotency.map(|key| read_keep(key, given)).transpose()?;
-        }
-        if let Some(key) = &mut idempotency {
-            key.keeps_refusals = text(headers, &REFUSALS_HEADER)?.map(read_refusals).transpose()?.is_some();
-        }
+        let key = text(headers, &IDEMPOTENCY_HEADER)?;
+        let refusals = if key.is_some() { text(headers, &REFUSALS_HEADER)? } else { None };
+        let idempotency = idempotency(key, text(headers, &KEEP_HEADER)?, refusals)?;
         let rate_limit = text(headers, &RATE_HEADER)?.map(read_rate).transpose()?;
         Ok(Self { deadline: now + timeout, idempotency, rate_limit, integers: integers(headers)? })
     }
@@ -162,6 +158,20 @@ pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Opti
     }
     let text = value.to_str().map_err(|_| ApiError::invalid(format!("the header {name} is not ASCII text")))?;
     Ok(Some(text.trim()))
+}
+
+/// Parses the values of `Idempotency-Key`, `Idempotency-Keep-Ms` and `Idempotency-Refusals`.
+pub(super) fn idempotency(
+    key: Option<&str>,
+    keep: Option<&str>,
+    refusals: Option<&str>,
+) -> Result<Option<IdempotencyKey>, ApiError> {
+    let Some(mut key) = key.map(read_key).transpose()? else { return Ok(None) };
+    if let Some(given) = keep {
+        key = read_keep(key, given)?;
+    }
+    key.keeps_refusals = refusals.map(read_refusals).transpose()?.is_some();
+    Ok(Some(key))
 }
 
 /// Parses an idempotency key. Some clients put it in quotes, as the IETF draft of the header specifies.

@@ -2,14 +2,23 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use raft_kv::limits::REPLIES_KEPT_FOR;
 
+use super::times::duration;
 use crate::blob::MAX_VALUE_BYTES;
 use crate::error::IdempotencyKey;
 
 /// The maximum size of a request body. Requests that restore a backup may be larger.
 pub(crate) const MAX_BODY_BYTES: usize = MAX_VALUE_BYTES;
+
+/// The maximum number of commands in one request.
+pub(crate) const MAX_BATCH_COMMANDS: usize = 1_000;
+
+/// The shortest time for `ctl load --keep`. It leaves time to repeat a request after a node has failed.
+const MIN_LOAD_KEEP: Duration = Duration::from_secs(180);
 
 /// A request to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -94,6 +103,40 @@ pub(crate) struct OnceArgs {
     /// printed for that request. By default, a new key is generated
     #[arg(long, value_name = "KEY")]
     pub(crate) idempotency_key: Option<IdempotencyKey>,
+}
+
+/// The arguments of `ctl load`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct LoadArgs {
+    /// The quota (tenant) that the agents belong to
+    pub(crate) quota: String,
+    /// A file with one command in each line, such as {"module": "counter", "key": "c1", "command": {"add": 1}}
+    pub(crate) file: PathBuf,
+    /// The file that records how far the load has come. By default, it is the loaded file's name plus ".progress"
+    #[arg(long, value_name = "FILE")]
+    pub(crate) progress: Option<PathBuf>,
+    /// How long the cluster remembers the idempotency keys of the lines, from 3m to 24h. A shorter time saves memory on
+    /// the nodes. Continue a killed load within this time
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = load_keep)]
+    pub(crate) keep: Duration,
+    /// If you continue a killed load after the time of --keep, decides about the lines that may or may not have run
+    #[arg(long, value_name = "ACTION", ignore_case = true)]
+    pub(crate) unsure: Option<Unsure>,
+}
+
+/// The treatment of lines that may have run, and whose idempotency keys may have expired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Unsure {
+    /// Send them again, so that they may run twice
+    Repeat,
+    /// Report them as failed, so that they may never run
+    Skip,
+}
+
+fn load_keep(given: &str) -> Result<Duration, String> {
+    let time = duration(given)?;
+    let is_allowed = (MIN_LOAD_KEEP..=REPLIES_KEPT_FOR).contains(&time);
+    if is_allowed { Ok(time) } else { Err("use a time from 3m to 24h".to_owned()) }
 }
 
 /// The subcommands of `ctl keyspace`.

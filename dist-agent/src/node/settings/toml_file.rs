@@ -24,7 +24,12 @@ impl FileError {
 
     /// Creates an error for the line that contains the offset `byte` of `text`.
     pub(crate) fn at(path: &Path, text: &str, byte: usize, reason: impl ToString) -> Self {
-        Self { line: Some(line_of(text, byte)), ..Self::new(path, reason) }
+        Self::in_line(path, line_of(text, byte), reason)
+    }
+
+    /// Creates an error for the line with this number.
+    pub(crate) fn in_line(path: &Path, line: usize, reason: impl ToString) -> Self {
+        Self { line: Some(line), ..Self::new(path, reason) }
     }
 
     /// Converts an error of the TOML parser. Only its message is used, because its `Display` output would quote the

@@ -85,7 +85,7 @@ fn is_word(text: &str) -> bool {
 }
 
 /// Guesses why `text` is not valid JSON, and returns a hint for the user.
-fn cause(text: &str) -> Option<&'static str> {
+pub(super) fn cause(text: &str) -> Option<&'static str> {
     let has_quotes = text.contains('"');
     if text.starts_with("```") {
         Some("remove the lines with ```, which are Markdown and not JSON")

@@ -1,0 +1,217 @@
+//! The route that runs many commands in one request. Each command has its own idempotency key and its own result, and
+//! passes the same checks as a single command.
+//!
+//! The commands for one agent run one after another. If one of them fails with an error that asks for a retry, the
+//! agent's later commands do not run. So a client that repeats the commands without an outcome keeps their order.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::{answer, codec};
+use crate::agents::{Agents, Cost};
+use crate::caller::Caller;
+use crate::error::IdempotencyKey;
+use crate::id::{AgentId, check_name};
+use crate::node::http::Shared;
+use crate::node::http::error::{ApiError, Code};
+use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
+use crate::node::settings::MAX_BATCH_COMMANDS;
+
+/// The maximum number of commands of one request that run on one shard at the same time. Each shard has its own limit,
+/// so that a shard without a leader cannot hold up the commands for other shards.
+const MAX_RUNNING_PER_SHARD: usize = 128;
+
+/// A reply of at most this size is always part of the answer.
+const MAX_SMALL_REPLY_BYTES: usize = 4 << 10;
+
+/// The maximum total size of the larger replies in one answer.
+const MAX_LARGE_REPLIES_BYTES: usize = 16 << 20;
+
+/// The length at which the message of a command's error is cut off.
+const MAX_MESSAGE_CHARS: usize = 1_000;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Commands<'a> {
+    /// Each item is parsed separately, so that a malformed item fails alone.
+    #[serde(borrow)]
+    commands: Vec<&'a RawValue>,
+}
+
+/// One command of a request. The fields `idempotency_…` stand for the headers of a single command.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Item<'a> {
+    #[serde(borrow)]
+    module: Cow<'a, str>,
+    #[serde(borrow)]
+    key: Cow<'a, str>,
+    #[serde(borrow)]
+    command: &'a RawValue,
+    idempotency_key: Option<String>,
+    idempotency_keep_ms: Option<u64>,
+    idempotency_refusals: Option<String>,
+}
+
+/// A command that waits for its turn.
+struct Waiting<'a> {
+    /// The position in the request.
+    index: usize,
+    command: &'a RawValue,
+    key: Option<IdempotencyKey>,
+}
+
+/// The data that all commands of a request share.
+struct Batch<'a> {
+    shared: &'a Shared,
+    agents: &'a Agents,
+    caller: Caller,
+    options: Options,
+    /// The total size of the large replies so far, including those that did not fit into the answer.
+    large_replies_bytes: AtomicUsize,
+}
+
+pub(in crate::node::http) async fn commands(
+    State(shared): State<Shared>,
+    ApiPath(quota): ApiPath<String>,
+    ApiCaller(caller): ApiCaller,
+    options: Options,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let serving = shared.serving()?;
+    check_name("quota", &quota)?;
+    refuse_idempotency_headers(&headers)?;
+    let body = options.json(body).await?;
+    let Commands { commands } = serde_json::from_slice(&body)
+        .map_err(|error| ApiError::invalid(format!("the body is not an object with the list \"commands\": {error}")))?;
+    if commands.len() > MAX_BATCH_COMMANDS {
+        let count = commands.len();
+        let message = format!(
+            "the request has {count} commands, and at most {MAX_BATCH_COMMANDS} are allowed: send several requests"
+        );
+        return Err(ApiError::new(Code::TOO_LARGE, message));
+    }
+    let large_replies_bytes = AtomicUsize::new(0);
+    let batch = Batch { shared: &shared, agents: &serving.agents, caller, options, large_replies_bytes };
+    Ok(answer("results", &format!("[{}]", batch.run(&quota, &commands).await.join(","))))
+}
+
+/// If these headers were ignored, a client could believe that it is safe to repeat the request.
+fn refuse_idempotency_headers(headers: &HeaderMap) -> Result<(), ApiError> {
+    let Some(name) = headers.keys().find(|name| name.as_str().starts_with("idempotency-")) else { return Ok(()) };
+    let field = name.as_str().replace('-', "_");
+    Err(ApiError::invalid(format!("the header {name} applies to one command: give each command the field {field:?}")))
+}
+
+impl Batch<'_> {
+    /// Runs all commands. Returns their results as JSON, in the order of the request.
+    async fn run(&self, quota: &str, items: &[&RawValue]) -> Vec<String> {
+        let mut results = vec![String::new(); items.len()];
+        let mut by_agent: HashMap<AgentId, Vec<Waiting<'_>>> = HashMap::new();
+        for (index, item) in items.iter().enumerate() {
+            match read(quota, index, item) {
+                Ok((id, waiting)) => by_agent.entry(id).or_default().push(waiting),
+                Err(error) => results[index] = failure(error),
+            }
+        }
+        let mut by_shard: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (id, commands) in by_agent {
+            by_shard.entry(self.agents.shard_of(&id)).or_default().push(Box::pin(self.run_in_order(id, commands)));
+        }
+        let mut shards = FuturesUnordered::new();
+        for agents in by_shard.into_values() {
+            shards.push(stream::iter(agents).buffer_unordered(MAX_RUNNING_PER_SHARD).concat());
+        }
+        while let Some(finished) = shards.next().await {
+            for (index, result) in finished {
+                results[index] = result;
+            }
+        }
+        results
+    }
+
+    /// Runs the commands of one agent. Returns the position and the result of each.
+    async fn run_in_order(&self, id: AgentId, commands: Vec<Waiting<'_>>) -> Vec<(usize, String)> {
+        let (mut results, mut is_held_back) = (Vec::with_capacity(commands.len()), false);
+        for Waiting { index, command, key } in commands {
+            let reply = match self.reason_not_to_run(is_held_back) {
+                Some(reason) => Err(ApiError::new(Code::NOT_RUN, format!("{reason}: send this command again"))),
+                None => self.run_one(&id, command, key).await,
+            };
+            is_held_back = reply.as_ref().is_err_and(asks_for_retry);
+            results.push((index, reply.map_or_else(failure, |reply| format!("{{\"reply\":{reply}}}"))));
+        }
+        results
+    }
+
+    fn reason_not_to_run(&self, is_held_back: bool) -> Option<&'static str> {
+        if is_held_back {
+            Some("an earlier command for the same agent has no outcome yet")
+        } else if self.options.timeout().is_zero() {
+            Some("the request's deadline passed before the command's turn")
+        } else if self.large_replies_bytes.load(Ordering::Relaxed) > MAX_LARGE_REPLIES_BYTES {
+            Some("the answer has no room for more replies")
+        } else {
+            None
+        }
+    }
+
+    /// Runs a command, and returns its reply as JSON.
+    async fn run_one(&self, id: &AgentId, command: &RawValue, key: Option<IdempotencyKey>) -> Result<String, ApiError> {
+        let Self { shared, agents, caller, options, .. } = self;
+        let codec = codec(shared, id.module())?;
+        let command = codec.command(command.get().as_bytes(), options.integers).map_err(|error| {
+            ApiError::invalid(format!("\"command\" is not a command of the module {:?}: {error}", id.module()))
+        })?;
+        agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+        let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await?;
+        let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
+        let bytes = reply.len();
+        if bytes > MAX_SMALL_REPLY_BYTES
+            && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES
+        {
+            let message = format!(
+                "the command has run, but its reply of {bytes} bytes is lost, because an answer has room for only \
+                 {MAX_LARGE_REPLIES_BYTES} bytes of large replies: send fewer such commands in one request"
+            );
+            return Err(ApiError::new(Code::ALREADY_DONE, message));
+        }
+        Ok(reply)
+    }
+}
+
+fn read<'a>(quota: &str, index: usize, item: &'a RawValue) -> Result<(AgentId, Waiting<'a>), ApiError> {
+    let item: Item<'a> = serde_json::from_str(item.get()).map_err(|error| {
+        ApiError::invalid(format!("the item is not an object with \"module\", \"key\" and \"command\": {error}"))
+    })?;
+    let keep = item.idempotency_keep_ms.map(|millis| millis.to_string());
+    let key = item.idempotency_key.as_deref().map(str::trim);
+    let key = idempotency(key, keep.as_deref(), item.idempotency_refusals.as_deref())?;
+    Ok((AgentId::of(quota, &item.module, &item.key)?, Waiting { index, command: item.command, key }))
+}
+
+/// Whether a command with this error may still run: either late, or because its client repeats it.
+fn asks_for_retry(error: &ApiError) -> bool {
+    let Code(status, _) = error.code;
+    status == StatusCode::TOO_MANY_REQUESTS || (status.is_server_error() && error.code != Code::AGENT_FAILED)
+}
+
+/// The result of a failed command: the body of the error, and the status that a single command would have got.
+fn failure(mut error: ApiError) -> String {
+    if let Some((end, _)) = error.message.char_indices().nth(MAX_MESSAGE_CHARS) {
+        error.message.replace_range(end.., "…");
+    }
+    let mut result = error.body();
+    result["status"] = error.code.0.as_u16().into();
+    result.to_string()
+}
