@@ -1,8 +1,9 @@
 /** The client, and its handles for agents and keyspaces. All requests are sent with `fetch`. */
 
+import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
 import { Budget } from "./budget.js";
 import { Call, MAX_TIMEOUT, Names } from "./core.js";
-import type { Answer as NodeAnswer, Lost, Problem, Send, Serial } from "./core.js";
+import type { Answer as NodeAnswer, Lost, Problem, Send, Serial, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
@@ -145,6 +146,22 @@ export class Client {
   }
 
   /**
+   * Sends many commands in few requests. Returns one result for each command, in the given order: its `reply` or its
+   * `error`.
+   *
+   * Each command runs once, and the commands for one agent run in the given order. If a command ends with `NotHappened`
+   * or `UnknownOutcome`, later commands may be held back, and then end with `NotHappened`. A request has up to 1,000
+   * commands, and `timeout` applies to each request with its retries.
+   */
+  commands<Command = unknown, Reply = unknown>(
+    quota: string,
+    commands: Iterable<BatchCommand<Command>>,
+    options: CallOptions = {},
+  ): Promise<BatchResult<Reply>[]> {
+    return new Batch<Reply>(this, quota, options).run(commands);
+  }
+
+  /**
    * Yields each agent in a quota that has dead letters. With `module`, yields only the agents of this module. The
    * nodes examine all agents, in pages of up to 1,000, and `timeout` applies to each page.
    */
@@ -182,7 +199,7 @@ export class Client {
   ): AsyncGenerator<T, void, undefined> {
     const { signal } = options;
     const sending = this.prepare(request, options);
-    const call = this.#call(sending, options);
+    const call = this.callOf(sending, options);
     let step = call.begin(now());
     while ("send" in step) {
       await sleep(step.send.pause, signal);
@@ -230,32 +247,41 @@ export class Client {
 
   /** @internal */
   async runAgain<T>(sending: Sending<T>, options: CallOptions): Promise<T> {
-    const { request, serial } = sending;
     if (sending.answer !== undefined) return resultOf(sending, sending.answer);
-    let end: "close" | "abandon" | "interrupt" = "interrupt";
+    let call: Call;
+    let step: Step;
     try {
-      const call = this.#call(sending, options);
-      let step = call.begin(now());
+      call = this.callOf(sending, options);
+      step = call.begin(now());
       while ("send" in step) {
-        await sleep(step.send.pause, options.signal);
-        sending.attempts += 1;
-        const got = await this.#try(sending, step.send, options.signal);
+        const got = await this.attempt(sending, step.send, options.signal);
         step = call.after(now(), got);
       }
+    } catch (error) {
+      sending.serial?.interrupt();
+      throw error;
+    }
+    return this.settle(sending, call, step);
+  }
+
+  /**
+   * Finishes a call: closes or abandons its serial, and then returns the result or throws the error.
+   *
+   * @internal
+   */
+  settle<T>(sending: Sending<T>, call: Call, step: Exclude<Step, { send: Send }>): T {
+    let end: "close" | "abandon" = "close";
+    try {
       let problem: Problem;
       if ("answer" in step) {
         this.#preferredNode = call.node;
         try {
           const found = resultOf(sending, step.answer);
           sending.answer = step.answer;
-          end = "close";
           return found;
         } catch (error) {
-          if (error instanceof DistAgentError) {
-            end = "close";
-            throw error;
-          }
-          problem = this.#notFromNode(request, call, step.answer.status, String(error));
+          if (error instanceof DistAgentError) throw error;
+          problem = this.#notFromNode(sending.request, call, step.answer.status, String(error));
         }
       } else {
         problem = step.problem;
@@ -265,11 +291,14 @@ export class Client {
       throw errorOf(problem, (again = {}) => this.runAgain(sending, again));
     } finally {
       sending.isFinished ||= end === "close";
-      serial?.[end]();
+      sending.serial?.[end]();
     }
   }
 
-  async #try(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost> {
+  /** @internal */
+  async attempt(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost> {
+    await sleep(send.pause, signal);
+    sending.attempts += 1;
     const timer = new AttemptTimer(send.timeout, signal);
     try {
       return await answerOf(await this.#fetch(sending, send, timer));
@@ -286,7 +315,8 @@ export class Client {
     return timeout === undefined ? this.#timeout : checkedTimeout(timeout);
   }
 
-  #call(sending: Sending<unknown>, options: CallOptions): Call {
+  /** @internal */
+  callOf(sending: Sending<unknown>, options: CallOptions): Call {
     options.signal?.throwIfAborted();
     const { request, kept, mayHaveHappened } = sending;
     const { changes, endsAgent } = request;

@@ -124,7 +124,7 @@ export type Step = { readonly send: Send } | { readonly answer: Answer } | { rea
 type Next = "elsewhere" | "here" | "nowhere" | "settled";
 
 /** The error codes of a 503 with which a node reports that it did not run the request. */
-const NOT_RUN_CODES = new Set(["no_leader", "not_ready", "other_version"]);
+const NOT_RUN_CODES = new Set(["no_leader", "not_ready", "other_version", "not_run"]);
 
 /** Classifies a failed attempt according to the table at the top of this file. */
 function classify(got: Answer | Lost): [Problem, Next] {
@@ -197,6 +197,11 @@ export class Call {
     this.#changes = options.changes;
     this.#mayHaveHappened = options.mayHaveHappened ?? false;
     this.#endsAgent = options.endsAgent ?? false;
+  }
+
+  /** Whether an attempt so far may have taken effect. */
+  get mayHaveHappened(): boolean {
+    return this.#mayHaveHappened;
   }
 
   /** Returns the first attempt. */

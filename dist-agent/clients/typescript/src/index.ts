@@ -1,5 +1,6 @@
 /** A client that lets you use the agents and keys of a dist-agent cluster as if they were local. */
 
+export type { BatchCommand, BatchResult } from "./batch.js";
 export type { Limit, Limits, OpenHold, ReserveOptions, TakeOptions, Units, Usage } from "./budget-requests.js";
 export { Hold } from "./budget.js";
 export type { Budget } from "./budget.js";

@@ -161,6 +161,13 @@ export function command<T>(path: string, body: unknown, own: OwnKey = {}): Reque
   return { method: "POST", path: `${path}/command`, read, changes: true, ...checkedKey(own), ...content, headers };
 }
 
+/** Builds the request with many commands. It needs no idempotency key, because each command has its own. */
+export function commands(quota: string, body: string, isExact: boolean): Request<unknown> {
+  const headers = isExact ? { ...JSON_TYPE, ...EXACT } : JSON_TYPE;
+  const path = `/v1/agents/${quoted(quota)}`;
+  return { method: "POST", path, read: member("results"), changes: false, body, headers };
+}
+
 /** Builds the request that ends an agent. Its result is whether the agent existed. */
 export function end(path: string, own: OwnKey): Request<boolean> {
   return { method: "DELETE", path, read: existed, changes: true, endsAgent: true, ...checkedKey(own) };
@@ -495,7 +502,7 @@ function quoted(name: string): string {
  * Converts a name, key or prefix to a string. Refuses values that JavaScript would silently convert to an unintended
  * name, such as "undefined".
  */
-function textOfName(name: unknown): string {
+export function textOfName(name: unknown): string {
   if (typeof name !== "string" && typeof name !== "number" && typeof name !== "bigint") {
     throw new TypeError(`the name, key or prefix has type ${typeOf(name)}, but must be a string`);
   }

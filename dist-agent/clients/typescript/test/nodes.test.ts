@@ -91,6 +91,20 @@ void describe("on real nodes", { skip }, () => {
   });
   after(() => nodes.stop());
 
+  test("many commands run in order and fail alone", async () => {
+    const client = new Client(nodes.known.nodes, { timeout });
+    const keys = Array.from({ length: 1_010 }, (_, number) => `many-${number % 101}`);
+    const adds = keys.map((key) => ({ module: "counter", key, command: { add: 1 } }));
+    const unknown = { module: "nothing", key: "k", command: { add: 1 } };
+    const [wrong, ...results] = await client.commands("acme", [unknown, ...adds]);
+    assert.ok(wrong?.error instanceof NotFound);
+    const expected = keys.map((_, number) => ({ reply: Math.floor(number / 101) + 1 }));
+    assert.deepEqual(results, expected);
+    const own = { module: "register", key: "many/é", command: { set: 2n ** 64n - 1n }, idempotencyKey: "many/1" };
+    const replies = await client.commands("acme", [own, own, { ...own, idempotencyKey: undefined }]);
+    assert.deepEqual(replies, [{ reply: null }, { reply: null }, { reply: 2n ** 64n - 1n }]);
+  });
+
   test("64 callers count exactly while their node is killed and restarted", async (context) => {
     // Disable the shuffling, so that the client starts on the second node, which will be killed.
     const order = context.mock.method(Math, "random", () => 0);

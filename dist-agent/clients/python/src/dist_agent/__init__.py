@@ -6,6 +6,7 @@ connection fails, and a retried command still runs only once.
 
 from ._async import AsyncAgent, AsyncClient, AsyncKeyspace
 from ._async_budget import AsyncBudget, AsyncHold
+from ._batch import Command
 from ._budget import Budget, Hold
 from ._budget_requests import Limit, Notify, OpenHold, Usage
 from ._errors import (
@@ -36,6 +37,7 @@ __all__ = [
     "AsyncListener",
     "Budget",
     "Client",
+    "Command",
     "DeadLetter",
     "DistAgentError",
     "ExpiryIgnored",

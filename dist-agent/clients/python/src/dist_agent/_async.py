@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import closing
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
@@ -14,8 +15,10 @@ from anyio.lowlevel import current_token
 
 from . import _requests as requests
 from ._async_budget import AsyncBudget
+from ._batch import Batch, Command
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
+from ._errors import DistAgentError
 from ._listener import AsyncListener
 from ._network import AsyncTransport, AttemptTimeouts, no_cookies
 from ._requests import (
@@ -80,6 +83,33 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
     def keyspace(self, keyspace: str) -> AsyncKeyspace:
         """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
         return AsyncKeyspace(self, requests.keyspace_path(keyspace))
+
+    async def commands(
+        self, quota: str, commands: Iterable[Command | tuple[str, str, Any]], *, timeout: float | None = None
+    ) -> list[Any]:
+        """Sends many commands in few requests. Returns one result for each command, in the given order: the reply, or
+        the `DistAgentError` that `command` would have raised. A command is a `Command`, or `(module, key, command)`.
+
+        Each command runs once, and the commands for one agent run in the given order. If a command ends with
+        `NotHappened` or `UnknownOutcome`, later commands may be held back, and then end with `NotHappened`. A request
+        has up to 1,000 commands, and `timeout` applies to each request with its retries.
+        """
+        http = await self._open()
+        if http.is_closed:
+            raise RuntimeError("the client is closed: create a new client")
+        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
+            while (request := batch.next_request()) is not None:
+                sending, send = request
+                if send is not None:
+                    await anyio.sleep(send.pause)
+                    batch.after(await self._try(http, sending, send))
+                    continue
+                try:
+                    result = await self._run_again(sending, timeout)
+                except DistAgentError as error:
+                    result = error
+                batch.after_single(result)
+            return batch.results
 
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

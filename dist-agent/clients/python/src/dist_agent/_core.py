@@ -155,7 +155,7 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
 
     match got.status, code:
         # Trust a 503 only if it has a node's own error code. A proxy may return 503 although the request ran.
-        case 503, "no_leader" | "not_ready" | "other_version":
+        case 503, "no_leader" | "not_ready" | "other_version" | "not_run":
             return problem(Kind.NOT_HAPPENED), Next.ELSEWHERE
         case 500, "agent_failed":
             return problem(Kind.REFUSED), Next.SETTLED
@@ -214,6 +214,11 @@ class Call:
         """The latest error in which a node specified a retry delay, and the time at which this delay ends."""
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
         self._start_round()
+
+    @property
+    def may_have_happened(self) -> bool:
+        """Whether an attempt so far may have taken effect."""
+        return self._may_have_happened
 
     def begin(self, now: float) -> Send:
         """Returns the first attempt."""

@@ -149,6 +149,11 @@ def agent_path(quota: str, module: str, key: str) -> str:
     return f"/v1/agents/{_quoted(quota)}/{_quoted(module)}/{_quoted(key)}"
 
 
+def quota_path(quota: str) -> str:
+    """Returns the URL path of a quota's agents."""
+    return f"/v1/agents/{_quoted(quota)}"
+
+
 def keyspace_path(keyspace: str) -> str:
     """Returns the URL path of a keyspace."""
     return f"/v1/kv/{_quoted(keyspace)}"
@@ -162,6 +167,11 @@ def command(path: str, command: Any, key: str | None, keep: float | None = None)
     headers = _JSON | ({"Idempotency-Refusals": "keep"} if key is None else {})
     request = Request("POST", f"{path}/command", _member("reply"), _json(command), headers, changes=True)
     return _with_key(request, key, keep)
+
+
+def commands(path: str, body: bytes) -> Request[Any]:
+    """Builds the request with many commands. It needs no idempotency key, because each command has its own."""
+    return Request("POST", path, _member("results"), body, _JSON)
 
 
 def end(path: str, key: str | None, keep: float | None) -> Request[bool]:

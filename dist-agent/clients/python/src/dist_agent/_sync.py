@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 import httpx2
 
 from . import _requests as requests
+from ._batch import Batch, Command
 from ._budget import Budget
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
+from ._errors import DistAgentError
 from ._listener import Listener, Stop
 from ._network import AttemptTimeouts, Transport, no_cookies
 from ._requests import (
@@ -48,6 +51,33 @@ class Client(Cluster[httpx2.Client]):
     def keyspace(self, keyspace: str) -> Keyspace:
         """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
         return Keyspace(self, requests.keyspace_path(keyspace))
+
+    def commands(
+        self, quota: str, commands: Iterable[Command | tuple[str, str, Any]], *, timeout: float | None = None
+    ) -> list[Any]:
+        """Sends many commands in few requests. Returns one result for each command, in the given order: the reply, or
+        the `DistAgentError` that `command` would have raised. A command is a `Command`, or `(module, key, command)`.
+
+        Each command runs once, and the commands for one agent run in the given order. If a command ends with
+        `NotHappened` or `UnknownOutcome`, later commands may be held back, and then end with `NotHappened`. A request
+        has up to 1,000 commands, and `timeout` applies to each request with its retries.
+        """
+        http = self._own.connections
+        if http.is_closed:
+            raise RuntimeError("the client is closed: create a new client")
+        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
+            while (request := batch.next_request()) is not None:
+                sending, send = request
+                if send is not None:
+                    time.sleep(send.pause)
+                    batch.after(self._try(http, sending, send))
+                    continue
+                try:
+                    result = self._run_again(sending, timeout)
+                except DistAgentError as error:
+                    result = error
+                batch.after_single(result)
+            return batch.results
 
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

@@ -1,0 +1,209 @@
+"""Sends many commands in few requests. This module decides what to send next, and the clients do the I/O.
+
+Each command has its own idempotency key and its own retry state, as if it were sent alone. A request contains only the
+commands that have no outcome yet.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from . import _requests as requests
+from ._cluster import Cluster, Sending
+from ._core import Answer, Call, Kind, Lost, Problem, Send, Step
+from ._errors import DistAgentError, NotHappened, UnknownOutcome
+
+MAX_COMMANDS = 1000
+"""The maximum number of commands in one request."""
+
+MAX_BYTES = 1 << 20
+"""The maximum size of a request's body."""
+
+KEY_BYTES = 640
+"""The room in a request for one command's idempotency key and its settings."""
+
+_HELD_BACK = "the command was not sent, because an earlier command has no outcome: send it again"
+_NOT_RUN = Answer(503, json.dumps({"error": "not_run", "message": _HELD_BACK}).encode())
+
+
+class Command(NamedTuple):
+    """One command for `commands`."""
+
+    module: str
+    key: str
+    """The key of the agent."""
+    command: Any
+    idempotency_key: str | None = None
+    """Your own idempotency key, like `key` in `Agent.command`."""
+    keep: float | None = None
+    """How long the nodes remember `idempotency_key`, in seconds."""
+
+
+class _Checked(NamedTuple):
+    position: int
+    request: requests.Request[Any]
+    """The request that sends this command alone. Its path identifies the agent."""
+    fields: bytes
+    """The JSON fields with the agent and the command."""
+
+
+@dataclass
+class _Open:
+    """A command that has no result yet."""
+
+    checked: _Checked
+    sending: Sending[Any]
+    call: Call
+    send: Send
+
+
+class Batch:
+    """One call of `commands`. The commands are split into *parts*, each of which fits into a request."""
+
+    def __init__(
+        self,
+        cluster: Cluster[Any],
+        quota: str,
+        commands: Iterable[Command | tuple[str, str, Any]],
+        timeout: float | None,
+        run_again: Callable[[Sending[Any], float | None], Any],
+    ) -> None:
+        self._cluster, self._timeout, self._run_again = cluster, timeout, run_again
+        self._path = requests.quota_path(quota)
+        checked = [_checked(position, quota, Command(*command)) for position, command in enumerate(commands)]
+        self._parts = _split(checked)
+        self._open: list[_Open] = []
+        self._stuck: set[str] = set()
+        """The agents for which a command has ended without an outcome. Their later commands are not sent."""
+        self._is_node_old = False
+        self.results: list[Any] = [NotHappened(Problem(Kind.NOT_HAPPENED, "not_run", _HELD_BACK)) for _ in checked]
+
+    def next_request(self) -> tuple[Sending[Any], Send | None] | None:
+        """Returns the next request, or `None` at the end. With a `Send`, make this one attempt, and call `after`.
+        Without one, the request is a single command: run it with its retries, and call `after_single`."""
+        if not self._open and not self._stuck:
+            for checked in next(self._parts, []):
+                sending = self._cluster._prepare(checked.request, self._timeout)
+                call = self._cluster._call(sending, self._timeout)
+                self._open.append(_Open(checked, sending, call, call.begin(time.monotonic())))
+        if not self._open:
+            return None
+        if self._is_node_old:
+            return self._first_alone(), None
+        # Each agent's first command decides when that agent may be asked again. Wait for all of them.
+        firsts = {one.checked.request.path: one.send for one in reversed(self._open)}
+        send = max(firsts.values(), key=lambda send: send.pause)
+        for one in self._open:
+            one.call.node = send.node
+        body = b'{"commands":[%b]}' % b",".join(_item(one) for one in self._open)
+        return self._cluster._prepare(requests.commands(self._path, body), self._timeout), send
+
+    def after(self, got: Answer | Lost) -> None:
+        """Takes the result of an attempt."""
+        if isinstance(got, Answer) and got.status == 405:
+            self._is_node_old = True
+            return
+        sent, self._open, now = self._open, [], time.monotonic()
+        for one, answer in zip(sent, _answers(got, len(sent)), strict=True):
+            step = one.call.after(now, answer)
+            if isinstance(step, Send):
+                one.send = step
+                self._keep_open(one)
+            else:
+                self._finish(one, step)
+
+    def after_single(self, result: Any) -> None:
+        """Takes the reply or the error of a single command."""
+        self._record(self._open.pop(0), result)
+        if isinstance(result, NotHappened | UnknownOutcome):
+            # If the cluster is down, each further command would wait for its whole timeout.
+            while self._open:
+                self._give_up(self._open.pop())
+
+    def close(self) -> None:
+        """Releases the idempotency keys of a cancelled call."""
+        for one in self._open:
+            if one.sending.serial is not None:
+                one.sending.serial.interrupt()
+
+    def _first_alone(self) -> Sending[Any]:
+        first = self._open[0]
+        first.sending.may_have_happened = first.call.may_have_happened
+        if not first.sending.may_have_happened:
+            # The command may have waited long for its turn, and no node remembers its key yet.
+            first.sending.wall_start, first.sending.monotonic_start = time.time(), time.monotonic()
+        return first.sending
+
+    def _keep_open(self, one: _Open) -> None:
+        if one.checked.request.path in self._stuck:
+            self._give_up(one)
+        else:
+            self._open.append(one)
+
+    def _give_up(self, one: _Open) -> None:
+        """Ends a command as if its deadline had passed."""
+        step: Step = one.send
+        while isinstance(step, Send):
+            step = one.call.after(math.inf, _NOT_RUN)
+        self._finish(one, step)
+
+    def _finish(self, one: _Open, end: Answer | Problem) -> None:
+        sending, run_again = one.sending, self._run_again
+        try:
+            result = self._cluster._settle(sending, one.call, end, lambda timeout: run_again(sending, timeout))
+        except DistAgentError as error:
+            result = error
+        self._record(one, result)
+
+    def _record(self, one: _Open, result: Any) -> None:
+        self.results[one.checked.position] = result
+        if isinstance(result, NotHappened | UnknownOutcome):
+            self._stuck.add(one.checked.request.path)
+
+
+def _checked(position: int, quota: str, given: Command) -> _Checked:
+    path = requests.agent_path(quota, given.module, given.key)
+    request = requests.command(path, given.command, given.idempotency_key, given.keep)
+    names = json.dumps(given.module).encode(), json.dumps(given.key).encode()
+    return _Checked(position, request, b'"module":%b,"key":%b,"command":%b' % (*names, request.body or b""))
+
+
+def _split(commands: list[_Checked]) -> Iterator[list[_Checked]]:
+    part: list[_Checked] = []
+    size = 0
+    for command in commands:
+        more = len(command.fields) + KEY_BYTES
+        if part and (len(part) == MAX_COMMANDS or size + more > MAX_BYTES):
+            yield part
+            part, size = [], 0
+        part.append(command)
+        size += more
+    yield part
+
+
+def _item(one: _Open) -> bytes:
+    serial, keep_ms = one.sending.serial, math.ceil(one.sending.kept * 1000)
+    key = one.checked.request.key if serial is None else serial.key
+    fields = {"idempotency_key": key, "idempotency_keep_ms": one.checked.request.keep_ms or keep_ms}
+    if serial is not None:
+        fields["idempotency_refusals"] = "keep"
+    return b"{%b,%b" % (one.checked.fields, json.dumps(fields, separators=(",", ":")).encode()[1:])
+
+
+def _answers(got: Answer | Lost, count: int) -> list[Answer | Lost]:
+    """Returns the response that each command would have got alone."""
+    if isinstance(got, Lost) or not 200 <= got.status < 300:
+        return [got] * count
+    try:
+        results = json.loads(got.body)["results"]
+        if len(results) == count:
+            return [Answer(int(result.get("status", 200)), json.dumps(result).encode()) for result in results]
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        pass
+    # The response is not from a node. An empty body makes each command fail with an unknown outcome.
+    return [Answer(got.status)] * count

@@ -1,0 +1,208 @@
+/**
+ * Sends many commands in few requests. Each command has its own idempotency key and its own retry state, as if it were
+ * sent alone. A request contains only the commands that have no outcome yet.
+ */
+
+import type { Client, Sending } from "./client.js";
+import type { Answer, Call, Lost, Send, Step } from "./core.js";
+import { DistAgentError, NotHappened, UnknownOutcome, type CallOptions } from "./errors.js";
+import { parse, write } from "./json.js";
+import * as requests from "./requests.js";
+
+/** One command for `Client.commands`. */
+export interface BatchCommand<Command = unknown> {
+  readonly module: string;
+  /** The key of the agent. */
+  readonly key: string;
+  readonly command: Command;
+  /** Your own idempotency key, like `key` in `Agent.command`. */
+  readonly idempotencyKey?: string | undefined;
+  /** How long the nodes remember `idempotencyKey`, in milliseconds. */
+  readonly keep?: number | undefined;
+}
+
+/** The result of one command: its reply, or the error with which `Agent.command` would have rejected. */
+export type BatchResult<Reply = unknown> =
+  | { readonly reply: Reply; readonly error?: undefined }
+  | { readonly reply?: undefined; readonly error: DistAgentError };
+
+/** The limits of one request. */
+const MAX_COMMANDS = 1_000;
+const MAX_BYTES = 1 << 20;
+
+/** The room in a request for one command's idempotency key and its settings. */
+const KEY_BYTES = 640;
+
+const EXACT = "X-Exact-Integers";
+
+const HELD_BACK = "the command was not sent, because an earlier command has no outcome: send it again";
+
+interface Checked<Reply> {
+  readonly position: number;
+  /** The request that sends this command alone. Its path identifies the agent. */
+  readonly request: requests.Request<Reply>;
+  /** The JSON fields with the agent and the command. */
+  readonly fields: string;
+}
+
+/** A command that has no result yet. */
+interface Open<Reply> extends Checked<Reply> {
+  readonly sending: Sending<Reply>;
+  readonly call: Call;
+  step: Step;
+}
+
+/**
+ * One call of `Client.commands`. The commands are split into *parts*, each of which fits into a request.
+ *
+ * @internal
+ */
+export class Batch<Reply> {
+  readonly #client: Client;
+  readonly #quota: string;
+  readonly #options: CallOptions;
+  readonly #results: BatchResult<Reply>[] = [];
+  /** The agents for which a command has ended without an outcome. Their later commands are not sent. */
+  readonly #stuck = new Set<string>();
+  #open: Open<Reply>[] = [];
+  #isNodeOld = false;
+
+  constructor(client: Client, quota: string, options: CallOptions) {
+    [this.#client, this.#quota, this.#options] = [client, quota, options];
+  }
+
+  async run(commands: Iterable<BatchCommand>): Promise<BatchResult<Reply>[]> {
+    const all = Array.from(commands, (command, position) => checked<Reply>(this.#quota, command, position));
+    try {
+      for (const part of split(all)) {
+        if (this.#stuck.size > 0) break;
+        for (const one of part) this.#begin(one);
+        while (this.#open.length > 0) await (this.#isNodeOld ? this.#sendAlone() : this.#sendTogether());
+      }
+    } finally {
+      for (const { sending } of this.#open) sending.serial?.interrupt();
+    }
+    const unsent = { kind: "not happened", code: "not_run", message: HELD_BACK } as const;
+    return all.map(({ position }) => this.#results[position] ?? { error: new NotHappened(unsent) });
+  }
+
+  #begin(command: Checked<Reply>): void {
+    this.#options.signal?.throwIfAborted();
+    const sending = this.#client.prepare(command.request, this.#options);
+    const call = this.#client.callOf(sending, this.#options);
+    this.#open.push({ ...command, sending, call, step: call.begin(performance.now()) });
+  }
+
+  async #sendTogether(): Promise<void> {
+    // Each agent's first command decides when that agent may be asked again. Wait for all of them.
+    const firsts = new Map(this.#open.toReversed().map(({ request, step }) => [request.path, step]));
+    const sends = [...firsts.values()].flatMap((step): Send[] => ("send" in step ? [step.send] : []));
+    const send = sends.reduce((longest, other) => (other.pause > longest.pause ? other : longest));
+    const body = `{"commands":[${this.#open.map(itemOf).join(",")}]}`;
+    const request = requests.commands(this.#quota, body, this.#open.some(isExact));
+    const got = await this.#client.attempt(this.#client.prepare(request, this.#options), send, this.#options.signal);
+    this.#isNodeOld = "status" in got && got.status === 405;
+    if (this.#isNodeOld) return;
+    const [sent, now] = [this.#open, performance.now()];
+    const answers = answersOf(got, sent.length);
+    this.#open = [];
+    for (const [at, one] of sent.entries()) {
+      one.call.node = send.node;
+      one.step = one.call.after(now, answers[at] ?? got);
+      if ("send" in one.step && !this.#stuck.has(one.request.path)) this.#open.push(one);
+      else this.#finish(one);
+    }
+  }
+
+  async #sendAlone(): Promise<void> {
+    const one = this.#open.shift();
+    if (one === undefined) return;
+    // Unless the command may have run, no node remembers its key yet, however long it has waited for its turn.
+    const changed = one.call.mayHaveHappened
+      ? { mayHaveHappened: true }
+      : { wallStart: Date.now(), monotonicStart: performance.now() };
+    try {
+      const reply = await this.#client.runAgain({ ...one.sending, ...changed }, this.#options);
+      this.#results[one.position] = { reply };
+    } catch (error) {
+      this.#fail(one, error);
+    }
+    // If the cluster is down, each further command would wait for its whole timeout.
+    if (this.#stuck.size > 0) for (const other of this.#open.splice(0)) this.#finish(other);
+  }
+
+  /** Ends a command. If it still wants a retry, it ends as if its deadline had passed. */
+  #finish(one: Open<Reply>): void {
+    let { step } = one;
+    const notRun = { status: 503, error: "not_run", message: HELD_BACK };
+    while ("send" in step) step = one.call.after(Infinity, answerOf(notRun));
+    try {
+      this.#results[one.position] = { reply: this.#client.settle(one.sending, one.call, step) };
+    } catch (error) {
+      this.#fail(one, error);
+    }
+  }
+
+  #fail({ position, request }: Open<Reply>, error: unknown): void {
+    if (!(error instanceof DistAgentError)) throw error;
+    this.#results[position] = { error };
+    if (error instanceof NotHappened || error instanceof UnknownOutcome) this.#stuck.add(request.path);
+  }
+}
+
+function checked<Reply>(quota: string, given: BatchCommand, position: number): Checked<Reply> {
+  const path = requests.agentPath(quota, given.module, given.key);
+  const request = requests.command<Reply>(path, given.command, { key: given.idempotencyKey, keep: given.keep });
+  const [module, key] = [given.module, given.key].map((name) => write(requests.textOfName(name)));
+  return { position, request, fields: `"module":${module},"key":${key},"command":${request.body as string}` };
+}
+
+function isExact({ request }: Checked<unknown>): boolean {
+  return request.headers?.[EXACT] !== undefined;
+}
+
+/** Splits the commands into parts. One header decides about exact integers, so all commands of a part agree on it. */
+function* split<Reply>(commands: readonly Checked<Reply>[]): Generator<Checked<Reply>[], void, undefined> {
+  const encoder = new TextEncoder();
+  let [part, size]: [Checked<Reply>[], number] = [[], 0];
+  for (const command of commands) {
+    const [first] = part;
+    const more = encoder.encode(command.fields).length + KEY_BYTES;
+    const isFull = part.length === MAX_COMMANDS || size + more > MAX_BYTES;
+    if (first !== undefined && (isFull || isExact(first) !== isExact(command))) {
+      yield part;
+      [part, size] = [[], 0];
+    }
+    part.push(command);
+    size += more;
+  }
+  yield part;
+}
+
+function itemOf({ fields, request, sending: { serial, kept } }: Open<unknown>): string {
+  const key = {
+    idempotency_key: serial?.key ?? request.key,
+    idempotency_keep_ms: Math.ceil(kept),
+    idempotency_refusals: serial === undefined ? undefined : "keep",
+  };
+  return `{${fields},${JSON.stringify(key).slice(1)}`;
+}
+
+/** Returns the response that each command would have got alone. */
+function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] {
+  const forAll = (answer: Answer | Lost): (Answer | Lost)[] => Array.from({ length: count }, () => answer);
+  if ("reason" in got || got.status < 200 || got.status >= 300) return forAll(got);
+  try {
+    const { results } = parse(new TextDecoder().decode(got.body)) as { results: Record<string, unknown>[] };
+    if (results.length === count) return results.map(answerOf);
+  } catch {
+    // The return below handles this case.
+  }
+  // The response is not from a node. An empty body makes each command fail with an unknown outcome.
+  return forAll({ status: got.status, body: new Uint8Array() });
+}
+
+function answerOf(result: Readonly<Record<string, unknown>>): Answer {
+  const { status } = result;
+  return { status: typeof status === "number" ? status : 200, body: new TextEncoder().encode(write(result)) };
+}
