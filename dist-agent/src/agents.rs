@@ -88,7 +88,7 @@ use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
 
 #[cfg(feature = "node")]
-pub(crate) use self::backup::{CELL_VERSION, MAX_RESTORED_BYTES, too_large};
+pub(crate) use self::backup::{CELL_VERSION, MAX_RESTORED_BYTES, check_readable, other_cell_version, too_large};
 pub use self::dead_letters::{DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent};
 pub use self::listening::{ListenRequest, Listener, Received};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentHandle, AgentQueryRequest};

@@ -172,6 +172,12 @@ impl Registry {
         dropped.map(|(name, oldest)| format!("{name}:{oldest}")).collect::<Vec<_>>().join(",")
     }
 
+    /// Returns the oldest version of a module whose states this program can read.
+    #[cfg(feature = "node")]
+    pub(crate) fn oldest_state(&self, module: &str) -> u32 {
+        self.oldest_states.get(module).copied().unwrap_or(1)
+    }
+
     /// Describes the state and message types of every module, in each version that this program knows.
     fn types(&self) -> KnownTypes {
         let mut known = KnownTypes::default();

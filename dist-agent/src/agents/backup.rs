@@ -8,6 +8,7 @@ use raft_kv::ScanCursor;
 use super::{Agents, malformed, unexpected_answer};
 use crate::agent::message::SAVED_VERSION;
 use crate::agent::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal, Restore};
+use crate::agent::module_registry::Registry;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
@@ -27,6 +28,32 @@ pub(crate) fn too_large(bytes: usize) -> String {
         0 => format!("it was too large to be backed up, and at most {MAX_RESTORED_BYTES} bytes can be restored"),
         bytes => format!("it has {bytes} bytes, and at most {MAX_RESTORED_BYTES} can be restored"),
     }
+}
+
+/// Explains why agents that were saved in this format version cannot be restored.
+pub(crate) fn other_cell_version(version: u64) -> String {
+    format!(
+        "the agents were saved in format version {version}, but this program reads only version {CELL_VERSION}: \
+         restore them with the program that saved them, and then upgrade"
+    )
+}
+
+/// Checks that a program with these modules can restore an agent. Otherwise, returns the reason.
+pub(crate) fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> Result<(), String> {
+    if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
+        return Err(too_large(cell.len()));
+    }
+    let cell = AgentCell::from_saved(cell).map_err(|error| error.to_string())?;
+    let Some(module) = registry.module(id.module()) else {
+        return Err(format!("this program has no module {:?}: check with the program of the nodes", id.module()));
+    };
+    let Some(state) = cell.stored() else { return Ok(()) };
+    let (found, oldest, newest) = (cell.version, registry.oldest_state(id.module()), module.version());
+    if !(oldest..=newest).contains(&found) {
+        let remedy = if found > newest { "use a newer program" } else { "implement `Agent::upgrade` for it" };
+        return Err(format!("its state has version {found}, and this program reads {oldest} to {newest}: {remedy}"));
+    }
+    module.check(id, state).map_err(|error| format!("its state cannot be read: {error}"))
 }
 
 impl Agents {

@@ -354,7 +354,7 @@ async fn keyspaces_of_own_types_work_beside_plain_ones_and_a_backup_names_them()
         let Command::Ctl(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
             panic!()
         };
-        tokio::task::spawn_blocking(move || crate::node::cli::ctl::run(&args)).await.unwrap()
+        tokio::task::spawn_blocking(move || crate::node::cli::ctl::run(&args, Ok(Default::default()))).await.unwrap()
     };
     assert_eq!((backup("").await, file.exists()), (std::process::ExitCode::FAILURE, false));
     assert_eq!(backup("--without other,items").await, std::process::ExitCode::SUCCESS);

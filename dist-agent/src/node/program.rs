@@ -48,7 +48,7 @@ pub(super) fn main(builder: NodeBuilder) -> ExitCode {
         Command::Node(args) => node(&args, builder).unwrap_or_else(|error| fail(&error)),
         Command::Dev(options) => dist_agent_dev::run(&options),
         Command::Tls(command) => tls(&command),
-        Command::Ctl(args) => ctl::run(&args),
+        Command::Ctl(args) => ctl::run(&args, builder.parts().map(|(registry, ..)| registry)),
         Command::Wal(args) => wal::run(&args),
         Command::RecoverCluster(command) => recover_cluster::run(&command),
     }

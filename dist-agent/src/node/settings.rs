@@ -368,9 +368,12 @@ pub(crate) enum CtlCommand {
         /// Overwrite data that already exists in the cluster. By default, existing data is kept
         #[arg(long)]
         replace: bool,
-        /// Write nothing, and report which parts of the backup this cluster can restore
+        /// Contact no node, and report which parts of the backup can be restored with the modules of this program
         #[arg(long, conflicts_with = "replace")]
         check: bool,
+        /// Write nothing, and report which parts of the backup the running cluster can restore
+        #[arg(long, conflicts_with_all = ["replace", "check"])]
+        dry_run: bool,
     },
     /// Prints the cluster's events as they happen, until you interrupt it
     Events,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, Process, program, until};
+use crate::support::{Client, Cluster, Process, example, program, run_command, until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -126,15 +126,35 @@ fn an_agent_too_large_to_restore_is_named_and_the_rest_is_restored() {
     let (code, answer, error) = ctl(client, &["backup", path]);
     assert_eq!((code, &answer["saved"]["agents"]), (1, &json!(2)), "{error}");
     assert!(error.contains("q/log/large"), "{error}");
-    let (code, answer, error) = ctl(client, &["restore", "--check", path]);
-    assert_eq!((code, &answer["restorable"]["agents"]), (1, &json!(1)), "{error}");
-    assert!(error.contains("q/log/large"), "{error}");
+    for check in ["--check", "--dry-run"] {
+        let (code, answer, error) = ctl(client, &["restore", check, path]);
+        assert_eq!((code, &answer["restorable"]["agents"]), (1, &json!(1)), "{error}");
+        assert!(error.contains("q/log/large"), "{error}");
+    }
     client.delete("/v1/agents/q?module=counter").expect(204);
     client.delete("/v1/agents/q?module=log").expect(204);
     let (code, answer, error) = ctl(client, &["restore", path]);
     assert_eq!((code, &answer["restored"]["agents"]), (1, &json!(1)), "{error}");
     assert!(error.contains("q/log/large"), "{error}");
     assert_eq!(client.query("counter/a", "\"get\"").expect(200).json(), json!({"answer": 3}));
+}
+
+#[test]
+fn a_check_needs_no_node_and_uses_the_modules_of_its_program() {
+    let mut cluster = Cluster::start(1, true, &[]);
+    let client = &cluster.client(0).clone();
+    client.put_quota("q", "null");
+    client.command("counter/a", "{\"add\": 3}").expect(200);
+    client.command("budget/b", r#"{"set": {"calls": {"units": 5}}}"#).expect(200);
+    let file = cluster.directory().join("backup");
+    let path = file.to_str().unwrap();
+    assert_eq!(ctl(client, &["backup", path]).0, 0);
+    cluster.nodes[0].kill();
+    let (code, answer, error) = ctl(client, &["restore", path, "--check"]);
+    assert_eq!((code, &answer["restorable"]["agents"]), (0, &json!(2)), "{error}");
+    let mut other = Command::new(example("support_desk"));
+    let (code, text) = run_command(other.args(["ctl", "restore", path, "--check"]).stderr(Stdio::piped()));
+    assert!(code == 1 && text.contains("q/counter/a: this program has no module"), "{text}");
 }
 
 #[test]

@@ -19,12 +19,14 @@ mod upgrade;
 
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_dev::client::{self, escaped as encode};
 use serde_json::{Value, json};
 
 use super::table::{Table, strings};
+use crate::agent::module_registry::{RegisterError, Registry};
 use crate::error::IdempotencyKey;
 use crate::node::own_name::own_name;
 use crate::node::settings::toml_file::FileError;
@@ -90,6 +92,9 @@ enum CtlError {
     /// The file cannot be read, or contains no recovery plan.
     #[error("{0}; give a file with the output of `ctl recover --plan`")]
     NoPlan(FileError),
+    /// The program has registered an invalid module.
+    #[error(transparent)]
+    Modules(#[from] RegisterError),
     /// The listed parts of the backup were not restored. All other parts were restored.
     #[error("not everything is restored: {0}")]
     NotRestored(String),
@@ -111,16 +116,22 @@ enum CtlError {
 const OTHER_NODES: &str =
     "; is the cluster up? Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
 
-/// Runs one command.
-pub(crate) fn run(args: &CtlArgs) -> ExitCode {
+/// Runs one command. `registry` has the modules of this program.
+pub(crate) fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>) -> ExitCode {
     let node_timeout = match &args.command {
         CtlCommand::Recover { .. } => RECOVERY_TIMEOUT,
         // These commands create keyspaces, so they must wait for the new groups to elect leaders.
         CtlCommand::Restore { .. } | CtlCommand::Keyspace(_) => RESTORE_TIMEOUT,
         _ => REQUEST_TIMEOUT,
     };
-    let client = Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials);
-    let result = client.and_then(|client| answer(&client, args)).and_then(|answer| {
+    let answered = match &args.command {
+        CtlCommand::Restore { file, check: true, .. } => {
+            registry.map_err(CtlError::from).and_then(|registry| backup::offline::check(&registry, file)).map(Some)
+        }
+        _ => Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials)
+            .and_then(|client| answer(&client, args)),
+    };
+    let result = answered.and_then(|answer| {
         let Some(answer) = answer else { return Ok(()) };
         let printed = print(&answer, args.output);
         // If both the command and the printing failed, report the command's failure.
@@ -215,7 +226,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Recover { apply: None, .. } => recovery::plan(client),
         CtlCommand::Recover { apply: Some(file), .. } => recovery::apply(client, file),
         CtlCommand::Backup { file, without } => return backup::save(client, file, without),
-        CtlCommand::Restore { file, check: true, .. } => backup::check(client, file),
+        CtlCommand::Restore { file, dry_run: true, .. } => backup::dry_run(client, file),
         CtlCommand::Restore { file, replace, .. } => backup::restore(client, file, *replace),
         CtlCommand::Events => match events::print(client, args.output)? {},
     };

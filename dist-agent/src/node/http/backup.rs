@@ -27,7 +27,7 @@ use super::quotas::{Limits, read_all};
 use super::request::{ApiQuery, Options, Page, cursor, from_json};
 use super::{Shared, expiry};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
-use crate::agents::CELL_VERSION;
+use crate::agents::{CELL_VERSION, other_cell_version};
 use crate::blob::{Blob, BlobCommand, EXPIRY_FORMS};
 use crate::error::AgentError;
 use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, SavedKey};
@@ -311,7 +311,7 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
             Err(error) => counts.failed.push(format!("{} keys of {keyspace}: {}", keys.len(), error.message)),
         },
         Block::Agents { version, agents } if *version != u64::from(CELL_VERSION) => {
-            counts.failed.push(format!("{} agents: {}", agents.len(), other_version(*version)));
+            counts.failed.push(format!("{} agents: {}", agents.len(), other_cell_version(*version)));
         }
         Block::Agents { agents, .. } => {
             for (key, cell) in agents {
@@ -324,13 +324,6 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
         Block::End => {}
     }
     counts
-}
-
-fn other_version(version: u64) -> String {
-    format!(
-        "the agents were saved in format version {version}, but this program reads only version {CELL_VERSION}: \
-         restore them with the program that saved them, and then upgrade"
-    )
 }
 
 /// Converts the error from restoring one agent to an HTTP error.
@@ -440,7 +433,7 @@ async fn restore_agents(
     options: &Options,
 ) -> Result<RestoreCounts, ApiError> {
     if version != u64::from(CELL_VERSION) {
-        return Err(ApiError::invalid(other_version(version)));
+        return Err(ApiError::invalid(other_cell_version(version)));
     }
     let write = |(key, cell): (String, Vec<u8>)| async move {
         let written = restore_agent(serving, &key, cell, replace, options).await;

@@ -1,6 +1,8 @@
 //! `ctl backup` and `ctl restore`: save all user data to a file, and restore it from that file. Both work block by
 //! block.
 
+pub(super) mod offline;
+
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write as _};
@@ -171,13 +173,16 @@ fn write(client: &Client, path: &Path, out: File, without: &[String]) -> Result<
 }
 
 /// Checks which parts of a backup the cluster can restore. Nothing is written.
-pub(super) fn check(client: &Client, file: &Path) -> Result<Answer, CtlError> {
-    let Totals { restored: restorable, expired, failed, .. } =
-        send_all(client, file, "/v1/restore?check=true", "checked")?;
+pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> {
+    send_all(client, file, "/v1/restore?check=true", "checked").map(checked)
+}
+
+/// The answer of a check or a dry run.
+fn checked(Totals { restored: restorable, expired, failed, .. }: Totals) -> Answer {
     let json = json!({"restorable": restorable, "expired": expired, "failed": failed});
     let text = format!("{} can be restored\n{}", restorable.text(), expired_text(expired));
     let failure = (!failed.is_empty()).then(|| CtlError::NotRestorable(failed.join("; ")));
-    Ok(Answer { json, text, failure })
+    Answer { json, text, failure }
 }
 
 /// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
