@@ -6,6 +6,9 @@
 node gets only the environment variables that its container would have. Two things differ from real containers. Each
 volume is a folder in FOLDER. And each node serves HTTP on its own IP address instead of 0.0.0.0, because all nodes
 share one network.
+
+Against the nodes of the Kubernetes manifest, this script also runs the backup script, as the CronJob and the systemd
+unit would run it.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import fcntl
 import os
 import re
 import secrets
+import shlex
 import shutil
 import socket
 import ssl
@@ -173,6 +177,60 @@ def wait_for(cluster: Cluster, processes: list[subprocess.Popen[bytes]], folder:
                 time.sleep(POLL)
 
 
+def check_backups(program: str, folder: Path) -> None:
+    """Runs the backup script with the arguments of the CronJob, and with those of the systemd unit."""
+    [job] = [one for one in yaml.safe_load_all(Path("backup/cronjob.yaml").read_text()) if one["kind"] == "CronJob"]
+    [container] = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    volumes = {mount["name"]: folder / f"job-{mount['name']}" for mount in container["volumeMounts"]}
+    mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
+    pod = Node("the CronJob", "", container["args"], environment(container["env"], {}), mounts, [])
+    volumes["secret"].mkdir()
+    shutil.copy(folder / "ca/ca.pem", volumes["secret"])
+    (volumes["secret"] / "token").write_text(TOKEN)
+    settings = {name: pod.adapt(value) for name, value in pod.settings.items()} | {"PROGRAM": program}
+    backups, count = map(pod.adapt, pod.arguments)
+    check_rotation(Path(backups), int(count), settings)
+    unit = Path("backup/dist-agent-backup.service").read_text()
+    [(name, count)] = re.findall(r"\nExecStart=/usr/local/bin/dist-agent-backup /var/lib/(\S+) (\d+)\n", unit)
+    expect(f"\nStateDirectory={name}\n" in unit, "the unit may write to its folder")
+    check_rotation(folder / f"{name} of systemd", int(count), settings)
+
+
+def check_rotation(backups: Path, count: int, settings: dict[str, str]) -> None:
+    """Checks that a failed backup or check deletes nothing, and that a good backup replaces only the oldest ones."""
+    backups.mkdir()
+    old = [f"backup-{2001 + number}0101T000000Z.bak" for number in range(count + 1)]
+    for name in [*old, "notes.txt"]:
+        (backups / name).touch()
+
+    def succeeds(**changed: str) -> bool:
+        command, variables = ["backup/dist-agent-backup", str(backups), str(count)], os.environ | settings | changed
+        return subprocess.run(command, timeout=READY_DEADLINE, env=variables).returncode == 0
+
+    def kept() -> list[str]:
+        return sorted(path.name for path in backups.glob("backup-*"))
+
+    # This program is the real one, but the backup file loses its last byte after it was written.
+    damaging = backups.parent / "damaging"
+    damage = '[ "$2" != backup ] || truncate --size=-1 "$3"'
+    damaging.write_text(f'#!/bin/sh -e\n{shlex.quote(settings["PROGRAM"])} "$@"\n{damage}\n')
+    damaging.chmod(0o700)
+    expect(not succeeds(PROGRAM=str(damaging)) and kept() == old, "a failed check deletes nothing")
+    expect((backups / "unchecked.bak").exists(), "the damaged backup was written")
+    stranger = backups.parent / "unknown-token"
+    stranger.write_text(secrets.token_hex(16))
+    expect(not succeeds(DIST_AGENT_CTL_TOKEN_FILE=str(stranger)) and kept() == old, "a failed backup deletes nothing")
+    expect(succeeds() and kept()[:-1] == old[2:], "a good backup replaces the oldest ones")
+    expect((backups / "notes.txt").exists(), "other files stay")
+    run(settings["PROGRAM"], "ctl", "restore", "--check", str(backups / kept()[-1]))
+
+
+def expect(condition: bool, expected: str) -> None:
+    """Exits with an error message unless the condition holds."""
+    if not condition:
+        sys.exit(f"backup/dist-agent-backup: expected that {expected}")
+
+
 def main() -> None:
     """Starts the cluster, and sends it a command. Exits with an error message if a step fails."""
     file, program, folder = sys.argv[1], sys.argv[2], Path(sys.argv[3])
@@ -193,6 +251,8 @@ def main() -> None:
     ctl = [program, "ctl", *cluster.client]
     for command in (["command", "default", "counter", "c1", '{"add": 1}'], ["wait-safe"]):
         run(*ctl, *command)
+    if read is kubernetes:
+        check_backups(program, folder)
 
 
 if __name__ == "__main__":
