@@ -86,6 +86,11 @@ impl KeyedValue for AgentCell {
         }
     }
 
+    /// An agent can grow through many small commands, but one command must restore it.
+    fn may_be_large(command: &AgentCommand) -> bool {
+        matches!(command, AgentCommand::Restore(_))
+    }
+
     const DECIDES: bool = true;
 
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {
