@@ -180,6 +180,14 @@ pub trait KeyedValue: Wire + Clone {
         self.query(key, query)
     }
 
+    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses it to limit how long one
+    /// page makes commands wait. The default clock stands still, so only the size of a page is limited.
+    #[doc(hidden)]
+    fn scan_clock(context: &Context<'_>) -> Duration {
+        let _ = context;
+        Duration::ZERO
+    }
+
     /// Returns the size of the value in bytes, without the key. This size counts towards the policy's limit on a
     /// shard's bytes. The default implementation does not count memory behind pointers.
     fn size(&self) -> u64 {

@@ -63,9 +63,10 @@ pub use crate::{
     hash::HashRange,
     kv::KnownShards,
     kv::data_meter::DataMeter,
+    kv::keyspace::PrefixCursor,
     shard::{
-        Accounts, CellStats, MAX_PROGRAMS_PER_KEY, PROGRAM, Phase, ShardActivity, TEXT, Tenure, Ticked,
-        time_of_version, written_version,
+        Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, ShardActivity,
+        TEXT, Tenure, Ticked, time_of_version, written_version,
     },
     types::led_shard::LedShard,
 };

@@ -21,6 +21,7 @@
 
 mod activity;
 mod queries;
+mod prefix_scan;
 mod pieces;
 mod splitting;
 mod copying;
@@ -71,9 +72,10 @@ pub use self::idempotency::{
     PROGRAM, TEXT, WINDOW,
 };
 pub use self::message::{
-    Accounts, Chunk, Fragment, MAX_KEYS_PER_REQUEST, Once, Precondition, Refused, Removed, Run, Scanned, ShardAnswer,
-    ShardCommand, ShardQuery, ShardReply, ShardStats, StepTaken, Ticked, VersionedReply,
+    Accounts, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition, PrefixScan, Refused, Removed, Run,
+    Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, StepTaken, Ticked, VersionedReply,
 };
+pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 

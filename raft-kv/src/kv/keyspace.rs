@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use rafted_value::{CommandError, LogTime, NotHappened, UnknownOutcome, awaited};
 
-pub use self::many::{Scan, ScanCursor};
+pub use self::many::{PrefixCursor, Scan, ScanCursor};
 use crate::error::{KvError, check_client, check_key};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;

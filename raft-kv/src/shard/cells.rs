@@ -386,6 +386,11 @@ impl<K: KeyedValue> Cells<K> {
         self.cells.iter().map(|(lower, cell)| (*lower, &**cell))
     }
 
+    /// Returns the cells that may hold keys of the range, with their first hashes.
+    pub(crate) fn cells_of(&self, range: HashRange) -> impl Iterator<Item = (KeyHash, &Cell<K>)> {
+        self.cells.range(self.first_cell_of(range)..=range.upper().0).map(|(lower, cell)| (KeyHash(*lower), &**cell))
+    }
+
     /// Returns the size or load at each hash of the cell that begins with `lower`. For `Measure::Load`, the cell's hot
     /// hash is included even if no key has that hash.
     pub(crate) fn weights(&self, lower: KeyHash, measure: Measure, now: LogTime) -> Vec<Weight> {

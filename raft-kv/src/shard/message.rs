@@ -291,6 +291,9 @@ rafted_value::messages! {
             /// The name of the request.
             once: Once,
         },
+        /// Queries one page of the keys that have a prefix. Only programs that can read version 3 of the data formats
+        /// support this query.
+        ScanPrefix(Box<PrefixScan>),
     }
 
     /// The answer of a shard to a query.
@@ -341,6 +344,43 @@ rafted_value::messages! {
             /// How long to wait until the key has room to remember the request, counted from the shard's last command.
             /// `None` if the key already remembers the request.
             wait_ms: Option<u64>,
+        },
+        /// The answer to [`ShardQuery::ScanPrefix`].
+        PrefixPage(Box<PrefixPage>),
+    }
+
+    /// The arguments of [`ShardQuery::ScanPrefix`].
+    pub struct PrefixScan {
+        pub(crate) prefix: String,
+        /// The hash at which the page begins, if `after` is `None`.
+        pub(crate) lower: KeyHash,
+        /// The key after which the page begins.
+        pub(crate) after: Option<String>,
+        /// The maximum number of keys, up to [`MAX_KEYS_PER_REQUEST`].
+        pub(crate) limit: u32,
+        /// The encoded query for each key.
+        pub(crate) query: Vec<u8>,
+    }
+
+    /// Keys that have a prefix, in the order of their hashes.
+    pub struct PrefixPage {
+        pub(crate) keys: Vec<(String, KeyAnswer)>,
+        /// The last hash that the page covers, if `next` is `None`.
+        pub(crate) upper: KeyHash,
+        /// The key after which the scan continues.
+        pub(crate) next: Option<String>,
+    }
+
+    /// The result of a query on one key of a [`PrefixPage`].
+    pub enum KeyAnswer {
+        /// The encoded answer.
+        Encoded(Vec<u8>),
+        /// The query has panicked or cannot be decoded, or its answer cannot be encoded.
+        Failed(String),
+        /// The answer is too large for a page.
+        TooLarge {
+            /// The size of the encoded answer.
+            bytes: u64,
         },
     }
 

@@ -111,6 +111,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/named_requests.rs",
             "shard/receipts.rs",
             "shard/queries.rs",
+            "shard/prefix_scan.rs",
             "shard/message.rs",
             "shard/archive.rs",
             "policy.rs",

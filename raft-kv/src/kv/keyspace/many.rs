@@ -22,7 +22,9 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::Target;
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
-use crate::shard::{KEPT_FOR, Precondition, Run, Scanned, Shard, ShardAnswer, ShardQuery, VersionedReply};
+use crate::shard::{
+    KEPT_FOR, KeyAnswer, Precondition, PrefixScan, Run, Scanned, Shard, ShardAnswer, ShardQuery, VersionedReply,
+};
 
 /// The maximum number of commands that one request has in flight. All requests of a node or client share one Raft
 /// client session, which has its own limit on commands in flight. This constant is below the session's limit.
@@ -59,6 +61,18 @@ pub struct ScanCursor {
     /// The last key that was handled. The scan continues after this key, or at `lower` if this is `None`.
     pub after: Option<String>,
 }
+
+/// The position at which a page of [`Keyspace::scan_prefix`] begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PrefixCursor {
+    /// The page begins at this hash. The first page begins at hash 0.
+    AtHash(KeyHash),
+    /// The page begins after this key, which need not exist.
+    AfterKey(String),
+}
+
+/// The keys of one page with their answers, and the position of the next page, if there is one.
+type PrefixAnswers = (Vec<(String, KeyAnswer)>, Option<PrefixCursor>);
 
 /// The keyspace and the time limit of a pass over all keys.
 #[derive(Debug, Clone, Copy)]
@@ -176,6 +190,30 @@ impl<K: KeyedValue> Keyspace<K> {
         from: Option<ScanCursor>,
     ) -> Request<Scan<(K::Answer, Option<LogTime>)>> {
         self.scan_as(query, from, true, |answer, deadline| (answer, deadline))
+    }
+
+    /// Like [`Keyspace::scan`], but queries only keys that begin with `prefix`, and at most `limit` of them. If the
+    /// query of one key fails, the other keys still get their answers. Fails if the shard's leader runs a program that
+    /// cannot read version 3 of the data formats.
+    #[doc(hidden)]
+    pub fn scan_prefix(&self, prefix: &str, query: K::Query, from: PrefixCursor, limit: u32) -> Request<PrefixAnswers> {
+        let (keyspace, prefix) = (self.clone(), prefix.to_owned());
+        Request::new(DEFAULT_TIMEOUT, async move |time_limit| {
+            let query = encode(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?.to_vec();
+            let (lower, after) = match from {
+                PrefixCursor::AtHash(hash) => (hash, None),
+                PrefixCursor::AfterKey(key) => (KeyHash::of(&key), Some(key)),
+            };
+            let target = Target { hash: lower, ..keyspace.target("") };
+            let scan = ShardQuery::ScanPrefix(Box::new(PrefixScan { prefix, lower, after, limit, query }));
+            let read = |answer| match answer {
+                ShardAnswer::PrefixPage(page) => Ok(*page),
+                other => Err(other.into()),
+            };
+            let page = keyspace.dispatcher.query::<Shard<K>, _>(target, &scan, time_limit, read).await?;
+            let next_hash = page.upper.0.checked_add(1).map(KeyHash).map(PrefixCursor::AtHash);
+            Ok((page.keys, page.next.map(PrefixCursor::AfterKey).or(next_hash)))
+        })
     }
 
     fn scan_as<T: 'static>(
