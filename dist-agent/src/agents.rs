@@ -32,6 +32,7 @@ mod requests;
 mod listening;
 mod feed_copy;
 mod dead_letters;
+mod query_all;
 #[cfg(feature = "node")]
 mod backup;
 mod ending;
@@ -91,10 +92,11 @@ use crate::quotas::state::{self, QuotaGroup};
 pub(crate) use self::backup::{CELL_VERSION, MAX_RESTORED_BYTES, check_readable, other_cell_version, too_large};
 pub use self::dead_letters::{DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent};
 pub use self::listening::{ListenRequest, Listener, Received};
+pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentHandle, AgentQueryRequest};
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
 #[cfg(feature = "node")]
-pub(crate) use self::{feed_copy::CopiedMessage, listening::EncodedListener};
+pub(crate) use self::{feed_copy::CopiedMessage, listening::EncodedListener, query_all::PageRequest};
 
 /// A new cluster needs the quota group, and a keyspace (a sharded key-value map) for the agents. This is the pause
 /// between attempts to create them.

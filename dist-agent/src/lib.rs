@@ -64,8 +64,9 @@ pub use {raft_fleet, raft_kv};
 pub mod requests {
     pub use crate::agents::keys::{KeyDeleteRequest, KeyPutRequest, KeyValue};
     pub use crate::agents::{
-        AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, Cost, DeadEffect,
-        DeadLetterPage, DeadLetterSummary, LettersSent, ListenRequest, TypedWatch,
+        AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, AnswerPage,
+        AnswerRow, Cost, DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent, ListenRequest, QueryAll,
+        TypedWatch,
     };
     pub use crate::config::DEFAULT_TIMEOUT;
     pub use crate::error::IdempotencyKey;
@@ -127,6 +128,7 @@ pub use serde;
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/agents.md")]
 #[doc = include_str!("../../docs/push.md")]
+#[doc = include_str!("../../docs/finding.md")]
 struct RepositoryPages;
 
 /// Runs the examples in `docs/own-server.md` as doctests.

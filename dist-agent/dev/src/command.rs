@@ -25,10 +25,11 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 21] = [
+pub const CTL_NAMES: [&str; 22] = [
     "command",
     "load",
     "query",
+    "query-all",
     "watch",
     "listen",
     "dead-letters",
@@ -83,8 +84,8 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, load, quota, recover,
-  restore, top, upgrade, wait-safe, watch, workers
+  agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, load, query-all, quota,
+  recover, restore, top, upgrade, wait-safe, watch, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,
@@ -284,7 +285,8 @@ fn strip_comment(line: &str) -> &str {
     if line.starts_with('#') {
         return "";
     }
-    let ends_in_value = ["put", "command", "query", "watch", "until"].contains(&line.split(' ').next().unwrap_or(line));
+    let ends_in_value =
+        ["put", "command", "query", "query-all", "watch", "until"].contains(&line.split(' ').next().unwrap_or(line));
     match line.find(" #") {
         Some(at) if !ends_in_value => line[..at].trim_end(),
         _ => line,

@@ -253,6 +253,11 @@ impl Registry {
         self.clock.get_or_init(|| clock);
     }
 
+    /// Reads the node's monotonic clock. Returns zero until the clock is set.
+    pub(crate) fn monotonic_time(&self) -> Duration {
+        self.clock.get().map_or(Duration::ZERO, |clock| clock.monotonic())
+    }
+
     /// Returns the time for a query. `logged` is the time of the shard's last command, which may be long ago.
     pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
         self.clock.get().map_or(logged, |clock| clock.wall().max(logged))

@@ -188,6 +188,10 @@ impl KeyedValue for AgentCell {
         }
     }
 
+    fn scan_clock(context: &Context<'_>) -> std::time::Duration {
+        context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default()
+    }
+
     fn size(&self) -> u64 {
         let state = self.state.as_ref().map_or(0, Vec::len);
         (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + self.feed().map_or(0, Feed::bytes)) as u64

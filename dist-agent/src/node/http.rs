@@ -181,6 +181,7 @@ pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
             "/v1/agents/{quota}/{module}/{key}/dead_letters",
             get(agents::dead_letters::list).post(agents::dead_letters::send).delete(agents::dead_letters::delete),
         )
+        .route("/v1/query_all/{quota}/{module}", post(agents::query_all))
         .route("/v1/quotas", get(quotas::list))
         .route("/v1/quotas/{quota}", get(quotas::read).put(quotas::put).delete(quotas::delete))
         .route("/v1/kv/{keyspace}", get(kv::list))

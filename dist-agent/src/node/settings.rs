@@ -6,6 +6,7 @@ mod quota;
 mod http;
 mod host_address;
 mod requests;
+mod ranking;
 mod seeds;
 mod sinks;
 mod sink_url;
@@ -30,9 +31,10 @@ pub(crate) use self::host_address::HostAddress;
 use self::host_address::host_address;
 pub(crate) use self::http::{CredentialArgs, HttpArgs};
 pub(crate) use self::quota::{Limit, QuotaCommand};
+pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
     AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MAX_BATCH_COMMANDS, MAX_BODY_BYTES,
-    OnceArgs, Unsure, ValueArgs,
+    OnceArgs, QueryAllArgs, Unsure, ValueArgs,
 };
 pub(crate) use self::seeds::SeedArgs;
 pub(crate) use self::sink_url::SinkUrl;
@@ -249,6 +251,9 @@ pub(crate) enum CtlCommand {
     Load(LoadArgs),
     /// Sends a query to an agent, and prints the answer
     Query(AgentArgs),
+    /// Sends a query to all agents of one module in a quota, and prints one line for each agent. The agents are read in
+    /// pages, each at a different moment
+    QueryAll(QueryAllArgs),
     /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it
     Watch(AgentArgs),
     /// Prints each message that an agent sends to its listeners. Runs until you interrupt it

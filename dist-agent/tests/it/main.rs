@@ -33,6 +33,8 @@ mod environment;
 mod errors_over_http;
 mod events_over_http;
 mod examples;
+mod finding;
+mod finding_over_http;
 mod first_steps;
 mod forgotten_versions;
 mod http_sinks;

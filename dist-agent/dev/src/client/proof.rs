@@ -60,7 +60,7 @@ impl Proof {
             ("PUT", ["v1", "upgrade"]) | ("POST", ["v1", "upgrade", "release"]) => Proof::Member("forms"),
             ("POST", ["v1", "recovery"]) => Proof::Member("groups"),
             ("POST", ["v1", "restore"]) => Proof::Member("restored"),
-            ("GET", ["v1", "agents", _]) => Proof::Member("agents"),
+            ("GET", ["v1", "agents", _]) | ("POST", ["v1", "query_all", _, _]) => Proof::Member("agents"),
             ("GET", ["v1", "keyspaces", _, "shards"]) => Proof::Member("shards"),
             ("GET", ["v1", "keyspaces", _]) => Proof::Member("policy"),
             ("GET", ["v1", "quotas", _]) => Proof::Member("limit"),
@@ -102,6 +102,7 @@ mod tests {
         let rows = [
             (Method::POST, "/v1/agents/q/m/k/command", Proof::Member("reply")),
             (Method::POST, "/v1/agents/q/m/k/query", Proof::Member("answer")),
+            (Method::POST, "/v1/query_all/q/m?cursor=61", Proof::Member("agents")),
             (Method::PUT, "/v1/kv/orders/o-17", Proof::NewTag),
             (Method::DELETE, "/v1/kv/orders/o-17", Proof::NoBody(&[204])),
             (Method::GET, "/v1/kv/orders/o-17", Proof::Tag),

@@ -5,6 +5,7 @@ mod agent_requests;
 mod backup;
 mod credentials;
 mod dead_letters;
+mod query_all;
 mod events;
 mod keys;
 mod load;
@@ -107,6 +108,14 @@ enum CtlError {
     /// The listed groups were not recovered.
     #[error("some groups were not recovered: {0}")]
     NotRecovered(String),
+    /// A query of all agents has failed for some of them. The answers of the others were printed.
+    #[error("the query failed for {failures} of the agents, such as {first}")]
+    NotAllAnswered {
+        /// The number of agents that have not answered.
+        failures: u64,
+        /// The key and the error of the first such agent.
+        first: String,
+    },
     /// Standard output is closed or full.
     #[error("the command ran, but its answer could not be printed: {0}")]
     Print(std::io::Error),
@@ -188,6 +197,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::Load(args) => load::run(client, args),
         CtlCommand::Query(agent) => return agent_requests::query(client, agent, args.output).map(|()| None),
+        CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
         CtlCommand::DeadLetters(letters) => dead_letters::run(client, letters),

@@ -53,6 +53,7 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::GET, "/v1/agents/{quota}", Some(Role::Read)),
     (Method::POST, "/v1/agents/{quota}", Some(Role::Write)),
     (Method::DELETE, "/v1/agents/{quota}", Some(Role::Write)),
+    (Method::POST, "/v1/query_all/{quota}/{module}", Some(Role::Read)),
     (Method::GET, "/v1/quotas", Some(Role::Read)),
     (Method::GET, "/v1/quotas/{quota}", Some(Role::Read)),
     (Method::PUT, "/v1/quotas/{quota}", Some(Role::Admin)),

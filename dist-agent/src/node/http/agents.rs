@@ -5,6 +5,7 @@ mod batch;
 pub(super) mod dead_letters;
 mod inspecting;
 mod listening;
+mod query_all;
 mod watching;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub(super) use self::batch::commands;
 pub(super) use self::inspecting::inspect;
 pub(crate) use self::listening::ListenerLimit;
 pub(super) use self::listening::listen;
+pub(super) use self::query_all::query_all;
 pub(super) use self::watching::{MAX_WATCHES, watch};
 
 /// The answer to a command or query: an object with one member, whose value is JSON text.

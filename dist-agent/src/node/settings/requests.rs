@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use raft_kv::limits::REPLIES_KEPT_FOR;
 
+use super::ranking::Ranking;
 use super::times::duration;
 use crate::blob::MAX_VALUE_BYTES;
 use crate::error::IdempotencyKey;
@@ -69,6 +70,21 @@ pub(crate) struct DeadLetterArgs {
     pub(crate) drop: bool,
 }
 
+/// A query to all agents of one module.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct QueryAllArgs {
+    /// The quota (tenant) that the agents belong to. Every new cluster has the quota `default`
+    pub(crate) quota: String,
+    /// The agents' module (their type), such as `budget`
+    pub(crate) module: String,
+    #[command(flatten)]
+    pub(crate) json: JsonArgs,
+    /// Print only the COUNT agents whose answers have the largest numbers in FIELD, such as tokens.used:20. If the
+    /// answer is a number, give only the count
+    #[arg(long, value_name = "FIELD:COUNT")]
+    pub(crate) top: Option<Ranking>,
+}
+
 /// JSON that is given as an argument, in a file, or on standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(crate) struct JsonArgs {
@@ -78,8 +94,8 @@ pub(crate) struct JsonArgs {
     // in its own error message.
     #[arg(value_name = "JSON", allow_negative_numbers = true)]
     pub(crate) words: Vec<String>,
-    /// Read the JSON from this file, or from standard input if FILE is "-". If no JSON is given, `command` and `query`
-    /// read standard input
+    /// Read the JSON from this file, or from standard input if FILE is "-". If no JSON is given, `command`, `query`
+    /// and `query-all` read standard input
     #[arg(long, value_name = "FILE", conflicts_with = "words")]
     pub(crate) file: Option<PathBuf>,
 }

@@ -77,7 +77,7 @@ fn follow(client: &Client, path: &str, line: impl Fn(&Event) -> Option<String>) 
 /// Exits the process as soon as the reader of standard output closes the pipe, as `| head -1` does. Otherwise the
 /// program would notice only at the next event, which may be hours away.
 #[cfg(target_os = "linux")]
-fn exit_when_pipe_closes() {
+pub(super) fn exit_when_pipe_closes() {
     use std::os::fd::AsFd as _;
     use tokio::io::Interest;
     use tokio::net::unix::pipe::Sender;
@@ -98,7 +98,7 @@ fn exit_when_pipe_closes() {
 
 /// Does nothing. On systems other than Linux, the program notices the closed pipe at the next event.
 #[cfg(not(target_os = "linux"))]
-fn exit_when_pipe_closes() {}
+pub(super) fn exit_when_pipe_closes() {}
 
 /// Formats an update of an agent for human-readable output: only the answer to the query. If the watch has no query,
 /// shows the agent's `version`, a revision number that changes with each write.

@@ -1,0 +1,256 @@
+//! `ctl query-all`: sends a query to all agents of a module, and prints all answers or the largest ones. It keeps only
+//! one page in memory, and the rows of the ranking.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
+use std::time::Instant;
+
+use dist_agent_dev::client::Request;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::events::{Members, exit_when_pipe_closes};
+use super::requests::failed;
+use super::{Client, CtlError, encode, input, write_out};
+use crate::node::own_name::own_name;
+use crate::node::settings::{Output, QueryAllArgs, Ranking};
+
+/// The maximum number of characters of an answer that an error message shows.
+const MAX_EXAMPLE_CHARS: usize = 300;
+
+#[derive(Deserialize)]
+struct Page<'a> {
+    #[serde(borrow)]
+    agents: Vec<&'a RawValue>,
+    next: Option<String>,
+}
+
+/// The fields of a row. It has `error` and `message` if the agent's query has failed.
+#[derive(Deserialize)]
+struct Row<'a> {
+    key: String,
+    /// `None` if the answer is `null`, or if the query has failed.
+    #[serde(borrow)]
+    answer: Option<&'a RawValue>,
+    error: Option<String>,
+    #[serde(default)]
+    message: String,
+}
+
+pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Result<(), CtlError> {
+    let query = input::json(&args.json)?;
+    let path = format!("/v1/query_all/{}/{}", encode(&args.quota), encode(&args.module));
+    exit_when_pipe_closes();
+    client.reach_in_time()?;
+    let mut top = args.top.as_ref().map(Top::new);
+    let (mut failures, mut first_failure) = (0, None);
+    let mut next = Some(path.clone());
+    while let Some(url) = next {
+        let body = fetch(client, url, &query)?;
+        let page: Page<'_> = serde_json::from_slice(&body)?;
+        let mut lines = String::new();
+        for json in page.agents {
+            let row: Row<'_> = serde_json::from_str(json.get())?;
+            if row.error.is_some() {
+                failures += 1;
+                first_failure.get_or_insert_with(|| format!("{:?}: {}", row.key, printable(&row.message)));
+            }
+            match &mut top {
+                None => lines.push_str(&line(json, &row, None, output)),
+                Some(top) => top.add(&row, |number| line(json, &row, Some(number), output)),
+            }
+        }
+        write_out(std::io::stdout().lock(), lines.as_bytes())?;
+        next = page.next.map(|cursor| format!("{path}?cursor={}", encode(&cursor)));
+    }
+    if let Some(top) = top {
+        write_out(std::io::stdout().lock(), top.finish()?.as_bytes())?;
+    }
+    first_failure.map_or(Ok(()), |first| Err(CtlError::NotAllAnswered { failures, first }))
+}
+
+/// Returns the body of one page.
+fn fetch(client: &Client, url: String, query: &[u8]) -> Result<Vec<u8>, CtlError> {
+    let request = client.retrying(Request::query(url, query).with("Content-Type", "application/json"), Instant::now());
+    match client.http.send(&request, || false).map_err(|problem| failed(problem, None)) {
+        Err(CtlError::Refused { code, message }) if code == "not_found" => {
+            let message = format!("{message}. The node runs a program without `query-all`: upgrade all nodes first");
+            Err(CtlError::Refused { code, message })
+        }
+        answered => Ok(answered?.body),
+    }
+}
+
+/// Formats a row as one line. `number` is the number by which the row is ranked.
+fn line(json: &RawValue, row: &Row<'_>, number: Option<&str>, output: Output) -> String {
+    let (key, number) = (printable(&row.key), number.map(|number| format!("{number}\t")).unwrap_or_default());
+    match (output, &row.error) {
+        (Output::Json, _) => format!("{json}\n"),
+        (Output::Table, Some(code)) => format!("{key}\terror {code}: {}\n", printable(&row.message)),
+        (Output::Table, None) => format!("{key}\t{number}{}\n", row.answer()),
+    }
+}
+
+/// Escapes control characters, so that the text stays in its line and column.
+fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() { escaped.extend(character.escape_default()) } else { escaped.push(character) }
+    }
+    escaped
+}
+
+impl Row<'_> {
+    fn answer(&self) -> &str {
+        self.answer.map_or("null", RawValue::get)
+    }
+}
+
+/// The rows with the largest numbers so far. Of two rows with the same number, the one with the smaller key wins.
+struct Top<'a> {
+    ranking: &'a Ranking,
+    /// The number, key and line of each row. The last row of the ranking is at the top of the heap.
+    rows: BinaryHeap<(Reverse<Number>, String, String)>,
+    /// How many answers have no number at the path, and the start of the first such answer.
+    left_out: u64,
+    example: Option<String>,
+}
+
+impl<'a> Top<'a> {
+    fn new(ranking: &'a Ranking) -> Self {
+        Self { ranking, rows: BinaryHeap::new(), left_out: 0, example: None }
+    }
+
+    /// Adds a row, unless it has an error. `line` gets the row's number, and formats the row.
+    fn add(&mut self, row: &Row<'_>, line: impl FnOnce(&str) -> String) {
+        if row.error.is_some() {
+            return;
+        }
+        let Some((number, text)) = number_at(row.answer(), &self.ranking.path) else {
+            self.left_out += 1;
+            self.example.get_or_insert_with(|| row.answer().chars().take(MAX_EXAMPLE_CHARS).collect());
+            return;
+        };
+        if self.rows.len() == self.ranking.count {
+            if self.rows.peek().is_some_and(|(last, key, _)| (*last, key) < (Reverse(number), &row.key)) {
+                return;
+            }
+            self.rows.pop();
+        }
+        self.rows.push((Reverse(number), row.key.clone(), line(text)));
+    }
+
+    /// Returns the lines of the ranking. Fails if there were answers, but none of them had a number at the path.
+    fn finish(self) -> Result<String, CtlError> {
+        let place = match self.ranking.path.as_str() {
+            "" => String::new(),
+            path => format!(" at {path:?}"),
+        };
+        match self.example {
+            Some(example) if self.rows.is_empty() => {
+                return Err(CtlError::Input(format!(
+                    "no answer has a number{place}: give --top FIELD:COUNT with a field of an answer such as {example}"
+                )));
+            }
+            Some(_) => eprintln!("{} ctl: answers left out, with no number{place}: {}", own_name(), self.left_out),
+            None => {}
+        }
+        Ok(self.rows.into_sorted_vec().into_iter().map(|(_, _, line)| line).collect())
+    }
+}
+
+/// A JSON number. Large integers may round to the same `f64`, so the exact value breaks ties.
+#[derive(Debug, Clone, Copy)]
+struct Number {
+    rounded: f64,
+    exact: i128,
+}
+
+impl Ord for Number {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.rounded.total_cmp(&other.rounded).then(self.exact.cmp(&other.exact))
+    }
+}
+
+impl PartialOrd for Number {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Number {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Number {}
+
+/// Finds the number at `path` in JSON, and returns it with its text. A name in the path may itself contain dots. If the
+/// whole answer is an object with one member, as a variant of a Rust enum is, the path may omit that member's name.
+fn number_at<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
+    let Ok(members) = serde_json::from_str::<Members<'a>>(json) else { return follow(json, path) };
+    let only = members.values().next().filter(|_| members.len() == 1);
+    follow_member(&members, path).or_else(|| follow(only?.get(), path))
+}
+
+/// Like [`number_at`], but the path must be complete.
+fn follow<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
+    if path.is_empty() {
+        let rounded: f64 = json.parse().ok()?;
+        return Some((Number { rounded, exact: json.parse().unwrap_or(rounded as i128) }, json));
+    }
+    if json.starts_with('[') {
+        let (index, rest) = path.split_once('.').unwrap_or((path, ""));
+        let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;
+        return follow(items.get(index.parse::<usize>().ok()?)?.get(), rest);
+    }
+    follow_member(&serde_json::from_str(json).ok()?, path)
+}
+
+fn follow_member<'a>(members: &Members<'a>, path: &str) -> Option<(Number, &'a str)> {
+    members.iter().find_map(|(name, value)| match path.strip_prefix(name.as_ref())? {
+        "" => follow(value.get(), ""),
+        rest => follow(value.get(), rest.strip_prefix('.')?),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_leads_to_a_number() {
+        let usage = r#"{"usage":{"gpt-4.1":{"used":7},"gpt-4":{"used":-0.5,"days":[1,2],"name":"3"}}}"#;
+        let found = |json, path| number_at(json, path).map(|(_, text)| text);
+        for (path, number) in [("usage.gpt-4.1.used", "7"), ("gpt-4.used", "-0.5"), ("gpt-4.days.1", "2")] {
+            assert_eq!(found(usage, path), Some(number), "{path}");
+        }
+        for path in ["", "used", "gpt-4", "gpt-4.name", "gpt-4.days.2", "gpt-4.used.x"] {
+            assert_eq!(found(usage, path), None, "{path}");
+        }
+        assert_eq!((found("5", ""), found("null", ""), found("5", "a")), (Some("5"), None, None));
+    }
+
+    #[test]
+    fn a_ranking_keeps_only_the_largest_numbers() {
+        let ranking = "3".parse().unwrap();
+        let mut top = Top::new(&ranking);
+        let large = [("a", "18446744073709551614"), ("b", "18446744073709551615")];
+        for (key, answer) in
+            [("z", "9.5"), ("e", "-1"), ("c", "9.5"), ("d", "9.5"), ("f", "null")].into_iter().chain(large)
+        {
+            let json = format!(r#"{{"key":"{key}","answer":{answer}}}"#);
+            top.add(&serde_json::from_str(&json).unwrap(), |_| key.to_owned());
+            assert!(top.rows.len() <= 3);
+        }
+        assert_eq!((top.left_out, top.finish().unwrap()), (1, "bac".to_owned()));
+    }
+
+    #[test]
+    fn a_failed_query_is_one_line() {
+        let json: &RawValue = serde_json::from_str(r#"{"key":"a\tb","error":"too_large","message":"x\ny"}"#).unwrap();
+        let row = serde_json::from_str(json.get()).unwrap();
+        assert_eq!(line(json, &row, None, Output::Table), "a\\tb\terror too_large: x\\ny\n");
+    }
+}

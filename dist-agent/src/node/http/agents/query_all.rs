@@ -1,0 +1,52 @@
+//! The route that sends one query to all agents of a module (agent type) in a quota (tenant).
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use serde_json::json;
+
+use super::codec;
+use crate::agents::{AnswerRow, PageRequest};
+use crate::node::http::Shared;
+use crate::node::http::error::{ApiError, Code};
+use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
+use crate::node::json::codec::Codec;
+
+/// Answers with one page.
+pub(in crate::node::http) async fn query_all(
+    State(shared): State<Shared>,
+    ApiPath((quota, module)): ApiPath<(String, String)>,
+    ApiQuery(page): ApiQuery<Page>,
+    options: Options,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let agents = &shared.serving()?.agents;
+    let codec = codec(&shared, &module)?;
+    let (after, limit) = (page.after()?, page.limit()?);
+    let query = codec.query(&options.json(body).await?, options.integers);
+    let query = query
+        .map_err(|error| ApiError::invalid(format!("the body is not a query of the module {module:?}: {error}")))?;
+    let registered = agents.registry().module(&module);
+    let registered =
+        registered.ok_or_else(|| ApiError::new(Code::UNKNOWN_MODULE, format!("the module {module:?} is not known")))?;
+    let timeout = options.timeout();
+    let request =
+        PageRequest { quota: &quota, module: &module, query: &query, cursor: after.as_deref(), limit, timeout };
+    let found = agents.answer_page(registered, request).await?;
+    let rows: Vec<String> = found.rows.into_iter().map(|found| row(&*codec, found)).collect();
+    let next = found.next.map(|next| format!(",\"next\":\"{}\"", cursor(&next))).unwrap_or_default();
+    let text = format!("{{\"agents\":[{}]{next}}}", rows.join(","));
+    Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
+}
+
+/// Writes one row as JSON. The answer stays text, so that its numbers keep all their digits.
+fn row(codec: &dyn Codec, AnswerRow { id, answer }: AnswerRow<Vec<u8>>) -> String {
+    let as_json =
+        |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()));
+    let key = json!(id.key());
+    match answer.map_err(ApiError::from).and_then(as_json) {
+        Ok(answer) => format!("{{\"key\":{key},\"answer\":{answer}}}"),
+        Err(error) => json!({"key": key, "error": error.code.1, "message": error.message}).to_string(),
+    }
+}
