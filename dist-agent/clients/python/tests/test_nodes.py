@@ -23,6 +23,7 @@ import pytest
 
 from dist_agent import (
     START,
+    AgentAnswer,
     AgentWithDeadLetters,
     AsyncClient,
     Client,
@@ -325,6 +326,22 @@ def test_nodes_accept_the_shortest_and_the_longest_keep(nodes: Nodes) -> None:
         counter = cluster.agent("acme", "counter", "keep")
         replies = [counter.command({"add": 1}, key=f"for-{keep}", keep=keep) for keep in (60, 86_400) * 2]
         assert replies == [1, 2, 1, 2]
+
+
+def test_all_agents_of_a_module_are_queried(nodes: Nodes) -> None:
+    async def collect() -> list[AgentAnswer]:
+        async with AsyncClient(nodes.addresses, timeout=TIMEOUT) as cluster:
+            return [row async for row in cluster.query_all("default", "log", {"from": 0})]
+
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        # One page cannot have all of these answers, and the last answer is too large for any page.
+        values = {f"found/{number}": ["x" * 150_000] for number in range(3)} | {"large": ["x" * 600_000] * 2}
+        for key, appended in values.items():
+            for value in appended:
+                cluster.agent("default", "log", key).command({"append": value})
+        for rows in (list(cluster.query_all("default", "log", {"from": 0})), asyncio.run(collect())):
+            found = sorted((row.key, row.error, row.answer == values[row.key]) for row in rows if row.key in values)
+            assert found == [*((f"found/{number}", None, True) for number in range(3)), ("large", "too_large", False)]
 
 
 def test_an_ended_agent_loses_its_state(nodes: Nodes) -> None:

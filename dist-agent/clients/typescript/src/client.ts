@@ -8,7 +8,7 @@ import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.j
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
-import type { Received, Request, Seen, SentLetters, Value } from "./requests.js";
+import type { AgentAnswer, Received, Request, Seen, SentLetters, Value } from "./requests.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -159,6 +159,26 @@ export class Client {
     options: CallOptions = {},
   ): Promise<BatchResult<Reply>[]> {
     return new Batch<Reply>(this, quota, options).run(commands);
+  }
+
+  /**
+   * Sends a query to every agent of one module in a quota, and yields their answers, in no useful order.
+   *
+   * The answers are fetched in pages, and `timeout` applies to each page. Each page is read at a different moment. An
+   * agent that exists during the whole loop appears exactly once. If an agent's query fails, its row has `error`.
+   */
+  async *queryAll<Answer = unknown>(
+    quota: string,
+    module: string,
+    query: unknown = null,
+    options: CallOptions = {},
+  ): AsyncGenerator<AgentAnswer<Answer>, void, undefined> {
+    let cursor: string | undefined;
+    do {
+      const page = await this.run(requests.answerPage<Answer>(quota, module, query, cursor), options);
+      yield* page.agents;
+      cursor = page.next;
+    } while (cursor !== undefined);
   }
 
   /**

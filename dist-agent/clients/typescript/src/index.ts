@@ -21,6 +21,7 @@ export {
 export type { CallOptions } from "./errors.js";
 export { START } from "./requests.js";
 export type {
+  AgentAnswer,
   AgentWithDeadLetters,
   Conditions,
   DeadLetter,

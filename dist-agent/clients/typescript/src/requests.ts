@@ -100,6 +100,14 @@ export interface AgentWithDeadLetters {
   readonly lastReason: string;
 }
 
+/**
+ * One agent's answer to `queryAll`. If the query has failed for this agent, `error` is the error code, such as
+ * `agent_failed` or `too_large`.
+ */
+export type AgentAnswer<Answer> =
+  | { readonly key: string; readonly answer: Answer; readonly error?: undefined; readonly message?: undefined }
+  | { readonly key: string; readonly answer?: undefined; readonly error: string; readonly message: string };
+
 /** The conditions of a write. If a condition is not met, the write fails with `PreconditionFailed`. */
 export interface Conditions {
   /** Write only if the current value has this ETag. With `"*"`, write only if the key exists. */
@@ -183,6 +191,27 @@ function existed(answer: NodeAnswer): boolean {
 export function query<T>(path: string, body: unknown): Request<T> {
   const read = member("answer") as Request<T>["read"];
   return { method: "POST", path: `${path}/query`, read, changes: false, ...json(body) };
+}
+
+/**
+ * Builds the request for one page of the answers of all agents. Its result also has the cursor of the next page, if
+ * any. A page may be empty although more pages follow.
+ */
+export function answerPage<T>(quota: string, module: string, body: unknown, cursor?: string): Request<AnswerPage<T>> {
+  const asked = cursor === undefined ? "" : `?${new URLSearchParams({ cursor })}`;
+  const path = `/v1/query_all/${quoted(quota)}/${quoted(module)}${asked}`;
+  return { method: "POST", path, read: readAnswerPage<T>, changes: false, ...json(body) };
+}
+
+interface AnswerPage<T> {
+  readonly agents: readonly AgentAnswer<T>[];
+  readonly next?: string;
+}
+
+function readAnswerPage<T>(answer: NodeAnswer): AnswerPage<T> {
+  const found = parse(textOf(answer)) as AnswerPage<T>;
+  if (!Array.isArray(found.agents)) throw new TypeError("the response has no agents");
+  return found;
 }
 
 function json(body: unknown): Pick<Request<unknown>, "body" | "headers"> {

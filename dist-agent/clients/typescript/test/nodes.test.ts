@@ -133,6 +133,16 @@ void describe("on real nodes", { skip }, () => {
     assert.deepEqual(watched, inOrder(new Set(watched)));
   });
 
+  test("all agents of a module are queried", async () => {
+    const client = new Client(nodes.known.nodes, { timeout });
+    // One page cannot have all of these answers, and the last answer is too large for any page.
+    const sizes = [["a", 150_000], ["b", 150_001], ["c", 150_002], ["d", 600_000], ["d", 600_000]] as const;
+    for (const [key, size] of sizes) await client.agent("default", "log", key).command({ append: "x".repeat(size) });
+    const rows = await collect(client.queryAll<string[]>("default", "log", { from: 0 }));
+    const found = rows.map((row) => `${row.key} ${row.error ?? row.answer[0]?.length}`);
+    assert.deepEqual(found.toSorted(), ["a 150000", "b 150001", "c 150002", "d too_large"]);
+  });
+
   test("a listener gets each message once while its node is killed", { timeout }, async (context) => {
     const order = context.mock.method(Math, "random", () => 0);
     const [first = "", ...others] = nodes.known.nodes;

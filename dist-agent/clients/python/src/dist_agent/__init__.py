@@ -22,12 +22,13 @@ from ._errors import (
     UnknownOutcome,
 )
 from ._listener import AsyncListener, Listener
-from ._requests import START, AgentWithDeadLetters, DeadLetter, Message, Missed, Seen, SentLetters, Value
+from ._requests import START, AgentAnswer, AgentWithDeadLetters, DeadLetter, Message, Missed, Seen, SentLetters, Value
 from ._sync import Agent, Client, Keyspace
 
 __all__ = [
     "START",
     "Agent",
+    "AgentAnswer",
     "AgentWithDeadLetters",
     "AsyncAgent",
     "AsyncBudget",

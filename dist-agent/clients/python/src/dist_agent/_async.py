@@ -22,6 +22,7 @@ from ._errors import DistAgentError
 from ._listener import AsyncListener
 from ._network import AsyncTransport, AttemptTimeouts, no_cookies
 from ._requests import (
+    AgentAnswer,
     AgentWithDeadLetters,
     Changes,
     DeadLetter,
@@ -110,6 +111,22 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
                     result = error
                 batch.after_single(result)
             return batch.results
+
+    async def query_all(
+        self, quota: str, module: str, query: Any = None, *, timeout: float | None = None
+    ) -> AsyncIterator[AgentAnswer]:
+        """Sends a query to every agent of one module in a quota, and yields their answers, in no useful order.
+
+        The answers are fetched in pages, and `timeout` applies to each page. Each page is read at a different moment.
+        An agent that exists during the whole loop appears exactly once. If an agent's query fails, its row has `error`.
+        """
+        cursor = None
+        while True:
+            page, cursor = await self._run(requests.answer_page(quota, module, query, cursor), timeout)
+            for row in page:
+                yield row
+            if cursor is None:
+                return
 
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

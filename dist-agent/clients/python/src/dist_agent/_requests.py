@@ -144,6 +144,19 @@ class AgentWithDeadLetters:
     """Why the latest of these effects has failed."""
 
 
+@dataclass(frozen=True)
+class AgentAnswer:
+    """One agent's answer to `query_all`."""
+
+    key: str
+    answer: Any
+    """The agent's answer to the query. `None` if the query has failed."""
+    error: str | None = None
+    """The error code if the query has failed for this agent, such as `agent_failed` or `too_large`."""
+    message: str | None = None
+    """The human-readable description of the error."""
+
+
 def agent_path(quota: str, module: str, key: str) -> str:
     """Returns the URL path of an agent."""
     return f"/v1/agents/{_quoted(quota)}/{_quoted(module)}/{_quoted(key)}"
@@ -182,6 +195,26 @@ def end(path: str, key: str | None, keep: float | None) -> Request[bool]:
 def query(path: str, query: Any) -> Request[Any]:
     """Builds the request that sends a query to an agent."""
     return Request("POST", f"{path}/query", _member("answer"), _json(query), _JSON)
+
+
+def answer_page(
+    quota: str, module: str, query: Any, cursor: str | None
+) -> Request[tuple[list[AgentAnswer], str | None]]:
+    """Builds the request for one page of the answers of all agents. Its result also has the cursor of the next page, if
+    any. A page may be empty although more pages follow."""
+    asked = "" if cursor is None else f"?{urlencode({'cursor': cursor})}"
+
+    def read(answer: Answer) -> tuple[list[AgentAnswer], str | None]:
+        found = _parsed(answer.body)
+        rows = [
+            AgentAnswer(row["key"], None, row["error"], row["message"])
+            if "error" in row
+            else AgentAnswer(row["key"], row["answer"])
+            for row in found["agents"]
+        ]
+        return rows, found.get("next")
+
+    return Request("POST", f"/v1/query_all/{_quoted(quota)}/{_quoted(module)}{asked}", read, _json(query), _JSON)
 
 
 def watch(path: str, query: Any) -> Request[None]:

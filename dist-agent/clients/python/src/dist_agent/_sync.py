@@ -19,6 +19,7 @@ from ._errors import DistAgentError
 from ._listener import Listener, Stop
 from ._network import AttemptTimeouts, Transport, no_cookies
 from ._requests import (
+    AgentAnswer,
     AgentWithDeadLetters,
     Changes,
     DeadLetter,
@@ -78,6 +79,21 @@ class Client(Cluster[httpx2.Client]):
                     result = error
                 batch.after_single(result)
             return batch.results
+
+    def query_all(
+        self, quota: str, module: str, query: Any = None, *, timeout: float | None = None
+    ) -> Iterator[AgentAnswer]:
+        """Sends a query to every agent of one module in a quota, and yields their answers, in no useful order.
+
+        The answers are fetched in pages, and `timeout` applies to each page. Each page is read at a different moment.
+        An agent that exists during the whole loop appears exactly once. If an agent's query fails, its row has `error`.
+        """
+        cursor = None
+        while True:
+            page, cursor = self._run(requests.answer_page(quota, module, query, cursor), timeout)
+            yield from page
+            if cursor is None:
+                return
 
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None
