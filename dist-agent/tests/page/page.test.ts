@@ -93,6 +93,25 @@ void describe("the page", () => {
     await page.context().close();
   });
 
+  test("all agents of a type are queried, and sorted by a number in their answers", async () => {
+    for (const [key, used] of [["a", 9], ["<b>", 30], ["c", 10]] as const) {
+      const url = `${nodes?.known.nodes[0]}/v1/agents/default/register/${encodeURIComponent(key)}/command`;
+      assert.ok((await fetch(url, { method: "POST", body: JSON.stringify({ set: { used } }) })).ok);
+    }
+    const page = await open("#/agents/default");
+    await page.getByRole("link", { name: "register" }).first().click();
+    await page.getByRole("button", { name: "Ask" }).click();
+    await page.getByText("read at different moments").waitFor();
+    await page.getByRole("button", { name: "used" }).click();
+    await page.locator("[aria-sort=descending]").waitFor();
+    const keys = page.getByRole("region", { name: "Answers" }).locator("tbody th");
+    assert.deepEqual(await keys.allInnerTexts(), ["<b>", "c", "a"]);
+    await page.getByLabel("The query").fill('"wrong"');
+    await page.getByRole("button", { name: "Ask" }).click();
+    await page.getByText("is not a query").waitFor();
+    await page.context().close();
+  });
+
   test("a command keeps its idempotency key until its outcome is known", async () => {
     const page = await open("#/agents/acme/counter/once");
     const keys: (string | undefined)[] = [];

@@ -1,8 +1,8 @@
-/** The dialogs for admins, and the form that sends requests to an agent. */
+/** The dialogs for admins, and the forms that send requests to agents. */
 
 import { fill, h } from "./dom.js";
 import { foresee, plural, pretty, python, without, word } from "./numbers.js";
-import { button, code, copy, note, sign } from "./parts.js";
+import { button, code, copy, link, note, number, sign, table, text as textColumn } from "./parts.js";
 import { ask, ctl, list, may, path, state, token } from "./state.js";
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
@@ -139,7 +139,11 @@ export const quotaAction = ({ quota = "", limit: old = "", rate_limit: most = ""
 		},
 	}));
 
-const EXAMPLES = { counter: ['{"add": 1}', '"get"'], register: ['{"set": "here"}', '"get"'] };
+const EXAMPLES = {
+	counter: ['{"add": 1}', '"get"'],
+	register: ['{"set": "here"}', '"get"'],
+	budget: ['{"take": {"tokens": 1}}', '"usage"'],
+};
 
 /** The inputs and answers of the form, by agent. */
 const trials = new Map();
@@ -196,6 +200,63 @@ export function tryIt(agent) {
 		trial.sample && h("pre", { key: "sample", tabindex: 0 }, trial.sample),
 		h("div", { key: "answer", role: "status" }, trial.answer),
 	]);
+}
+
+/** The limits of `queryAll`: rows, characters shown per answer, and columns with numbers. */
+const [MAX_ROWS, MAX_CHARS, MAX_COLUMNS] = [5000, 200, 12];
+
+/** The form's last query and its results. */
+let search = {};
+
+/** Each number in a value, with its path. */
+const numbersIn = (value, at) => ["number", "bigint"].includes(typeof value)
+	? [[at, value]]
+	: Object.entries(typeof value === "object" ? value ?? {} : {})
+		.flatMap(([name, its]) => numbersIn(its, `${at}.${name}`));
+
+/** The form that sends a query to all agents of a type. */
+export function queryAll(quota, type) {
+	const id = path(quota, type);
+	if (search.id !== id) search = { id, query: EXAMPLES[type]?.[1] ?? "null" };
+	const onsubmit = async (event) => {
+		event.preventDefault();
+		const body = search.query;
+		search = { id, query: body, rows: [], fields: new Set(), status: "Asking …" };
+		const own = search;
+		try {
+			let next;
+			do {
+				const page = await ask(`v1/query_all/${id}${next ? `?cursor=${next}` : ""}`, { method: "POST", body });
+				if (own !== search) return;
+				for (const { key, answer, message } of page.agents) {
+					const found = numbersIn(answer, "#").slice(0, MAX_COLUMNS);
+					for (const [field] of found) if (own.fields.size < MAX_COLUMNS) own.fields.add(field);
+					const shown = (message ?? pretty(answer).replace(/\n */g, " ")).slice(0, MAX_CHARS);
+					own.rows.push({ key, shown, isFailed: !!message, ...Object.fromEntries(found) });
+				}
+				({ next } = page);
+				state.draw();
+			} while (next && own.rows.length < MAX_ROWS);
+			const all = code(ctl(`query-all ${word(quota)} ${word(type)} ${word(body)}`));
+			own.status = next ? ["The list is truncated. Run ", all] : "The agents were read at different moments.";
+		} catch ({ message }) {
+			own.status = sign("critical", message);
+		}
+		state.draw();
+	};
+	const { query, rows, fields = [], status } = search;
+	const columns = [
+		textColumn("key", ({ key }) => link(key, "agents", quota, type, key)),
+		...[...fields].map((at) => number(at.slice(2) || "number", (its) => its?.toLocaleString("en"), at)),
+		textColumn("answer", ({ shown, isFailed }) => (isFailed ? sign("critical", shown) : shown), "shown"),
+	];
+	const oninput = (event) => (search.query = event.target.value);
+	const field = { "aria-label": "The query, as JSON", value: query, spellcheck: "false", oninput };
+	return [
+		h("form.row", { onsubmit }, h("input", field), h("button.act", "Ask")),
+		h("p.note", { role: "status" }, status),
+		rows && table("Answers", columns, rows, undefined, ({ key }) => key),
+	];
 }
 
 const here = () => new URL(".", document.baseURI).href.slice(0, -1);

@@ -1,6 +1,6 @@
 /** The views of the page. Each requests its data from the node. */
 
-import { nodeAction, policyAction, quotaAction, tryIt } from "./actions.js";
+import { nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
 import { h } from "./dom.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
@@ -142,15 +142,16 @@ const agents = () => [
 	]),
 ];
 
-function ofQuota(quota) {
+function ofQuota(quota, type) {
 	const columns = [
 		text("key", ({ module, key }) => link(key, "agents", quota, module, key)),
-		text("type", null, "module"),
+		text("type", ({ module }) => link(module, "agents", quota, module), "module"),
 	];
 	const name = ({ module, key }) => `${module}/${key}`;
 	return [
 		card("Quota", "", known(`v1/quotas/${path(quota)}`, (its) => quotaTable([its]))),
-		card("Agents", "", list("Agents", `v1/agents/${path(quota)}`, columns, name)),
+		type && card("Query all agents", "", queryAll(quota, type)),
+		card("Agents", "", list("Agents", `v1/agents/${path(quota)}${type ? `?module=${path(type)}` : ""}`, columns, name)),
 	];
 }
 
