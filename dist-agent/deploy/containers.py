@@ -220,6 +220,9 @@ def check_rotation(backups: Path, count: int, settings: dict[str, str]) -> None:
     stranger = backups.parent / "unknown-token"
     stranger.write_text(secrets.token_hex(16))
     expect(not succeeds(DIST_AGENT_CTL_TOKEN_FILE=str(stranger)) and kept() == old, "a failed backup deletes nothing")
+    with (backups / ".lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        expect(not succeeds() and kept() == old, "a second run at the same time is refused")
     expect(succeeds() and kept()[:-1] == old[2:], "a good backup replaces the oldest ones")
     expect((backups / "notes.txt").exists(), "other files stay")
     run(settings["PROGRAM"], "ctl", "restore", "--check", str(backups / kept()[-1]))

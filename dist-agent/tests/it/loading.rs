@@ -181,9 +181,11 @@ fn a_load_continues_on_other_nodes_when_its_node_hangs() {
     let file = write(&cluster, (0..6_000).map(|line| add(line % 50)));
     let mut loading = Process::spawn(program().args(load_arguments(&cluster, &file)));
     until(START, "some lines have run", || progress(&file)["ran"].as_u64().filter(|ran| *ran > 0));
+    loading.signal("STOP");
     let (code, text) = load(&cluster, &file, &[]);
     assert!(code == 1 && text.contains("another process"), "{text}");
     cluster.nodes[0].process().signal("STOP");
+    loading.signal("CONT");
     assert!(loading.wait(Duration::from_secs(120)).success());
     for key in 0..50 {
         assert_eq!(cluster.client(1).query(&format!("counter/{key}"), "\"get\"").json(), json!({"answer": 120}));

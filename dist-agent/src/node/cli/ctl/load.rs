@@ -116,6 +116,9 @@ fn check_unchanged(path: &Path, file: &File, original: &Metadata) -> Result<(), 
     Err(FileError::new(path, "it was changed during the load: undo the change, and run the command again"))
 }
 
+/// The advice for a line that was rejected when it was repeated.
+const MAY_HAVE_RUN: &str = "an earlier attempt may have run this line, so check its agent before you load it again";
+
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);
@@ -214,7 +217,9 @@ impl Load<'_> {
                     is_node_failing |= status >= 500 && error != "not_run";
                     obstacle.get_or_insert_with(|| format!("line {}: {error}: {message}", chunk.line(row)));
                 }
-                _ => self.fail(chunk, row, &format!("{error}: {message}")),
+                _ if is_new || error == "agent_failed" => self.fail(chunk, row, &format!("{error}: {message}")),
+                // A node may reject a line without looking up its idempotency key.
+                _ => self.fail(chunk, row, &format!("{error}: {message}; {MAY_HAVE_RUN}")),
             }
         }
         if is_node_failing {

@@ -143,11 +143,16 @@ impl Batch<'_> {
     /// Runs the commands of one agent. Returns the position and the result of each.
     async fn run_in_order(&self, id: AgentId, commands: Vec<Waiting<'_>>) -> Vec<(usize, String)> {
         let (mut results, mut is_held_back) = (Vec::with_capacity(commands.len()), false);
+        // If the quota is missing, all later commands get that error, too. Otherwise, they could overtake the first one
+        // if the quota is created meanwhile.
+        let mut no_quota = None;
         for Waiting { index, command, key } in commands {
-            let reply = match self.reason_not_to_run(is_held_back) {
-                Some(reason) => Err(ApiError::new(Code::NOT_RUN, format!("{reason}: send this command again"))),
-                None => self.run_one(&id, command, key).await,
+            let reply = match (no_quota, self.reason_not_to_run(is_held_back)) {
+                (Some(error), _) => Err(error),
+                (None, Some(reason)) => Err(ApiError::new(Code::NOT_RUN, format!("{reason}: send this command again"))),
+                (None, None) => self.run_one(&id, command, key).await,
             };
+            no_quota = reply.as_ref().err().filter(|error| error.code == Code::QUOTA_NOT_FOUND).cloned();
             is_held_back = reply.as_ref().is_err_and(asks_for_retry);
             results.push((index, reply.map_or_else(failure, |reply| format!("{{\"reply\":{reply}}}"))));
         }
@@ -175,7 +180,9 @@ impl Batch<'_> {
         })?;
         agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await?;
-        let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
+        let reply = codec.reply(&reply).map_err(|error| {
+            ApiError::new(Code::ALREADY_DONE, format!("the command has run, but its reply is not valid JSON: {error}"))
+        })?;
         let bytes = reply.len();
         if bytes > MAX_SMALL_REPLY_BYTES
             && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES
