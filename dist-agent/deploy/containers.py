@@ -7,8 +7,8 @@ node gets only the environment variables that its container would have. Two thin
 volume is a folder in FOLDER. And each node serves HTTP on its own IP address instead of 0.0.0.0, because all nodes
 share one network.
 
-Against the nodes of the Kubernetes manifest, this script also runs the backup script, as the CronJob and the systemd
-unit would run it.
+If the nodes come from the Kubernetes manifest, this script also runs the backup script against them: first as the
+CronJob would run it, and then as the systemd unit would.
 """
 
 from __future__ import annotations
@@ -210,7 +210,7 @@ def check_rotation(backups: Path, count: int, settings: dict[str, str]) -> None:
     def kept() -> list[str]:
         return sorted(path.name for path in backups.glob("backup-*"))
 
-    # This program is the real one, but the backup file loses its last byte after it was written.
+    # This wrapper runs the real program, and then cuts the last byte off the backup file.
     damaging = backups.parent / "damaging"
     damage = '[ "$2" != backup ] || truncate --size=-1 "$3"'
     damaging.write_text(f'#!/bin/sh -e\n{shlex.quote(settings["PROGRAM"])} "$@"\n{damage}\n')

@@ -180,8 +180,9 @@ pub trait KeyedValue: Wire + Clone {
         self.query(key, query)
     }
 
-    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses it to limit how long one
-    /// page makes commands wait. The default clock stands still, so only the size of a page is limited.
+    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses it to limit the time for
+    /// reading one page, because commands wait meanwhile. The default always returns zero, so only the size of a page
+    /// is limited.
     #[doc(hidden)]
     fn scan_clock(context: &Context<'_>) -> Duration {
         let _ = context;

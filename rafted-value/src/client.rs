@@ -122,7 +122,8 @@ impl GroupClient {
             // all of it.
             let max_bytes =
                 self.route.local(group).map_or(LARGEST_COMMAND_BYTES, |replica| replica.max_command_bytes());
-            // Without a local replica, the value's type is unknown. The leader then decides about a large command.
+            // Without a local replica, the value's type is unknown. The leader then decides whether to accept a large
+            // command.
             let may_be_large = || match self.route.local(group) {
                 Some(replica) => replica.accepts_large(&command),
                 None => command.len() <= MAX_DECIDED_BYTES,

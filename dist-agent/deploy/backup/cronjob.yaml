@@ -20,7 +20,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
-      # A backup that hangs would prevent all later ones.
+      # Without this deadline, a backup that hangs would prevent all later ones.
       activeDeadlineSeconds: 21600
       template:
         metadata:

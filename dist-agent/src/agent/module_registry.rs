@@ -172,7 +172,7 @@ impl Registry {
         dropped.map(|(name, oldest)| format!("{name}:{oldest}")).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the oldest version of a module whose states this program can read.
+    /// Returns the oldest version of a module's state that this program can read.
     #[cfg(feature = "node")]
     pub(crate) fn oldest_state(&self, module: &str) -> u32 {
         self.oldest_states.get(module).copied().unwrap_or(1)

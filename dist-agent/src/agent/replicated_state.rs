@@ -86,7 +86,7 @@ impl KeyedValue for AgentCell {
         }
     }
 
-    /// An agent can grow through many small commands, but one command must restore it.
+    /// Only a restore command may be large. It carries a whole agent, which may have grown through many small commands.
     fn may_be_large(command: &AgentCommand) -> bool {
         matches!(command, AgentCommand::Restore(_))
     }

@@ -18,11 +18,12 @@ pub(crate) const CELL_VERSION: u32 = SAVED_VERSION;
 /// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
 pub(crate) const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
 
-/// The first set of data formats in which all nodes accept a large command that restores an agent.
+/// The first version of the data formats in which all nodes accept a restore command above 2 MiB.
 const LARGE_AGENTS_FORMS: u32 = 3;
 
-/// The maximum size of a restored agent before [`LARGE_AGENTS_FORMS`]. The command is then limited to 2 MiB, of which
-/// 2 KiB are reserved for the agent's key and the command's other fields.
+/// The maximum size of a restored agent while the cluster uses data formats older than [`LARGE_AGENTS_FORMS`]. The
+/// restore command is then limited to 2 MiB, of which 2 KiB are reserved for the agent's key and the command's other
+/// fields.
 const MAX_SMALL_AGENT_BYTES: usize = (2 << 20) - (2 << 10);
 
 /// Pairs of an agent's key and its encoded cell. The cell is empty if the agent is too large to be sent between nodes.
@@ -44,7 +45,7 @@ pub(crate) fn other_cell_version(version: u64) -> String {
     )
 }
 
-/// Checks that a program with these modules can restore an agent. Otherwise, returns the reason.
+/// Checks that a program with the modules in `registry` can restore an agent. If it cannot, the error is the reason.
 pub(crate) fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> Result<(), String> {
     if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
         return Err(too_large(cell.len()));

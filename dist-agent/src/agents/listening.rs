@@ -48,6 +48,9 @@ pub enum Received<M> {
     Message(M),
     /// The listener may have missed messages that the agent no longer keeps. Query the agent to learn its state. The
     /// listener continues with the oldest message that is kept.
+    ///
+    /// `Missed` also stands for a message that this program cannot read, because the program defines that message with
+    /// a different type. The listener then continues with the next message.
     Missed,
 }
 

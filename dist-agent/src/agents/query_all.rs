@@ -1,7 +1,8 @@
 //! Sends one query to all agents of a module (agent type) in a quota (tenant), page by page.
 //!
-//! A page is one short read of one shard. Its cursor is a position in the order of the keys' hashes, and names no shard
-//! and no node. So a pass continues correctly after a split, a merge or a change of leader.
+//! A page is one short read of one shard, and a *pass* reads all pages in turn. The keys are read in the order of their
+//! hashes. A cursor is a position in that order, and refers to no shard or node. So a pass continues correctly after
+//! shards split or merge, or a leader changes.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -22,11 +23,11 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// The first version of the data formats whose programs can query all agents of a shard.
+/// The first version of the data formats that supports a query of all agents of a shard.
 const QUERY_ALL_FORMS: u32 = 3;
 
-/// If a shard has no matching agents, a request continues with the next shard. After this time, or after half of its
-/// timeout, it returns an empty page instead.
+/// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
+/// that is shorter, the request returns an empty page.
 const MAX_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// A pass over all agents of the type `A` in one quota; see [`Agents::query_all`].
@@ -42,7 +43,7 @@ pub struct QueryAll<A> {
     agent: PhantomData<fn() -> A>,
 }
 
-/// The answers of some agents. They were all read at the same moment, and each page has a different moment.
+/// One page of answers. All its answers were read at the same moment, but other pages are read at other moments.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct AnswerPage<T> {
@@ -131,7 +132,7 @@ impl Agents {
                 inner.quotas.forget(quota);
             }
             let (mut version, mut query_sent) = (module.query_version(), query.to_vec());
-            // The incarnation that this request has already dropped from the cache, because it seemed outdated.
+            // The quota's incarnation that this request has already dropped from the cache, because it seemed outdated.
             let mut evicted = None;
             'read: loop {
                 let incarnation = inner.quotas.incarnation(quota, left()).await?;
@@ -176,12 +177,13 @@ impl<A: Agent> QueryAll<A> {
         Self { timeout, ..self }
     }
 
-    /// Sets the maximum number of rows in a page: 1 to 1,000, which is the default. Pages often have fewer rows.
+    /// Sets the maximum number of rows in a page, from 1 to 1,000. The default is 1,000. Pages often have fewer rows.
     pub fn limit(self, limit: u32) -> Self {
         Self { limit, ..self }
     }
 
-    /// Continues an earlier pass, even one of another process. `cursor` is the [`AnswerPage::next`] of its last page.
+    /// Continues an earlier pass, even if another process began it. `cursor` is the [`AnswerPage::next`] of the latest
+    /// page that the pass has read.
     pub fn after(self, cursor: &str) -> Self {
         Self { cursor: Some(cursor.to_owned()), has_ended: false, ..self }
     }

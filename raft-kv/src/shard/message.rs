@@ -291,8 +291,8 @@ rafted_value::messages! {
             /// The name of the request.
             once: Once,
         },
-        /// Queries one page of the keys that have a prefix. Only programs that can read version 3 of the data formats
-        /// support this query.
+        /// Queries one page of the keys that begin with a given prefix. Only programs that can read version 3 of the
+        /// data formats support this query.
         ScanPrefix(Box<PrefixScan>),
     }
 
@@ -362,7 +362,7 @@ rafted_value::messages! {
         pub(crate) query: Vec<u8>,
     }
 
-    /// Keys that have a prefix, in the order of their hashes.
+    /// One page of the keys that begin with the requested prefix, in the order of their hashes.
     pub struct PrefixPage {
         pub(crate) keys: Vec<(String, KeyAnswer)>,
         /// The last hash that the page covers, if `next` is `None`.

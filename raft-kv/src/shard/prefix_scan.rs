@@ -17,10 +17,10 @@ use crate::keyed_value::KeyedValue;
 /// The maximum size of one key's encoded answer.
 pub const MAX_SCANNED_ANSWER_BYTES: usize = 1 << 20;
 
-/// A page ends with the key that makes it reach this size.
+/// A page ends as soon as it reaches or exceeds this size.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// A page ends with the first key that is answered after this time.
+/// How long a shard may read one page. The time is checked after each key, so a slow query can exceed it.
 const PAGE_TIME: Duration = Duration::from_millis(1);
 
 impl<K: KeyedValue> Shard<K> {
@@ -36,14 +36,16 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 
-    /// Reads the first page of `range`. Each page makes progress: it covers at least one key, or one cell.
+    /// Reads the first page of `range`. Each page makes progress: it covers at least one key, or one cell (a group of
+    /// keys with adjacent hashes).
     fn prefix_page(&self, context: &Context<'_>, scan: &PrefixScan, range: HashRange) -> PrefixPage {
         let is_late = |began: Duration| K::scan_clock(context).saturating_sub(began) >= PAGE_TIME;
         let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
         let (mut keys, mut bytes, mut began) = (Vec::new(), 0, None);
         for (first_hash, cell) in self.cells.cells_of(range) {
-            // Only the first cell can begin at hash 0, and `began` is `None` for that cell.
+            // The subtraction cannot underflow: only the first cell can begin at hash 0, and `began` is `None` for that
+            // cell.
             if began.is_some_and(is_late) {
                 return PrefixPage { keys, upper: KeyHash(first_hash.0 - 1), next: None };
             }

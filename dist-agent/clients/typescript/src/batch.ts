@@ -30,7 +30,7 @@ export type BatchResult<Reply = unknown> =
 const MAX_COMMANDS = 1_000;
 const MAX_BYTES = 1 << 20;
 
-/** The room in a request for one command's idempotency key and its settings. */
+/** The bytes that a request reserves for one command's idempotency key and the key's settings. */
 const KEY_BYTES = 640;
 
 const EXACT = "X-Exact-Integers";
@@ -62,7 +62,10 @@ export class Batch<Reply> {
   readonly #quota: string;
   readonly #options: CallOptions;
   readonly #results: BatchResult<Reply>[] = [];
-  /** The agents for which a command has ended without an outcome. Their later commands are not sent. */
+  /**
+   * The agents for which a command has failed with `NotHappened` or `UnknownOutcome`. Their later commands are not
+   * sent. Once this set has an agent, no further part is sent either.
+   */
   readonly #stuck = new Set<string>();
   #open: Open<Reply>[] = [];
   #isNodeOld = false;
@@ -94,7 +97,7 @@ export class Batch<Reply> {
   }
 
   async #sendTogether(): Promise<void> {
-    // Each agent's first command decides when that agent may be asked again. Wait for all of them.
+    // Each agent needs the pause that its first open command asks for. Wait for the longest of these pauses.
     const firsts = new Map(this.#open.toReversed().map(({ request, step }) => [request.path, step]));
     const sends = [...firsts.values()].flatMap((step): Send[] => ("send" in step ? [step.send] : []));
     const send = sends.reduce((longest, other) => (other.pause > longest.pause ? other : longest));
@@ -117,7 +120,8 @@ export class Batch<Reply> {
   async #sendAlone(): Promise<void> {
     const one = this.#open.shift();
     if (one === undefined) return;
-    // Unless the command may have run, no node remembers its key yet, however long it has waited for its turn.
+    // If the command has certainly not run, no node remembers its key yet. So reset the start time, because the
+    // command may have waited long for its turn.
     const changed = one.call.mayHaveHappened
       ? { mayHaveHappened: true }
       : { wallStart: Date.now(), monotonicStart: performance.now() };
@@ -127,11 +131,11 @@ export class Batch<Reply> {
     } catch (error) {
       this.#fail(one, error);
     }
-    // If the cluster is down, each further command would wait for its whole timeout.
+    // Give up on the other commands. If the cluster is down, each would wait for its whole timeout.
     if (this.#stuck.size > 0) for (const other of this.#open.splice(0)) this.#finish(other);
   }
 
-  /** Ends a command. If it still wants a retry, it ends as if its deadline had passed. */
+  /** Ends a command. If a retry is still pending, the command ends as if its deadline had passed. */
   #finish(one: Open<Reply>): void {
     let { step } = one;
     const notRun = { status: 503, error: "not_run", message: HELD_BACK };
@@ -161,7 +165,10 @@ function isExact({ request }: Checked<unknown>): boolean {
   return request.headers?.[EXACT] !== undefined;
 }
 
-/** Splits the commands into parts. One header decides about exact integers, so all commands of a part agree on it. */
+/**
+ * Splits the commands into parts. The header `X-Exact-Integers` applies to a whole request, so commands that need it
+ * never share a part with commands that do not.
+ */
 function* split<Reply>(commands: readonly Checked<Reply>[]): Generator<Checked<Reply>[], void, undefined> {
   const encoder = new TextEncoder();
   let [part, size]: [Checked<Reply>[], number] = [[], 0];
@@ -188,7 +195,7 @@ function itemOf({ fields, request, sending: { serial, kept } }: Open<unknown>): 
   return `{${fields},${JSON.stringify(key).slice(1)}`;
 }
 
-/** Returns the response that each command would have got alone. */
+/** Splits a response into one response per command, as if each command had been sent alone. */
 function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] {
   const forAll = (answer: Answer | Lost): (Answer | Lost)[] => Array.from({ length: count }, () => answer);
   if ("reason" in got || got.status < 200 || got.status >= 300) return forAll(got);

@@ -149,9 +149,9 @@ export class Client {
    * Sends many commands in few requests. Returns one result for each command, in the given order: its `reply` or its
    * `error`.
    *
-   * Each command runs once, and the commands for one agent run in the given order. If a command ends with `NotHappened`
-   * or `UnknownOutcome`, later commands may be held back, and then end with `NotHappened`. A request has up to 1,000
-   * commands, and `timeout` applies to each request with its retries.
+   * Each command runs once, and the commands for one agent run in the given order. If a command fails with
+   * `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
+   * request has up to 1,000 commands, and `timeout` applies to each request with its retries.
    */
   commands<Command = unknown, Reply = unknown>(
     quota: string,

@@ -57,8 +57,10 @@ export type Seen<Answer> =
   | { readonly active: false; readonly version?: undefined; readonly answer?: undefined };
 
 /**
- * One item of a listener: a message of the agent, or a gap. If `missed` is true, the agent no longer keeps all messages
- * after the listener's position: query the agent's state again. The listener continues after the gap.
+ * One item of a listener: a message of the agent, or a gap. If `missed` is true, the item is a gap: query the agent's
+ * state again. The listener continues after the gap. A gap means that the agent no longer keeps all messages after the
+ * listener's position. It can also stand for a message that the node cannot read, because the node's program defines
+ * that message with a different type.
  *
  * `position` is the position just after this item. Pass it to `listen` to continue with the next item.
  */
@@ -194,8 +196,8 @@ export function query<T>(path: string, body: unknown): Request<T> {
 }
 
 /**
- * Builds the request for one page of the answers of all agents. Its result also has the cursor of the next page, if
- * any. A page may be empty although more pages follow.
+ * Builds the request for one page of a query to all agents. Its result has the answers, and the cursor of the next
+ * page, if any. A page may be empty although more pages follow.
  */
 export function answerPage<T>(quota: string, module: string, body: unknown, cursor?: string): Request<AnswerPage<T>> {
   const asked = cursor === undefined ? "" : `?${new URLSearchParams({ cursor })}`;

@@ -66,7 +66,7 @@ impl Code {
     /// The request failed here, but nodes that run another version of the program accept it.
     pub(crate) const OTHER_VERSION: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "other_version");
     pub(crate) const NOT_READY: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "not_ready");
-    /// The node did not start this command of a request with many commands.
+    /// The request had many commands, and the node did not start this one.
     pub(crate) const NOT_RUN: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "not_run");
     pub(crate) const UNKNOWN_OUTCOME: Self = Self(StatusCode::GATEWAY_TIMEOUT, "unknown_outcome");
 }

@@ -25,7 +25,7 @@ MAX_BYTES = 1 << 20
 """The maximum size of a request's body."""
 
 KEY_BYTES = 640
-"""The room in a request for one command's idempotency key and its settings."""
+"""The bytes that a request reserves for one command's idempotency key and the key's settings."""
 
 _HELD_BACK = "the command was not sent, because an earlier command has no outcome: send it again"
 _NOT_RUN = Answer(503, json.dumps({"error": "not_run", "message": _HELD_BACK}).encode())
@@ -79,13 +79,15 @@ class Batch:
         self._parts = _split(checked)
         self._open: list[_Open] = []
         self._stuck: set[str] = set()
-        """The agents for which a command has ended without an outcome. Their later commands are not sent."""
+        """The agents for which a command has failed with `NotHappened` or `UnknownOutcome`. Their later commands are
+        not sent. Once this set has an agent, no further part is sent either."""
         self._is_node_old = False
         self.results: list[Any] = [NotHappened(Problem(Kind.NOT_HAPPENED, "not_run", _HELD_BACK)) for _ in checked]
 
     def next_request(self) -> tuple[Sending[Any], Send | None] | None:
-        """Returns the next request, or `None` at the end. With a `Send`, make this one attempt, and call `after`.
-        Without one, the request is a single command: run it with its retries, and call `after_single`."""
+        """Returns the next request, or `None` at the end. If the request comes with a `Send`, the caller must make only
+        that attempt, and then call `after`. Otherwise, the request is a single command: the caller must run it with its
+        retries, and then call `after_single`."""
         if not self._open and not self._stuck:
             for checked in next(self._parts, []):
                 sending = self._cluster._prepare(checked.request, self._timeout)
@@ -95,7 +97,7 @@ class Batch:
             return None
         if self._is_node_old:
             return self._first_alone(), None
-        # Each agent's first command decides when that agent may be asked again. Wait for all of them.
+        # Each agent needs the pause that its first open command asks for. Wait for the longest of these pauses.
         firsts = {one.checked.request.path: one.send for one in reversed(self._open)}
         send = max(firsts.values(), key=lambda send: send.pause)
         for one in self._open:
@@ -104,7 +106,7 @@ class Batch:
         return self._cluster._prepare(requests.commands(self._path, body), self._timeout), send
 
     def after(self, got: Answer | Lost) -> None:
-        """Takes the result of an attempt."""
+        """Records the result of an attempt."""
         if isinstance(got, Answer) and got.status == 405:
             self._is_node_old = True
             return
@@ -118,10 +120,10 @@ class Batch:
                 self._finish(one, step)
 
     def after_single(self, result: Any) -> None:
-        """Takes the reply or the error of a single command."""
+        """Records the reply or the error of a single command."""
         self._record(self._open.pop(0), result)
         if isinstance(result, NotHappened | UnknownOutcome):
-            # If the cluster is down, each further command would wait for its whole timeout.
+            # Give up on the other commands. If the cluster is down, each would wait for its whole timeout.
             while self._open:
                 self._give_up(self._open.pop())
 
@@ -135,7 +137,8 @@ class Batch:
         first = self._open[0]
         first.sending.may_have_happened = first.call.may_have_happened
         if not first.sending.may_have_happened:
-            # The command may have waited long for its turn, and no node remembers its key yet.
+            # No node remembers the key yet. Reset the start time, because the command may have waited long for its
+            # turn.
             first.sending.wall_start, first.sending.monotonic_start = time.time(), time.monotonic()
         return first.sending
 
@@ -196,7 +199,7 @@ def _item(one: _Open) -> bytes:
 
 
 def _answers(got: Answer | Lost, count: int) -> list[Answer | Lost]:
-    """Returns the response that each command would have got alone."""
+    """Splits a response into one response per command, as if each command had been sent alone."""
     if isinstance(got, Lost) or not 200 <= got.status < 300:
         return [got] * count
     try:

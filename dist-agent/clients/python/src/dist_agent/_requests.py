@@ -98,8 +98,9 @@ class Message:
 
 @dataclass(frozen=True)
 class Missed:
-    """A gap in an agent's messages: the agent no longer keeps all messages after the listener's position. Query the
-    agent's state again. The listener continues after the gap."""
+    """A gap in an agent's messages. Query the agent's state again. The listener continues after the gap. A gap means
+    that the agent no longer keeps all messages after the listener's position. It can also stand for a message that the
+    node cannot read, because the node's program defines that message with a different type."""
 
     position: str
     """The position just after the gap."""
@@ -200,8 +201,8 @@ def query(path: str, query: Any) -> Request[Any]:
 def answer_page(
     quota: str, module: str, query: Any, cursor: str | None
 ) -> Request[tuple[list[AgentAnswer], str | None]]:
-    """Builds the request for one page of the answers of all agents. Its result also has the cursor of the next page, if
-    any. A page may be empty although more pages follow."""
+    """Builds the request for one page of a query to all agents. Its result has the answers, and the cursor of the next
+    page, if any. A page may be empty although more pages follow."""
     asked = "" if cursor is None else f"?{urlencode({'cursor': cursor})}"
 
     def read(answer: Answer) -> tuple[list[AgentAnswer], str | None]:

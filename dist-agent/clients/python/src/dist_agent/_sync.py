@@ -57,11 +57,12 @@ class Client(Cluster[httpx2.Client]):
         self, quota: str, commands: Iterable[Command | tuple[str, str, Any]], *, timeout: float | None = None
     ) -> list[Any]:
         """Sends many commands in few requests. Returns one result for each command, in the given order: the reply, or
-        the `DistAgentError` that `command` would have raised. A command is a `Command`, or `(module, key, command)`.
+        the `DistAgentError` that `command` would have raised. Give each command as a `Command`, or as a tuple
+        `(module, key, command)`.
 
-        Each command runs once, and the commands for one agent run in the given order. If a command ends with
-        `NotHappened` or `UnknownOutcome`, later commands may be held back, and then end with `NotHappened`. A request
-        has up to 1,000 commands, and `timeout` applies to each request with its retries.
+        Each command runs once, and the commands for one agent run in the given order. If a command fails with
+        `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
+        request has up to 1,000 commands, and `timeout` applies to each request with its retries.
         """
         http = self._own.connections
         if http.is_closed:

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A line is *unsure* from the time it is sent until its outcome is saved. A continued load sends the unsure lines
-//! again, with the same idempotency keys. A key consists of the load's random name and the line's number.
+//! again, with the same idempotency keys. A line may have its own key. Otherwise, its key consists of the load's random
+//! name and the line's number.
 
 mod bar;
 mod chunk;
@@ -38,7 +39,8 @@ use crate::node::settings::{LoadArgs, Unsure};
 /// The pause after a request in which no line got an outcome.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// An unsure line is no longer repeated this long before its idempotency key expires, because keys may expire early.
+/// A safety margin, because idempotency keys may expire early. If the key of an unsure line has less than this time
+/// left, the line is no longer repeated.
 const KEEP_MARGIN: Duration = Duration::from_secs(90);
 
 /// The maximum number of line numbers in one message.
@@ -155,7 +157,8 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Handles the unsure lines whose idempotency keys may have expired. Fails unless the user has decided about them.
+    /// Handles the unsure lines whose idempotency keys may have expired. If there are such lines, fails unless the user
+    /// has passed `--unsure`.
     fn settle_forgotten(&mut self, chunk: &mut Chunk, decision: Option<Unsure>) -> Result<(), CtlError> {
         let forgotten = chunk.forgotten(now());
         match decision {
@@ -185,7 +188,7 @@ impl Load<'_> {
         let safe_until = now() + self.args.keep.saturating_sub(KEEP_MARGIN).as_secs();
         let are_new: Vec<bool> = rows.iter().map(|row| chunk.mark_sent(*row, safe_until)).collect();
         self.save(chunk)?;
-        // The request is not marked as safe to repeat. A retry inside the client would hide an unknown outcome.
+        // Do not mark the request as safe to repeat: a retry inside the HTTP client would hide an unknown outcome.
         let request = Request::post(format!("/v1/agents/{}", encode(&self.args.quota)), body.as_bytes());
         let request = request.with("Content-Type", "application/json").waits(Waits::Never);
         let results = match self.client.http.send(&request, || false) {

@@ -1,5 +1,5 @@
-//! `ctl query-all`: sends a query to all agents of a module, and prints all answers or the largest ones. It keeps only
-//! one page in memory, and the rows of the ranking.
+//! `ctl query-all`: sends a query to all agents of a module, and prints all answers or the largest ones. Memory holds
+//! only the current page and, with `--top`, the highest-ranking rows so far.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -121,7 +121,7 @@ impl<'a> Top<'a> {
         Self { ranking, rows: BinaryHeap::new(), left_out: 0, example: None }
     }
 
-    /// Adds a row, unless it has an error. `line` gets the row's number, and formats the row.
+    /// Adds a row, unless it has an error. `line` formats the row, given the number by which it is ranked.
     fn add(&mut self, row: &Row<'_>, line: impl FnOnce(&str) -> String) {
         if row.error.is_some() {
             return;
@@ -187,7 +187,8 @@ impl PartialEq for Number {
 impl Eq for Number {}
 
 /// Finds the number at `path` in JSON, and returns it with its text. A name in the path may itself contain dots. If the
-/// whole answer is an object with one member, as a variant of a Rust enum is, the path may omit that member's name.
+/// whole answer is an object with one member, the path may omit that member's name. A Rust enum variant with data is
+/// such an object in JSON.
 fn number_at<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
     let Ok(members) = serde_json::from_str::<Members<'a>>(json) else { return follow(json, path) };
     let only = members.values().next().filter(|_| members.len() == 1);

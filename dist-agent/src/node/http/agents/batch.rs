@@ -2,7 +2,8 @@
 //! passes the same checks as a single command.
 //!
 //! The commands for one agent run one after another. If one of them fails with an error that asks for a retry, the
-//! agent's later commands do not run. So a client that repeats the commands without an outcome keeps their order.
+//! agent's later commands do not run. So the order is kept when the client repeats the commands that have no outcome
+//! yet.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -106,7 +107,8 @@ pub(in crate::node::http) async fn commands(
     Ok(answer("results", &format!("[{}]", batch.run(&quota, &commands).await.join(","))))
 }
 
-/// If these headers were ignored, a client could believe that it is safe to repeat the request.
+/// Refuses a request that has `Idempotency-…` headers. If they were only ignored, the client might repeat the request,
+/// and its commands could run twice.
 fn refuse_idempotency_headers(headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(name) = headers.keys().find(|name| name.as_str().starts_with("idempotency-")) else { return Ok(()) };
     let field = name.as_str().replace('-', "_");
@@ -207,7 +209,8 @@ fn read<'a>(quota: &str, index: usize, item: &'a RawValue) -> Result<(AgentId, W
     Ok((AgentId::of(quota, &item.module, &item.key)?, Waiting { index, command: item.command, key }))
 }
 
-/// Whether a command with this error may still run: either late, or because its client repeats it.
+/// Whether a command may still run after this error, either because it is still in progress or because the client will
+/// repeat it.
 fn asks_for_retry(error: &ApiError) -> bool {
     let Code(status, _) = error.code;
     status == StatusCode::TOO_MANY_REQUESTS || (status.is_server_error() && error.code != Code::AGENT_FAILED)

@@ -1,4 +1,5 @@
-//! `ctl restore --check`: checks a backup without a node. The result holds for a new cluster that runs this program.
+//! `ctl restore --check`: checks a backup without a node. It reports what a new cluster could restore if its nodes ran
+//! this program.
 
 use std::collections::HashSet;
 use std::path::Path;

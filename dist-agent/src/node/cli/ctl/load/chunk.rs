@@ -1,4 +1,4 @@
-//! The part of a loaded file that is in memory, and the choice of the lines for each request.
+//! Holds a *chunk*, the part of the file that is in memory during a load, and chooses the lines for each request.
 //!
 //! The commands for one agent run one after another. So a request is fast only if it has lines for many agents. A
 //! chunk is much larger than a request, so that it has many agents even if the file is sorted by agent.
@@ -18,8 +18,8 @@ use crate::node::settings::{MAX_BATCH_COMMANDS, MAX_BODY_BYTES};
 const MAX_LINES: usize = 50_000;
 const MAX_BYTES: usize = 32 << 20;
 
-/// The maximum number of one agent's lines in a request. An agent remembers only this many numbered keys of a client,
-/// and it must recognize all lines of a request that is repeated.
+/// The maximum number of lines for one agent in a request. If the request is repeated, the agent must recognize all
+/// these lines. But it remembers only this many numbered idempotency keys (`CLIENT:SERIAL`) per client.
 const MAX_LINES_PER_AGENT: usize = 64;
 
 const BODY_START: &str = r#"{"commands":["#;
@@ -44,7 +44,8 @@ struct Row {
     line: u64,
     /// The command as an item of a request.
     item: String,
-    /// If the row is unsure, the time until which it can be repeated, in seconds since 1970.
+    /// The time until which the row can safely be repeated, in seconds since 1970. Used only while the row is *unsure*,
+    /// which means that it may or may not have run.
     safe_until: u64,
 }
 
@@ -55,12 +56,13 @@ struct Item<'a> {
     command: &'a RawValue,
     idempotency_key: String,
     idempotency_keep_ms: u128,
-    /// Always `keep`. Otherwise, a repeated line that its agent had refused could run after the agent's later lines.
+    /// Always `keep`, so that the agent remembers a refusal. Otherwise, a refused line could succeed when it is
+    /// repeated, and would then run after the agent's later lines.
     idempotency_refusals: &'static str,
 }
 
 impl Chunk {
-    /// Reads the next lines. They must follow the line `progress.finished_through`.
+    /// Reads the next chunk. `lines` must be positioned just after the line `progress.finished_through`.
     pub(super) fn read(
         lines: &mut Lines<'_>,
         progress: &Progress,
@@ -145,7 +147,7 @@ impl Chunk {
         (chosen, body + BODY_END)
     }
 
-    /// Makes a row unsure. Returns `false` if it was unsure already. A retry never extends the row's time limit.
+    /// Marks a row as unsure. Returns `false` if it was unsure already. A retry never extends the row's `safe_until`.
     pub(super) fn mark_sent(&mut self, row: usize, safe_until: u64) -> bool {
         let is_new = self.unsure.insert(row);
         if is_new || safe_until < self.rows[row].safe_until {

@@ -148,7 +148,7 @@ impl<'a> Lines<'a> {
             };
             // NUL characters indicate UTF-32, or UTF-16 without a byte-order mark.
             let text = text.filter(|text| !text.contains('\0')).ok_or_else(|| self.error(NotText))?;
-            // Any line may begin with a byte-order mark, if several files were joined. Ctrl-Z ends files from DOS.
+            // If several files were joined, any line may begin with a byte-order mark. DOS files may end in Ctrl-Z.
             let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}'));
             if text.len() > MAX_LINE_BYTES {
                 return Err(self.too_long());

@@ -24,7 +24,8 @@ pub(super) struct Progress {
     pub(super) failed: u64,
     /// All lines up to this one have an outcome.
     pub(super) finished_through: u64,
-    /// For each of the following lines that are not empty, `x` if the line has an outcome, and `.` otherwise.
+    /// One character for each non-empty line of the current chunk, which begins after `finished_through`: `x` if the
+    /// line has an outcome, and `.` otherwise.
     pub(super) finished_after: String,
     /// The numbers of the lines that may or may not have run, in ascending order.
     pub(super) unsure: Vec<u64>,
