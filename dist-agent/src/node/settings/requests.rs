@@ -132,7 +132,7 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) progress: Option<PathBuf>,
     /// How long the cluster remembers the idempotency keys of the lines, from 3m to 24h. A shorter time saves memory on
-    /// the nodes. Continue a killed load within this time
+    /// the nodes. Continue a killed load at least 90 s before this time ends
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = load_keep)]
     pub(crate) keep: Duration,
     /// If you continue a killed load after the time of --keep, decides about the lines that may or may not have run
