@@ -32,7 +32,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target is back.
 const RETRIES_PER_SUCCESS: usize = 2;
-/// How often a lane checks whether another node has finished its call to the sink.
+/// After a change of leader, the old leader may still be calling the sink with a lane's next effect. This is how often
+/// the lane checks whether that call has ended.
 const CLAIM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The reason that is reported for a lane that is stuck only because its pool has no room.
 const NO_TURN: &str = "the effect is waiting for its turn, because the effects of other agents are slow";

@@ -9,7 +9,7 @@
 //!
 //! For that replica, the node rules out a rollback in a different way. At each start, a node adds a new random number
 //! to a list in its directory, and sends the number with its registration. If the restarted node is a voter of the
-//! cluster group, it first asks every other voter for the number from the restarted node's last registration. The gate
+//! cluster group, it first asks every other voter: which number did I register last? The gate
 //! opens when a majority of the voters (counting the restarted one) has answered, and the directory contains every
 //! number in the answers. A backup lacks the numbers of all later starts. And if a copy of the directory was used to
 //! start another process, the copy and the original contain different numbers.

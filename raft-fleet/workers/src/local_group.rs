@@ -194,8 +194,8 @@ impl<W: Worker> LocalGroup<W> {
         }
     }
 
-    /// Makes senders choose a recipient again if their messages are waiting in the common queue for the group to
-    /// appear. Call this method when the group has changed on another node.
+    /// Messages wait in the common queue until the group exists. This method makes their senders choose a recipient
+    /// again. Call it when the group has changed on another node.
     pub(crate) fn reconsider(&self) {
         self.change(|_| ());
     }

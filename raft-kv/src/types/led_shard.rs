@@ -11,7 +11,8 @@ use crate::error::KvError;
 use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
 
-/// The number of new timeouts that run in one log entry. This limits how long other commands wait behind them.
+/// The number of timeouts in one tick, not counting keys that are still due after an earlier tick. This limits how long
+/// other commands wait behind a tick.
 const TIMEOUTS_PER_ENTRY: u32 = 200;
 
 /// A shard that this node leads, or led a moment ago.
@@ -72,8 +73,9 @@ impl<K: KeyedValue> LedShard<K> {
     }
 
     /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run, and then takes a
-    /// place in each further tick. So the ticks grow by the number of such keys. To avoid an endless loop, this call
-    /// returns when a tick of the maximum size runs no new key. Keys that are still due wait for the next call.
+    /// place in each further tick. To leave room for other keys, this method raises the next tick's limit by the
+    /// number of such keys. To avoid an endless loop, it returns when a tick of the maximum size runs no new key. Keys
+    /// that are still due wait for the next call.
     pub(crate) async fn run_timeouts(&self) {
         let (mut ran, mut limit) = (HashSet::new(), TIMEOUTS_PER_ENTRY);
         loop {

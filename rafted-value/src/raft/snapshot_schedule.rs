@@ -341,8 +341,8 @@ mod tests {
                 assert!(log <= allowed, "seed {seed}: {log} bytes of log after a snapshot of {taken}");
                 assert!(index - log_start <= MANY + MANY / 5 + 512, "seed {seed}");
             }
-            // Let `n` be the size of the entries since the previous snapshot. A snapshot's size is at most `4/3 * n`,
-            // plus the bytes that these entries added to the state.
+            // Let `n` be the size of the entries since the previous snapshot. Even with jitter, `n` is at least 3/4 of
+            // that snapshot's size. So the next snapshot has at most `4/3 * n` bytes, plus what these entries added.
             let is_bounded = snapshots as f64 <= written as f64 * (4.0 / 3.0 + 1.0);
             assert!(is_bounded, "seed {seed}: {snapshots} bytes of snapshots for {written} of commands");
         }
