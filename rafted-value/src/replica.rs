@@ -223,13 +223,6 @@ impl UntypedReplica {
         self.inner.shared.config().max_command_bytes().max(self.inner.spec.config.max_command_bytes())
     }
 
-    /// Whether the value exempts this encoded command from the group's size limit.
-    pub(crate) fn accepts_large(&self, command: &Bytes) -> bool {
-        let factory = self.inner.shared.factory();
-        command.len() <= decisions::MAX_DECIDED_BYTES
-            && Command::decode(command.clone()).is_ok_and(|read| factory.may_be_large(read.schema, &read.payload))
-    }
-
     /// Proposes an encoded command. Only the leader accepts it. The reply comes once the command is durable on a
     /// majority and applied on this replica.
     pub fn propose(
@@ -244,7 +237,7 @@ impl UntypedReplica {
             let bytes = command.len().saturating_sub(HEADER_BYTES);
             // Exempt a settings change from the size limit, so that even a very low limit can be raised again. A valid
             // settings change is always short.
-            if bytes > max_bytes && command_envelope::schema(&command).is_some() && !self.accepts_large(&command) {
+            if bytes > max_bytes && command_envelope::schema(&command).is_some() {
                 return Err(refused(NotHappened::TooLarge { bytes, max_bytes }));
             }
             // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's
