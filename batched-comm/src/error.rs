@@ -148,7 +148,7 @@ pub enum Refusal {
     },
     /// The two nodes belong to different clusters.
     #[error(
-        "the dialling node is in cluster {given}, but the node it reached is in cluster {own}: \
+        "the node that dialled belongs to cluster {given}, the one that was dialled to {own}: \
          check the addresses, or wipe the node that is wrong"
     )]
     OtherCluster {

@@ -549,7 +549,7 @@ mod tests {
         let by_dialled = check(&dialled, &dialler, &names(&dialler)).unwrap_err();
         let by_dialler = check_answer(&dialler, &dialled, &names(&dialled)).unwrap_err();
         assert_eq!(by_dialled, by_dialler);
-        expect_test::expect!["the dialling node is in cluster 0000000000000000000000000000000a.1, but the node it reached is in cluster 0000000000000000000000000000000b.1: check the addresses, or wipe the node that is wrong"]
+        expect_test::expect!["the node that dialled belongs to cluster 0000000000000000000000000000000a.1, the one that was dialled to 0000000000000000000000000000000b.1: check the addresses, or wipe the node that is wrong"]
             .assert_eq(&by_dialler.to_string());
     }
 }

@@ -31,10 +31,8 @@ async fn nodes_of_different_clusters_or_generations_refuse_each_other() {
         assert_eq!(refusal(&a, &b).await, Refusal::OtherCluster { given: cluster(1, 1), own: other });
         assert_eq!(refusal(&b, &a).await, Refusal::OtherCluster { given: other, own: cluster(1, 1) });
         a.set_peer(b.name(), vec![b.local_address()]);
-        let sides = format!(
-            "the dialling node is in cluster {}, but the node it reached is in cluster {other}:",
-            cluster(1, 1)
-        );
+        let sides =
+            format!("the node that dialled belongs to cluster {}, the one that was dialled to {other}:", cluster(1, 1));
         eventually("the reason", || last_error(&a).contains(&sides)).await;
         assert!(!is_up(&b, &a));
     }

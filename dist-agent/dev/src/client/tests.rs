@@ -156,7 +156,9 @@ fn name(problem: &Problem) -> &'static str {
 fn every_case_of_the_clients_holds() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/cases.json");
     let cases: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    for case in cases["cases"].as_array().unwrap() {
+    // `ctl` builds these requests itself, so its own tests cover them.
+    let is_of_ctl = |call: &str| call == "listen" || call.ends_with("dead_letters");
+    for case in cases["cases"].as_array().unwrap().iter().filter(|case| !is_of_ctl(case["call"][0].as_str().unwrap())) {
         let (client, shared) = serve(&case["answers"], &case["down"]);
         let (call, timeout) = (case["call"].as_array().unwrap(), case["timeout_ms"].as_u64().unwrap_or(5_000));
         let end = run_case(&client, call, Duration::from_millis(timeout));
