@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
-use self::steps::{STEPS, Step, Tier, Work};
+use self::steps::{COMPILER_STEPS, NODE_STEPS, STEPS, Step, Tier, Work};
 use crate::{dist, tidy, workspace};
 
 #[derive(Args)]
@@ -56,6 +56,8 @@ struct StepResult {
     name: &'static str,
     sum: TestCounts,
     took: Duration,
+    /// If the step was skipped, its name and the reason.
+    skipped: Option<String>,
 }
 
 /// Runs all steps, even if some fail.
@@ -64,23 +66,36 @@ pub fn run(options: &Options) -> ExitCode {
     // Get the path of the current executable now. Building the tests replaces that file, and `current_exe` then no
     // longer returns a valid path.
     let xtask = std::env::current_exe();
-    let (mut ended, mut skipped) = (Vec::new(), Vec::new());
-    for step in STEPS.iter().filter(|step| is_wanted(step, tier, options)) {
+    let run = |step: &&Step| {
         println!("\n== {}", step.name);
-        let started = Instant::now();
-        let sum = match step.needs.as_ref().filter(|tool| !is_installed(tool)) {
-            Some(tool) => {
-                skipped.push(format!("{} ({} is missing)", step.name, tool.name));
-                missing(tool, options.strict)
-            }
+        let (started, missing_tool) = (Instant::now(), step.needs.as_ref().filter(|tool| !is_installed(tool)));
+        let sum = match missing_tool {
+            Some(tool) => missing(tool, options.strict),
             None => run_step(step, tier, options, &xtask).unwrap_or_else(|error| {
                 eprintln!("error: {error:#}");
                 TestCounts { passed: 0, failed: 1 }
             }),
         };
-        ended.push(StepResult { name: step.name, sum, took: started.elapsed() });
+        let skipped = missing_tool.map(|tool| format!("{} ({} is missing)", step.name, tool.name));
+        StepResult { name: step.name, sum, took: started.elapsed(), skipped }
+    };
+    let wanted =
+        |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
+    let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
+    if !wanted(NODE_STEPS).is_empty() {
+        // Find the node now, while no other cargo command locks the build folder. An error is reported by each step.
+        let _ = binaries::node();
     }
-    print_summary(&ended, &skipped);
+    // The steps with nodes mostly wait, so the steps that only compile run at the same time.
+    std::thread::scope(|scope| {
+        let compiling = scope.spawn(|| {
+            workspace::lower_cargo_priority();
+            wanted(COMPILER_STEPS).iter().map(run).collect::<Vec<_>>()
+        });
+        ended.extend(wanted(NODE_STEPS).iter().map(run));
+        ended.extend(compiling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+    });
+    print_summary(&ended);
     if ended.iter().all(|step| step.sum.failed == 0) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -89,12 +104,13 @@ fn is_wanted(step: &Step, tier: Tier, options: &Options) -> bool {
     step.tier <= tier && (options.packages.is_empty() || matches!(step.work, Work::Tests))
 }
 
-fn print_summary(ended: &[StepResult], skipped: &[String]) {
+fn print_summary(ended: &[StepResult]) {
     println!("\n== seconds");
     for step in ended {
         let verdict = if step.sum.failed == 0 { "" } else { "  FAILED" };
         println!("{:>6.0}  {}{verdict}", step.took.as_secs_f64(), step.name);
     }
+    let skipped: Vec<&str> = ended.iter().filter_map(|step| step.skipped.as_deref()).collect();
     if !skipped.is_empty() {
         println!("skipped: {}", skipped.join("; "));
     }
@@ -198,17 +214,19 @@ mod tests {
         options: Options,
     }
 
+    const ALL: [&[Step]; 3] = [STEPS, COMPILER_STEPS, NODE_STEPS];
+
     fn steps(arguments: &[&str]) -> Vec<&'static str> {
         let options = Cli::parse_from([&["test"], arguments].concat()).options;
         let tier = if options.full { Tier::Full } else { Tier::First };
-        STEPS.iter().filter(|step| is_wanted(step, tier, &options)).map(|step| step.name).collect()
+        ALL.into_iter().flatten().filter(|step| is_wanted(step, tier, &options)).map(|step| step.name).collect()
     }
 
     #[test]
     fn the_first_tier_is_a_part_of_the_full_one_and_named_crates_are_only_tested() {
         let (first, full) = (steps(&[]), steps(&["--full"]));
         assert!(first.iter().all(|step| full.contains(step)));
-        assert!(first.len() < full.len() && full.len() == STEPS.len());
+        assert!(first.len() < full.len() && full.len() == ALL.into_iter().flatten().count());
         assert_eq!(steps(&["-p", "quota", "-p", "xtask"]), ["tests"]);
     }
 }

@@ -33,10 +33,23 @@ const INCREMENTAL: &str = "CARGO_INCREMENTAL";
 /// The prefixes of the environment variables that `cargo run` sets for the program that it starts.
 const CARGO_RUN_VARIABLES: [&str; 4] = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
 
+thread_local! {
+    static HAS_LOW_PRIORITY: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Gives the lowest priority to the cargo commands that this thread creates from now on. They then do not slow down
+/// tests that run at the same time. This has no effect on Windows.
+pub fn lower_cargo_priority() {
+    HAS_LOW_PRIORITY.set(cfg!(unix));
+}
+
 /// Returns a cargo command that runs in the root of the repository. It uses the same cargo that started xtask.
 pub fn cargo(arguments: &[&str]) -> Command {
     let program = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(program);
+    let mut command = Command::new(if HAS_LOW_PRIORITY.get() { "nice".as_ref() } else { program.as_os_str() });
+    if HAS_LOW_PRIORITY.get() {
+        command.args(["-n", "19"]).arg(program);
+    }
     command.args(arguments).current_dir(root());
     // Use xtask's target directory for all builds, including the separate workspace of the benchmarks.
     if let Some(target) = target_directory() {

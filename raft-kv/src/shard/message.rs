@@ -371,7 +371,7 @@ rafted_value::messages! {
         pub(crate) next: Option<String>,
     }
 
-    /// The result of a query on one key of a [`PrefixPage`].
+    /// The result of a query on one key of a `PrefixPage`.
     pub enum KeyAnswer {
         /// The encoded answer.
         Encoded(Vec<u8>),

@@ -110,12 +110,17 @@ pub(super) fn check(arguments: &[&str]) -> Result<bool> {
 /// Returns the path of the node executable that was built together with the tests. A separate build of the node would
 /// use other features, and so compile the node and all its dependencies again.
 pub(super) fn node() -> Result<PathBuf> {
+    static FOUND: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
+    if let Some(found) = FOUND.get() {
+        return Ok(found.clone());
+    }
     let artifacts = build(&[])?.artifacts;
     let node = artifacts.iter().find(|artifact| {
         artifact["target"]["name"] == "dist-agent" && artifact["target"]["kind"][0] == "bin" && !is_test(artifact)
     });
     let program = node.and_then(|node| node["executable"].as_str());
-    program.map(PathBuf::from).context("cargo built no `dist-agent` executable")
+    let program = program.context("cargo built no `dist-agent` executable")?;
+    Ok(FOUND.get_or_init(|| program.into()).clone())
 }
 
 /// Builds the tests of `packages`, or all tests if `packages` is empty. Also builds the examples that the tests start.

@@ -79,6 +79,7 @@ const fn cargo(arguments: &'static [&'static str]) -> Work {
 
 const BENCHMARKS: &str = "xtask/bench/Cargo.toml";
 
+/// The steps that run first.
 pub(super) const STEPS: &[Step] = &[
     Step { name: "layout", tier: Tier::First, needs: None, work: Work::Tidy },
     Step { name: "format", tier: Tier::First, needs: RUSTFMT, work: cargo(&["fmt", "--all", "--", "--check"]) },
@@ -90,6 +91,10 @@ pub(super) const STEPS: &[Step] = &[
         needs: None,
         work: cargo(&["test", "--doc", "--workspace", FEATURES[0], FEATURES[1]]),
     },
+];
+
+/// The steps that only compile. They run with a low priority, at the same time as [`NODE_STEPS`].
+pub(super) const COMPILER_STEPS: &[Step] = &[
     Step {
         name: "docs",
         tier: Tier::Full,
@@ -178,6 +183,10 @@ pub(super) const STEPS: &[Step] = &[
         needs: CLIPPY,
         work: cargo(&["clippy", "--manifest-path", BENCHMARKS, "--all-targets", "--", "-D", "warnings"]),
     },
+];
+
+/// The steps that start the node's executable.
+pub(super) const NODE_STEPS: &[Step] = &[
     Step {
         name: "clients in Python and TypeScript",
         tier: Tier::Full,
