@@ -37,6 +37,7 @@ mod query_all;
 mod backup;
 mod ending;
 pub(crate) mod keys;
+mod querying;
 mod command_execution;
 mod remembered_keys;
 pub(crate) mod node_versions;
@@ -71,11 +72,10 @@ use crate::agent::failed_timeouts::FailedTimeout;
 use crate::agent::hook_adapter::HookAdapter;
 #[cfg(feature = "node")]
 use crate::agent::message::TIMEOUT_RETRY_AFTER;
-use crate::agent::message::{AGENTS_KEYSPACE, AgentAnswer, AgentCell, AgentQuery, UserQuery};
+use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
 use crate::agent::module_registry::{Module, Registry};
 use crate::agents::active_agents::ActiveAgents;
 use crate::agents::node_versions::{Nodes, Source};
-use crate::agents::replies::answered;
 #[cfg(feature = "node")]
 use crate::agents::request_counts::TypeTotals;
 use crate::agents::request_counts::{RequestCounts, RequestKind};
@@ -456,64 +456,6 @@ impl Agents {
     ) -> Result<Vec<u8>, AgentError> {
         let module = self.inner.registered(id)?;
         CommandExecution::new(&self.inner, (id, module), command, key, timeout).sent_by(caller).run().await
-    }
-
-    /// Runs an encoded query as a linearizable read. The agent's module must be registered on this node.
-    pub async fn query_bytes(&self, id: &AgentId, query: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, AgentError> {
-        self.query_of(id, self.inner.registered(id)?, query, timeout).await
-    }
-
-    async fn query_of(
-        &self,
-        id: &AgentId,
-        module: &dyn Module,
-        query: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, AgentError> {
-        let began = Instant::now();
-        let deadline = rafted_value::deadline_after(began, timeout);
-        let answer = self.query_until(id, module, query, (deadline, timeout)).await;
-        self.inner.counts.count(id.module(), RequestKind::Query, began.elapsed(), &answer);
-        answer
-    }
-
-    /// `left` is the time until the request's deadline.
-    async fn query_until(
-        &self,
-        id: &AgentId,
-        module: &dyn Module,
-        query: Vec<u8>,
-        (deadline, mut left): (Instant, Duration),
-    ) -> Result<Vec<u8>, AgentError> {
-        let inner = &self.inner;
-        let (mut version, mut older) = (module.query_version(), None);
-        loop {
-            let incarnation = inner.quotas.incarnation(id.quota(), left).await?;
-            let asked = older.as_ref().unwrap_or(&query).clone();
-            let asked = AgentQuery::User(UserQuery { incarnation, version, query: asked });
-            left = deadline.saturating_duration_since(Instant::now());
-            let answer = match inner.keyspace.query(id.as_stored(), asked).timeout(left).await {
-                Ok(answer) => answer,
-                Err(KvError::KeyNotFound { .. }) => return Err(not_found(id)),
-                Err(error) => return Err(error.into()),
-            };
-            if let AgentAnswer::OtherVersion { known } = answer
-                && let Some(in_older_form) = module.older_query(known, &query)
-            {
-                (version, older) = (known, Some(in_older_form));
-                left = deadline.saturating_duration_since(Instant::now());
-                continue;
-            }
-            return match answer {
-                AgentAnswer::NotFound { newer: true } if Instant::now() < deadline => {
-                    inner.quotas.forget(id.quota());
-                    left = deadline.saturating_duration_since(Instant::now());
-                    continue;
-                }
-                AgentAnswer::UnknownModule => Err(inner.unknown_module(id)),
-                answer => answered(id, module, version, answer),
-            };
-        }
     }
 
     /// Reads the incarnation of a quota, which must exist. Also returns how much of `timeout` is left.
