@@ -13,10 +13,16 @@
 //!
 //! Only one round is in flight at a time, and all waiting queries share it. A query that arrives after the round began
 //! may have to wait for the next round.
+//!
+//! If the latest proof is older than `max / 2`, the query also starts a round, but does not wait for it. So regular
+//! queries never wait for the leader. And if the leader is lost just after a query, the member can answer such queries
+//! for at least `max / 2`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::raft::state_machine::Shared;
@@ -54,6 +60,11 @@ impl Proof {
 pub(crate) struct Freshness {
     /// The latest proof. Its `asked_at` never decreases.
     proof: watch::Sender<Option<Proof>>,
+    /// The latest proof whose entries are known to be applied. Queries use it until the entries of a newer proof are
+    /// applied, too. Those entries may never arrive, for instance if the leader fails.
+    usable: Mutex<Option<Proof>>,
+    /// Whether a query has asked for a new proof without waiting for it.
+    is_renewal_wanted: AtomicBool,
     /// Each query needs a proof whose `asked_at` is at least a certain time. This field is the maximum of those times
     /// over all queries. A proof for this time satisfies all waiting queries.
     demand: watch::Sender<Duration>,
@@ -66,8 +77,13 @@ pub(crate) struct TooManyWaiting;
 
 impl Default for Freshness {
     fn default() -> Self {
-        let room = Semaphore::new(MAX_WAITING);
-        Self { proof: watch::Sender::new(None), demand: watch::Sender::new(Duration::ZERO), room }
+        Self {
+            proof: watch::Sender::new(None),
+            usable: Mutex::new(None),
+            is_renewal_wanted: AtomicBool::new(false),
+            demand: watch::Sender::new(Duration::ZERO),
+            room: Semaphore::new(MAX_WAITING),
+        }
     }
 }
 
@@ -80,8 +96,8 @@ impl Freshness {
         mut applied: watch::Receiver<u64>,
     ) -> Result<(), TooManyWaiting> {
         let covering = |proof: &Option<Proof>| proof.filter(|proof| proof.covers(needed));
-        let ready = covering(&self.proof.borrow()).is_some_and(|proof| *applied.borrow() >= proof.entries);
-        if ready {
+        let count = *applied.borrow();
+        if covering(&self.usable_with(count)).is_some() {
             return Ok(());
         }
         let _room = self.room.try_acquire().map_err(|_| TooManyWaiting)?;
@@ -96,6 +112,30 @@ impl Freshness {
         Ok(())
     }
 
+    /// Returns the latest proof whose entries are among the first `applied` entries of the log.
+    fn usable_with(&self, applied: u64) -> Option<Proof> {
+        let mut usable = self.usable.lock();
+        *usable = self.proof.borrow().filter(|proof| applied >= proof.entries).or(*usable);
+        *usable
+    }
+
+    /// Makes `proof` the latest proof. The previous proof stays usable if its entries are applied.
+    fn publish(&self, proof: Proof, applied: &watch::Receiver<u64>) {
+        let count = *applied.borrow();
+        self.usable_with(count);
+        self.proof.send_replace(Some(proof));
+    }
+
+    /// Starts one round in the background, unless there is a proof for the time `wanted` or later. Call this after
+    /// [`Self::reached`].
+    pub(crate) fn renew_unless_covered(&self, wanted: Duration) {
+        let is_covered = self.proof.borrow().is_some_and(|proof| proof.covers(wanted));
+        if !is_covered && !self.is_renewal_wanted.swap(true, Ordering::Relaxed) {
+            // The value stays the same. The notification wakes `run`.
+            self.demand.send_modify(|_| {});
+        }
+    }
+
     /// Whether a query waits for a proof that does not exist yet.
     fn is_demanded(&self) -> bool {
         let waits = self.room.available_permits() < MAX_WAITING;
@@ -107,15 +147,14 @@ impl Freshness {
 pub(crate) async fn run(peers: Peers, reads: mpsc::Sender<Read>, shared: Arc<Shared>, freshness: Arc<Freshness>) {
     let mut demand = freshness.demand.subscribe();
     while demand.changed().await.is_ok() {
-        while freshness.is_demanded() {
+        while freshness.is_demanded() || freshness.is_renewal_wanted.load(Ordering::Relaxed) {
             let asked_at = shared.monotonic();
             stats::count(stats::STALENESS_ROUNDS, shared.factory().type_name());
             match read_index(&peers, &reads).await {
-                Some(entries) => {
-                    freshness.proof.send_replace(Some(Proof { asked_at, entries }));
-                }
+                Some(entries) => freshness.publish(Proof { asked_at, entries }, &shared.applied_count()),
                 None => tokio::time::sleep(PAUSE).await,
             }
+            freshness.is_renewal_wanted.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -174,6 +213,16 @@ mod tests {
         let again = freshness.reached(SECOND * 5, applied.subscribe());
         assert_eq!(futures_util::poll!(Box::pin(again)), std::task::Poll::Ready(Ok(())), "the proof is reused");
         assert!(!freshness.is_demanded());
+    }
+
+    #[tokio::test]
+    async fn a_proof_stays_usable_until_the_entries_of_the_next_one_are_applied() {
+        let (freshness, applied) = (Freshness::default(), watch::Sender::new(3));
+        freshness.publish(Proof { asked_at: SECOND, entries: 3 }, &applied.subscribe());
+        freshness.publish(Proof { asked_at: SECOND * 2, entries: 4 }, &applied.subscribe());
+        let reached = |needed| Box::pin(freshness.reached(needed, applied.subscribe()));
+        assert!(futures_util::poll!(reached(SECOND)).is_ready());
+        assert!(futures_util::poll!(reached(SECOND * 2)).is_pending());
     }
 
     #[tokio::test]

@@ -167,7 +167,8 @@ impl UntypedReplica {
     /// answer is linearizable.
     ///
     /// To ensure this, the replica asks the leader for its read index, and waits until it has applied the log up to
-    /// that index. Queries share a read index, and reuse it while it is recent enough.
+    /// that index. Queries share a read index, and reuse it while it is recent enough. If it is older than
+    /// `max / 2`, a query also renews it in the background.
     ///
     /// Time is measured on this node's monotonic clock. Except on Linux, that clock may stop while the machine is
     /// suspended.
@@ -179,10 +180,10 @@ impl UntypedReplica {
     ) -> impl Future<Output = Result<Bytes, QueryError>> + Send {
         async move {
             let group = || self.inner.spec.group.clone();
-            let needed = self.inner.shared.monotonic().saturating_sub(max);
+            let (now, freshness) = (self.inner.shared.monotonic(), &self.inner.queries.freshness);
             let proven = async {
                 let room = self.reserve_query_bytes(&query).await?;
-                match self.inner.queries.freshness.reached(needed, self.inner.shared.applied_count()).await {
+                match freshness.reached(now.saturating_sub(max), self.inner.shared.applied_count()).await {
                     Ok(()) => Ok(room),
                     Err(bounded_staleness::TooManyWaiting) => {
                         Err(NotHappened::Overloaded { group: group(), queued: bounded_staleness::MAX_WAITING })
@@ -191,6 +192,7 @@ impl UntypedReplica {
             };
             let stale = |_| NotHappened::Stale { group: group(), max, waited: timeout };
             let _room = tokio::time::timeout(timeout, proven).await.map_err(stale)??;
+            freshness.renew_unless_covered(now.saturating_sub(max / 2));
             self.answer_any(query).await
         }
         .boxed()
