@@ -16,7 +16,7 @@ use crate::error::{KvError, check_client, check_key};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::Route;
-use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Target};
+use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
     KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Precondition, Refused, Run, Shard, ShardAnswer, ShardCommand,
@@ -47,6 +47,7 @@ pub struct QueryRequest<K: KeyedValue> {
     keyspace: Keyspace<K>,
     key: String,
     query: K::Query,
+    max_age: Duration,
     timeout: Duration,
 }
 
@@ -90,9 +91,11 @@ impl<K: KeyedValue> Keyspace<K> {
         CommandRequest { keyspace: self.clone(), run, keep: KEPT_FOR, timeout: DEFAULT_TIMEOUT }
     }
 
-    /// Reads a key linearizably. Await the request, or set its [timeout](QueryRequest::timeout) first.
+    /// Reads a key linearizably. Await the request, or first set its [timeout](QueryRequest::timeout) or a
+    /// [maximum age](QueryRequest::max_age).
     pub fn query(&self, key: &str, query: K::Query) -> QueryRequest<K> {
-        QueryRequest { keyspace: self.clone(), key: key.to_owned(), query, timeout: DEFAULT_TIMEOUT }
+        let (keyspace, key) = (self.clone(), key.to_owned());
+        QueryRequest { keyspace, key, query, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Lists up to `limit` keys that begin with `prefix` and come after `after`, sorted bytewise.
@@ -442,9 +445,17 @@ impl<K: KeyedValue> QueryRequest<K> {
         self
     }
 
+    /// Allows an answer that is up to `max_age` old. The answer reflects every command that was acknowledged at least
+    /// `max_age` before the request. Any replica of the key's shard may answer, and this node's replica is asked first.
+    /// So the answer may be older than the answer to an earlier query. The default is zero, which means linearizable.
+    pub fn max_age(mut self, max_age: Duration) -> Self {
+        self.max_age = max_age;
+        self
+    }
+
     /// Sends the query, and returns both the answer and the version of the value.
     pub async fn versioned(self) -> Result<(K::Answer, u64), KvError> {
-        let Self { keyspace, key, query, timeout } = self;
+        let Self { keyspace, key, query, max_age, timeout } = self;
         check_key(&key)?;
         let query = ShardQuery::Get { key: key.clone(), query };
         let read = |answer| match answer {
@@ -453,7 +464,8 @@ impl<K: KeyedValue> QueryRequest<K> {
             other => Err(other.into()),
         };
         let (target, limit) = (keyspace.target(&key), TimeLimit::new(timeout));
-        let found = keyspace.dispatcher.query::<Shard<K>, _>(target, &query, limit, read).await?;
+        let reading = if max_age.is_zero() { Reading::Latest } else { Reading::MaxAge(max_age) };
+        let (found, _) = keyspace.dispatcher.query_by::<Shard<K>, _>(target, &query, reading, limit, read).await?;
         found.ok_or_else(|| KvError::KeyNotFound { keyspace: keyspace.name.to_string(), key })
     }
 

@@ -61,6 +61,17 @@ pub(crate) trait Groups: Send + Sync + 'static {
         until: WaitForChange,
         timeout: Duration,
     ) -> BoxFuture<Result<Bytes, QueryError>>;
+    /// Sends a query to any replica whose data is at most `max_age` old, preferably to the one in this process. The
+    /// default implementation asks the leader, whose answer is always recent enough.
+    fn query_replica(
+        &self,
+        group: &str,
+        query: Bytes,
+        _max_age: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<Result<Bytes, QueryError>> {
+        self.query(group, query, timeout)
+    }
     /// Whether this process knows the group, and has not learned of its removal.
     fn knows(&self, group: &str) -> bool;
     /// The current wall-clock time, from which the expiry times of commands are computed.
@@ -98,6 +109,21 @@ pub(crate) struct Target<'a> {
 pub(crate) struct WaitForChange {
     pub(crate) known: u64,
     pub(crate) wait: Duration,
+}
+
+/// How a query reads a shard.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Reading {
+    /// The leader answers, and the answer is linearizable.
+    Latest,
+    /// Like `Latest`, but the leader first waits for the answer to change.
+    Changed(WaitForChange),
+    /// Any replica answers whose data is at most this old.
+    ///
+    /// This is safe during a split or merge. A shard's log records which keys the shard owns. The new owner accepts
+    /// commands only after the old owner has committed that it stops serving the keys. So a replica that still owns a
+    /// key, and is recent enough, has missed no command that is older than allowed. Any other replica answers `Moved`.
+    MaxAge(Duration),
 }
 
 /// The answer of a shard that does not own the key. `wait` is set while the key is moving, and `to` is the new owner,
@@ -221,7 +247,7 @@ impl Dispatcher {
         limit: TimeLimit,
         read: impl Fn(V::Answer) -> Result<T, Moved>,
     ) -> Result<T, KvError> {
-        Ok(self.query_until::<V, T>(target, query, None, limit, read).await?.0)
+        Ok(self.query_by::<V, T>(target, query, Reading::Latest, limit, read).await?.0)
     }
 
     /// Reads a key linearizably, and also returns the fingerprint of the answer. If `until` is set, waits for the
@@ -234,14 +260,31 @@ impl Dispatcher {
         limit: TimeLimit,
         read: impl Fn(V::Answer) -> Result<T, Moved>,
     ) -> Result<(T, u64), KvError> {
+        self.query_by::<V, T>(target, query, until.map_or(Reading::Latest, Reading::Changed), limit, read).await
+    }
+
+    /// Reads a key as `reading` says, and also returns the fingerprint of the answer.
+    pub(crate) async fn query_by<V: Value, T>(
+        &self,
+        target: Target<'_>,
+        query: &V::Query,
+        mut reading: Reading,
+        limit: TimeLimit,
+        read: impl Fn(V::Answer) -> Result<T, Moved>,
+    ) -> Result<(T, u64), KvError> {
         let mut attempts = Attempts::new(self, target, limit);
         let mut route = self.route_to(target, limit).await?;
         let bytes = encode_query::<V>(query).map_err(malformed)?;
         while let Some((group, attempt_timeout)) = attempts.next(&route) {
             let mut moved = None;
-            let asked = match until {
-                Some(until) => self.groups.query_changed(&group, bytes.clone(), until, attempt_timeout),
-                None => self.groups.query(&group, bytes.clone(), attempt_timeout),
+            let asked = match reading {
+                Reading::Latest => self.groups.query(&group, bytes.clone(), attempt_timeout),
+                Reading::Changed(until) => self.groups.query_changed(&group, bytes.clone(), until, attempt_timeout),
+                Reading::MaxAge(max_age) => {
+                    // Send any retry to the leader. A replica that lags would only give the same answer again.
+                    reading = Reading::Latest;
+                    self.groups.query_replica(&group, bytes.clone(), max_age, attempt_timeout)
+                }
             };
             match asked.instrument(debug_span!("query of a group", %group, attempt = attempts.started)).await {
                 Ok(answer) => match read(decode_answer::<V>(&answer).map_err(malformed)?) {

@@ -39,6 +39,17 @@ impl<F: Fn() -> u32 + Send + Sync + 'static> Groups for FleetGroups<F> {
         Box::pin(async move { client.query_changed(&group, query, known, wait, timeout).await })
     }
 
+    fn query_replica(
+        &self,
+        group: &str,
+        query: Bytes,
+        max_age: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<Result<Bytes, QueryError>> {
+        let (client, group) = (self.client.clone(), group.to_owned());
+        Box::pin(async move { client.query_with_staleness(&group, query, max_age, timeout).await })
+    }
+
     fn knows(&self, group: &str) -> bool {
         self.client.knows(group)
     }

@@ -60,6 +60,17 @@ impl World {
         self.clocks[node].set_ahead(ahead_millis);
     }
 
+    /// Cuts all links between a node and the other nodes.
+    pub fn isolate(&self, node: usize) {
+        let others = self.addresses.iter().filter(|other| **other != self.addresses[node]);
+        others.for_each(|other| self.net.as_ref().unwrap().cut(self.addresses[node], *other));
+    }
+
+    /// Restores all links.
+    pub fn heal(&self) {
+        self.net.as_ref().unwrap().heal_all();
+    }
+
     pub fn on_disk(self) -> Self {
         Self { disk: Some(tempfile::tempdir().unwrap()), ..self }
     }

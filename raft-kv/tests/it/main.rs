@@ -9,6 +9,7 @@ mod example;
 mod format;
 mod hooks;
 mod many;
+mod max_age;
 mod moves;
 mod moves_model;
 mod nodes;

@@ -13,7 +13,7 @@ use crate::values::{List, ListCommand};
 
 const CLIENTS: usize = 24;
 
-fn policy(shards: u32) -> Policy {
+pub fn policy(shards: u32) -> Policy {
     Policy::new().with_shards(shards..=shards).unwrap()
 }
 
@@ -41,7 +41,7 @@ fn client(kv: &Kv, number: usize, stopped: &Arc<AtomicBool>) -> JoinHandle<u32> 
 }
 
 /// Waits until the keyspace has `shards` shards and no move is in progress.
-async fn settled(kv: &Kv, shards: u32) {
+pub async fn settled(kv: &Kv, shards: u32) {
     within(&format!("{shards} shards"), async {
         loop {
             let info = kv.keyspace_info("lists").await;
