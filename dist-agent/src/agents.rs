@@ -96,7 +96,9 @@ pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentHandle, AgentQueryRequest};
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
 #[cfg(feature = "node")]
-pub(crate) use self::{feed_copy::CopiedMessage, listening::EncodedListener, query_all::PageRequest};
+pub(crate) use self::{
+    feed_copy::CopiedMessage, listening::EncodedListener, query_all::PageRequest, querying::QueryOptions,
+};
 
 /// A new cluster needs the quota group, and a keyspace (a sharded key-value map) for the agents. This is the pause
 /// between attempts to create them.
@@ -391,6 +393,17 @@ impl Agents {
             Some(rate) => Ok(Some(rate)),
             None => self.inner.quotas.terms(id.quota(), timeout).await.map(|terms| terms.rate).map_err(as_not_happened),
         };
+        self.admit_at(id, rate, what, timeout)
+    }
+
+    /// Applies a rate limit, if there is one. `rate` is an error if the quota could not be read within `timeout`.
+    fn admit_at(
+        &self,
+        id: &AgentId,
+        rate: Result<Option<Rate>, AgentError>,
+        what: Cost,
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
         let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.check_rate(id, rate, what)));
         if let Err(error) = &admitted {
             // Count the request here, because it will not be sent. If the quota group did not answer in time, record

@@ -39,6 +39,7 @@ use crate::id::{MAX_KEY_BYTES, check_name};
 pub struct Keys {
     agents: Agents,
     keyspace: Keyspace<Blob>,
+    max_age: Duration,
     timeout: Duration,
 }
 
@@ -115,7 +116,7 @@ impl Agents {
             Access::Client(client) => client.keyspace(keyspace),
             Access::Node { kv, .. } => kv.keyspace(keyspace),
         };
-        Ok(Keys { agents: self.clone(), keyspace, timeout: DEFAULT_TIMEOUT })
+        Ok(Keys { agents: self.clone(), keyspace, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT })
     }
 }
 
@@ -131,6 +132,14 @@ impl Keys {
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Allows [`Keys::get`] through this handle to return a value that is up to `max_age` old. The read sees every
+    /// write that was acknowledged at least `max_age` before it. Any replica may answer, so the value may be older than
+    /// that of an earlier read. Lists and the conditions of writes always use the latest values. Default: zero.
+    #[must_use]
+    pub fn with_max_age(self, max_age: Duration) -> Self {
+        Self { max_age, ..self }
     }
 
     /// Creates the keyspace with the default policy, unless it exists. Waits up to 30 s for its shards. Only a node can
@@ -151,11 +160,12 @@ impl Keys {
         .boxed()
     }
 
-    /// Reads a key. Returns `None` if the key does not exist. A read sees every write that was acknowledged before it.
+    /// Reads a key. Returns `None` if the key does not exist. A read sees every write that was acknowledged before it,
+    /// unless you have used [`Keys::with_max_age`].
     pub fn get<'a>(&'a self, key: &'a str) -> impl Future<Output = Result<Option<KeyValue>, KeysError>> + Send {
         async move {
             check_key(key)?;
-            match self.keyspace.query(key, ()).timeout(self.timeout).versioned().await {
+            match self.keyspace.query(key, ()).max_age(self.max_age).timeout(self.timeout).versioned().await {
                 Ok((bytes, version)) => Ok(Some(KeyValue { bytes, version })),
                 Err(KvError::KeyNotFound { .. }) => Ok(None),
                 Err(error) => Err(error.into()),

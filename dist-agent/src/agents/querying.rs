@@ -2,33 +2,73 @@
 
 use std::time::Duration;
 
+use quota::Rate;
 use raft_kv::KvError;
 use tokio::time::Instant;
 
 use super::replies::answered;
 use super::request_counts::RequestKind;
-use super::{Agents, not_found};
+use super::{Agents, Cost, as_not_happened, not_found};
 use crate::agent::message::{AgentAnswer, AgentQuery, UserQuery};
 use crate::agent::module_registry::Module;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
+/// The options of a query that a user has sent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct QueryOptions {
+    /// The rate limit that replaces the quota's rate limit.
+    pub(crate) rate: Option<Rate>,
+    /// How old the answer may be. Zero means a linearizable read.
+    pub(crate) max_age: Duration,
+    pub(crate) timeout: Duration,
+}
+
 impl Agents {
     /// Runs an encoded query as a linearizable read. The agent's module must be registered on this node.
     pub async fn query_bytes(&self, id: &AgentId, query: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, AgentError> {
-        self.query_of(id, self.inner.registered(id)?, query, timeout).await
+        self.query_of(id, self.inner.registered(id)?, query, Duration::ZERO, timeout).await
     }
 
-    pub(super) async fn query_of(
+    /// Like [`Agents::admit_and_query`], for a module that is registered on this node.
+    #[cfg(feature = "node")]
+    pub(crate) async fn query_with(
+        &self,
+        id: &AgentId,
+        query: Vec<u8>,
+        options: QueryOptions,
+    ) -> Result<Vec<u8>, AgentError> {
+        self.admit_and_query(id, self.inner.registered(id)?, query, options).await
+    }
+
+    /// Applies the rate limit, and then runs an encoded query.
+    pub(super) async fn admit_and_query(
         &self,
         id: &AgentId,
         module: &dyn Module,
         query: Vec<u8>,
+        QueryOptions { rate, max_age, timeout }: QueryOptions,
+    ) -> Result<Vec<u8>, AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        let rate = match rate {
+            Some(rate) => Ok(Some(rate)),
+            None => self.inner.quotas.terms_within(id.quota(), max_age, timeout).await.map(|terms| terms.rate),
+        };
+        self.admit_at(id, rate.map_err(as_not_happened), Cost::Query, timeout)?;
+        self.query_of(id, module, query, max_age, deadline.saturating_duration_since(Instant::now())).await
+    }
+
+    async fn query_of(
+        &self,
+        id: &AgentId,
+        module: &dyn Module,
+        query: Vec<u8>,
+        max_age: Duration,
         timeout: Duration,
     ) -> Result<Vec<u8>, AgentError> {
         let began = Instant::now();
         let deadline = rafted_value::deadline_after(began, timeout);
-        let answer = self.query_until(id, module, query, (deadline, timeout)).await;
+        let answer = self.query_until(id, module, query, max_age, (deadline, timeout)).await;
         self.inner.counts.count(id.module(), RequestKind::Query, began.elapsed(), &answer);
         answer
     }
@@ -39,20 +79,26 @@ impl Agents {
         id: &AgentId,
         module: &dyn Module,
         query: Vec<u8>,
+        mut max_age: Duration,
         (deadline, mut left): (Instant, Duration),
     ) -> Result<Vec<u8>, AgentError> {
         let inner = &self.inner;
         let (mut version, mut older) = (module.query_version(), None);
         loop {
-            let incarnation = inner.quotas.incarnation(id.quota(), left).await?;
+            let incarnation = inner.quotas.terms_within(id.quota(), max_age, left).await?.incarnation;
             let asked = older.as_ref().unwrap_or(&query).clone();
             let asked = AgentQuery::User(UserQuery { incarnation, version, query: asked });
             left = deadline.saturating_duration_since(Instant::now());
-            let answer = match inner.keyspace.query(id.as_stored(), asked).timeout(left).await {
+            let answer = match inner.keyspace.query(id.as_stored(), asked).max_age(max_age).timeout(left).await {
                 Ok(answer) => answer,
                 Err(KvError::KeyNotFound { .. }) => return Err(not_found(id)),
                 Err(error) => return Err(error.into()),
             };
+            // During an upgrade, this replica's program may not know the query, although the leader's program does.
+            if !max_age.is_zero() && matches!(answer, AgentAnswer::OtherVersion { .. } | AgentAnswer::UnknownModule) {
+                (max_age, left) = (Duration::ZERO, deadline.saturating_duration_since(Instant::now()));
+                continue;
+            }
             if let AgentAnswer::OtherVersion { known } = answer
                 && let Some(in_older_form) = module.older_query(known, &query)
             {

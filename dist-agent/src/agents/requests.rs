@@ -5,10 +5,11 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use quota::Rate;
-use rafted_value::{Wire, awaited, deadline_in, decode, encode_to_vec};
+use rafted_value::{awaited, deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
 
 use super::command_execution::CommandExecution;
+use super::querying::QueryOptions;
 use super::{AgentWatch, Agents, Cost, ListenRequest, TypedWatch, malformed};
 use crate::agent::Agent;
 use crate::agent::feed::Position;
@@ -51,9 +52,10 @@ impl<A: Agent> AgentHandle<A> {
     }
 
     /// Runs a query as a linearizable read. A query never creates the agent. Await the returned request to send it. You
-    /// can set a [`timeout`](AgentQueryRequest::timeout) on it first.
+    /// can set a [`timeout`](AgentQueryRequest::timeout) or a [`max_age`](AgentQueryRequest::max_age) on it first.
     pub fn query(&self, query: A::Query) -> AgentQueryRequest<A> {
-        AgentQueryRequest { handle: self.clone(), query, rate: None, timeout: DEFAULT_TIMEOUT }
+        let options = QueryOptions { rate: None, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT };
+        AgentQueryRequest { handle: self.clone(), query, options }
     }
 
     /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects (outgoing messages)
@@ -65,20 +67,6 @@ impl<A: Agent> AgentHandle<A> {
     /// messages.
     pub fn end(&self) -> AgentEndRequest<A> {
         AgentEndRequest { handle: self.clone(), key: None, timeout: DEFAULT_TIMEOUT }
-    }
-
-    /// Encodes a request and applies the rate limit. Returns the encoded request, and the time that is left to run it.
-    async fn admit<T: Wire>(
-        &self,
-        asked: &T,
-        rate: Option<Rate>,
-        what: Cost,
-        timeout: Duration,
-    ) -> Result<(Vec<u8>, Duration), AgentError> {
-        let deadline = deadline_in(timeout);
-        let asked = encode_to_vec(asked).map_err(|error| malformed(&self.id, error.to_string()))?;
-        self.agents.admit(&self.id, rate, what, timeout).await?;
-        Ok((asked, deadline.saturating_duration_since(Instant::now())))
     }
 }
 
@@ -148,7 +136,10 @@ impl<A: Agent> AgentCommandRequest<A> {
 
     async fn run(self) -> Result<A::Reply, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
-        let (command, left) = self.handle.admit(&self.command, self.rate, Cost::Command, self.timeout).await?;
+        let deadline = deadline_in(self.timeout);
+        let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
+        agents.admit(id, self.rate, Cost::Command, self.timeout).await?;
+        let left = deadline.saturating_duration_since(Instant::now());
         let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left)
             .sent_by(self.caller)
             .run()
@@ -164,28 +155,35 @@ awaited!(AgentCommandRequest<A: Agent> => Result<A::Reply, AgentError>);
 pub struct AgentQueryRequest<A: Agent> {
     handle: AgentHandle<A>,
     query: A::Query,
-    rate: Option<Rate>,
-    timeout: Duration,
+    options: QueryOptions,
 }
 
 impl<A: Agent> AgentQueryRequest<A> {
     /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.options.timeout = timeout;
         self
     }
 
     /// Applies this rate limit instead of the quota's rate limit. The limit covers the requests from this process to
     /// this agent; see [`Agents::check_rate`].
     pub fn rate_limit(mut self, rate: Rate) -> Self {
-        self.rate = Some(rate);
+        self.options.rate = Some(rate);
+        self
+    }
+
+    /// Allows an answer that is up to `max_age` old. The answer reflects every command that was acknowledged at least
+    /// `max_age` before the request. Any replica of the agent may answer, and this node's replica is asked first. So
+    /// the answer may be older than the answer to an earlier query. The default is zero, which means linearizable.
+    pub fn max_age(mut self, max_age: Duration) -> Self {
+        self.options.max_age = max_age;
         self
     }
 
     async fn run(self) -> Result<A::Answer, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
-        let (query, left) = self.handle.admit(&self.query, self.rate, Cost::Query, self.timeout).await?;
-        let answer = agents.query_of(id, module_of::<A>(), query, left).await?;
+        let query = encode_to_vec(&self.query).map_err(|error| malformed(id, error.to_string()))?;
+        let answer = agents.admit_and_query(id, module_of::<A>(), query, self.options).await?;
         decode(&answer).map_err(|error| AgentError::NotHappened { reason: error.to_string() })
     }
 }

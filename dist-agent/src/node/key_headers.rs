@@ -1,4 +1,12 @@
-//! The HTTP headers that carry the expiry and the version of a key.
+//! The HTTP headers that carry the expiry and the version of a key, and the maximum age of a read.
+
+use std::time::Duration;
+
+/// The HTTP header that allows a read to return an old value. Older nodes ignore it, and return the latest value.
+pub(crate) const MAX_AGE_HEADER: &str = "x-max-age-ms";
+
+/// The highest value of [`MAX_AGE_HEADER`]. A higher value is probably a mistake, such as a timestamp.
+pub(crate) const HIGHEST_MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The HTTP header that makes a key expire. Older nodes ignore it. Newer nodes repeat it in their answer, so that the
 /// client can see that the key will expire.

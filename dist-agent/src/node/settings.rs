@@ -34,7 +34,7 @@ pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
     AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MAX_BATCH_COMMANDS, MAX_BODY_BYTES,
-    OnceArgs, QueryAllArgs, Unsure, ValueArgs,
+    MaxAgeArgs, OnceArgs, QueryAllArgs, Unsure, ValueArgs,
 };
 pub(crate) use self::seeds::SeedArgs;
 pub(crate) use self::sink_url::SinkUrl;
@@ -250,7 +250,12 @@ pub(crate) enum CtlCommand {
     /// Sends the commands in a file of JSON lines. If the load is interrupted, run it again: each line runs once
     Load(LoadArgs),
     /// Sends a query to an agent, and prints the answer
-    Query(AgentArgs),
+    Query {
+        #[command(flatten)]
+        agent: AgentArgs,
+        #[command(flatten)]
+        age: MaxAgeArgs,
+    },
     /// Sends a query to all agents of one module in a quota, and prints one line for each agent. The agents are read in
     /// pages, each at a different moment
     QueryAll(QueryAllArgs),
@@ -277,6 +282,8 @@ pub(crate) enum CtlCommand {
         keyspace: String,
         /// The key to read
         key: String,
+        #[command(flatten)]
+        age: MaxAgeArgs,
     },
     /// Stores a value under a key
     Put {
@@ -617,7 +624,7 @@ mod tests {
             Command::Ctl(args) => (args.command, args.output),
             other => panic!("{other:?}"),
         };
-        let (CtlCommand::Query(agent), output) = command("query q m k -1 --output json") else { panic!() };
+        let (CtlCommand::Query { agent, .. }, output) = command("query q m k -1 --output json") else { panic!() };
         assert_eq!((agent.json.words, output), (vec!["-1".to_owned()], Output::Json));
         let (CtlCommand::Command { agent, once }, _) = command("command --idempotency-key a:1 q m k {add: 1}") else {
             panic!()

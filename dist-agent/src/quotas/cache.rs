@@ -53,6 +53,12 @@ impl QuotaCache {
         known.is_fresh(now).then_some(known.terms)
     }
 
+    /// Returns the cached terms of a quota and their age, even if they have expired.
+    pub(crate) fn get_with_age(&self, quota: &str, now: Instant) -> Option<(Terms, Duration)> {
+        let known = self.entries.lock().get(quota)?.known?;
+        Some((known.terms, now.saturating_duration_since(known.asked)))
+    }
+
     /// The lock to hold while fetching a quota from the quota group.
     pub(crate) fn request_lock(&self, quota: &str) -> Arc<tokio::sync::Mutex<()>> {
         Arc::clone(&self.entries.lock().entry(quota.to_owned()).or_default().request_lock)

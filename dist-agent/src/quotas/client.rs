@@ -31,6 +31,9 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a request that prefetches slots before any command needs them.
 const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a request that renews cached terms in the background. It is short, because other requests for the
+/// same terms wait for it.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If other processes have reserved all remaining slots, the caller is told to retry after this delay.
 const HELD_RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -171,13 +174,39 @@ impl Quotas {
         }
         let asked = Instant::now();
         let left = timeout.saturating_sub(asked.saturating_duration_since(began));
-        let Some(entry) = self.entry(quota, left).await? else {
-            cache.forget(quota);
-            return Err(AgentError::QuotaNotFound { quota: quota.to_owned() });
+        self.inner.cache_terms(quota, self.entry(quota, left).await?, asked)
+    }
+
+    /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. At half of that age, the
+    /// terms are fetched again in the background. So they outlast a failure of the quota group by `max_age / 2`.
+    pub(crate) async fn terms_within(
+        &self,
+        quota: &str,
+        max_age: Duration,
+        timeout: Duration,
+    ) -> Result<Terms, AgentError> {
+        let cached = if max_age.is_zero() { None } else { self.inner.cache.get_with_age(quota, Instant::now()) };
+        let allowed = max_age.max(CACHE_LEASE);
+        let Some((terms, age)) = cached.filter(|(_, age)| *age < allowed) else {
+            return self.terms(quota, timeout).await;
         };
-        let terms = Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate) };
-        cache.put(quota, terms, asked);
+        if age >= allowed / 2 {
+            self.renew_terms(quota);
+        }
         Ok(terms)
+    }
+
+    /// Fetches the terms of a quota in the background, unless another task is fetching them.
+    fn renew_terms(&self, quota: &str) {
+        let Ok(one_at_a_time) = self.inner.cache.request_lock(quota).try_lock_owned() else { return };
+        let (inner, quota, asked) = (Arc::downgrade(&self.inner), quota.to_owned(), Instant::now());
+        let query = self.inner.group.query(QuotaGroupQuery::Get { quota: quota.clone() }).timeout(RENEWAL_TIMEOUT);
+        drop(self.inner.spawn_with_result(async move {
+            let _one_at_a_time = one_at_a_time;
+            // After a failure, the next query tries again.
+            let Ok(QuotaGroupAnswer::Quota(entry)) = query.await else { return None };
+            inner.upgrade()?.cache_terms(&quota, entry, asked).ok()
+        }));
     }
 
     /// Evicts a quota whose cache entry is known to be stale.
@@ -344,6 +373,17 @@ impl Quotas {
 }
 
 impl QuotasInner {
+    /// Updates the cache with the quota group's answer to a request that was sent at the time `asked`.
+    fn cache_terms(&self, quota: &str, entry: Option<QuotaEntry>, asked: Instant) -> Result<Terms, AgentError> {
+        let Some(entry) = entry else {
+            self.cache.forget(quota);
+            return Err(AgentError::QuotaNotFound { quota: quota.to_owned() });
+        };
+        let terms = Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate) };
+        self.cache.put(quota, terms, asked);
+        Ok(terms)
+    }
+
     /// Spawns a task that runs to completion, even if the caller stops waiting for its result.
     fn spawn_with_result<T: Send + 'static>(
         &self,

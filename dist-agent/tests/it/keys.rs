@@ -37,6 +37,8 @@ async fn a_node_and_a_client_read_and_write_the_same_keys() {
     let found = here.get("a").await.unwrap().unwrap();
     assert_eq!((found.bytes, found.version), (b"two".to_vec(), second));
 
+    assert_eq!(there.clone().with_max_age(Duration::MAX).get("a").await, here.get("a").await);
+
     there.put("ab", []).expires_in(Duration::from_secs(2)).await.unwrap();
     there.put("b", []).await.unwrap();
     let page = there.list("a", None, 1).await.unwrap();

@@ -46,6 +46,7 @@ mod listening;
 mod loading;
 #[cfg(unix)]
 mod failing_disk;
+mod max_age;
 mod metrics_over_http;
 mod numbers_over_http;
 mod public_types;

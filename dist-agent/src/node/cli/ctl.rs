@@ -196,13 +196,15 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
             return agent_requests::command(client, agent, once, args.output).map(|()| None);
         }
         CtlCommand::Load(args) => load::run(client, args),
-        CtlCommand::Query(agent) => return agent_requests::query(client, agent, args.output).map(|()| None),
+        CtlCommand::Query { agent, age } => {
+            return agent_requests::query(client, agent, *age, args.output).map(|()| None);
+        }
         CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
         CtlCommand::DeadLetters(letters) => dead_letters::run(client, letters),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
-        CtlCommand::Get { keyspace, key } => return keys::print(client, keyspace, key).map(|()| None),
+        CtlCommand::Get { keyspace, key, age } => return keys::print(client, keyspace, key, *age).map(|()| None),
         CtlCommand::Put { keyspace, key, value, expires, once } => {
             keys::put(client, (keyspace, key), value, *expires, once)
         }

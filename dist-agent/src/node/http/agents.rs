@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 
 use super::Shared;
 use super::error::{ApiError, Code};
-use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Options, Page, cursor, paged};
-use crate::agents::{Cost, DeadLetterSummary};
+use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor, paged};
+use crate::agents::{Cost, DeadLetterSummary, QueryOptions};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::json::codec::Codec;
@@ -61,6 +61,7 @@ pub(super) async fn query(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     options: Options,
+    MaxAge(max_age): MaxAge,
     body: Body,
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
@@ -68,8 +69,8 @@ pub(super) async fn query(
     let codec = codec(&shared, id.module())?;
     let query = codec.query(&options.json(body).await?, options.integers);
     let query = query.map_err(|error| malformed("query", &id, &error))?;
-    serving.agents.admit(&id, options.rate_limit, Cost::Query, options.timeout()).await?;
-    let found = serving.agents.query_bytes(&id, query, options.timeout()).await?;
+    let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
+    let found = serving.agents.query_with(&id, query, options).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
     Ok(answer("answer", &found))
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::error::{ApiError, Code};
-use super::request::{ApiPath, ApiQuery, Options, Page, cursor, paged};
+use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor, paged};
 use super::{Shared, expiry};
 use crate::agent::message::AGENTS_KEYSPACE;
 use crate::agents::keys::{KeysError, check_key};
@@ -138,10 +138,11 @@ pub(super) async fn read(
     State(shared): State<Shared>,
     ApiPath((keyspace, key)): ApiPath<(String, String)>,
     options: Options,
+    MaxAge(max_age): MaxAge,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let keyspace = open_for(&shared, &keyspace, &key)?;
-    let (bytes, version) = keyspace.query(&key, ()).timeout(options.timeout()).versioned().await?;
+    let (bytes, version) = keyspace.query(&key, ()).max_age(max_age).timeout(options.timeout()).versioned().await?;
     let etag = etag(version)?;
     let listed = |name, weak| {
         let is_it = |tag: &str| tag == "*" || tag.strip_prefix(weak).unwrap_or(tag) == etag;

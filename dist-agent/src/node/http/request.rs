@@ -23,6 +23,7 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::IdempotencyKey;
 use crate::id::{AgentId, IdError};
 use crate::node::json::codec::Integers;
+use crate::node::key_headers::{HIGHEST_MAX_AGE, MAX_AGE_HEADER};
 use crate::node::settings::{MAX_BODY_BYTES, rate};
 
 /// The maximum number of bytes that are drained (read and discarded) from the body of a request. A body is drained if
@@ -87,6 +88,26 @@ impl<S: Send + Sync> FromRequestParts<S> for ApiCaller {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
         // An admitted request has no caller only if the node has no list of clients. Every client is then an admin.
         Ok(Self(parts.extensions.remove().unwrap_or(Caller::Client { name: None, role: Role::Admin })))
+    }
+}
+
+/// How old the answer to a read may be, from the header `X-Max-Age-Ms`. It is zero if the header is missing.
+pub(crate) struct MaxAge(pub(crate) Duration);
+
+impl<S: Send + Sync> FromRequestParts<S> for MaxAge {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        const NAME: HeaderName = HeaderName::from_static(MAX_AGE_HEADER);
+        let Some(given) = text(&parts.headers, &NAME)? else { return Ok(Self(Duration::ZERO)) };
+        let max_age = given.parse().ok().map(Duration::from_millis).filter(|max_age| *max_age <= HIGHEST_MAX_AGE);
+        max_age.map(Self).ok_or_else(|| {
+            let most = HIGHEST_MAX_AGE.as_millis();
+            ApiError::invalid(format!(
+                "X-Max-Age-Ms {given:?} is not a whole number of milliseconds from 0 to {most} (24 hours): to read the \
+                 latest value, omit the header"
+            ))
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use raft_kv::limits::REPLIES_KEPT_FOR;
 
 use super::ranking::Ranking;
-use super::times::duration;
+use super::times::{duration, max_age};
 use crate::blob::MAX_VALUE_BYTES;
 use crate::error::IdempotencyKey;
 
@@ -32,6 +32,14 @@ pub(crate) struct AgentArgs {
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) json: JsonArgs,
+}
+
+/// Allows a read to return an old answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub(crate) struct MaxAgeArgs {
+    /// Accept an answer that is up to this old, such as 5s, so that any replica can answer. At most 24h
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = max_age, allow_hyphen_values = true)]
+    pub(crate) max_age: Duration,
 }
 
 /// The arguments of `ctl listen`.

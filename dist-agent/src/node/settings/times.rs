@@ -6,6 +6,7 @@ use raft_fleet::FleetConfig;
 
 use crate::blob::LIFETIMES;
 use crate::config::AgentsConfig;
+use crate::node::key_headers::HIGHEST_MAX_AGE;
 
 /// How long a Raft group must be without commands before it hibernates (stops sending messages). `None` means never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +34,12 @@ pub(super) fn stop_delay(given: &str) -> Result<Duration, String> {
 pub(super) fn lifetime(given: &str) -> Result<Duration, String> {
     let lifetime = Some(duration(given)?).filter(|lifetime| LIFETIMES.contains(lifetime));
     lifetime.ok_or_else(|| format!("{given:?} is not allowed: give a time from 1s to 87600h (10 years)"))
+}
+
+/// Reads how old the answer to a read may be.
+pub(super) fn max_age(given: &str) -> Result<Duration, String> {
+    let max_age = if given == "0" { Duration::ZERO } else { duration(given)? };
+    if max_age > HIGHEST_MAX_AGE { Err(format!("{given:?} is too long: at most 24h is allowed")) } else { Ok(max_age) }
 }
 
 pub(super) fn duration(given: &str) -> Result<Duration, String> {

@@ -6,9 +6,9 @@ use dist_agent_dev::client::Request;
 use serde_json::value::RawValue;
 use ureq::http::Method;
 
-use super::requests::Answered;
+use super::requests::{Answered, with_max_age};
 use super::{Answer, Client, CtlError, encode, events, input, write_out};
-use crate::node::settings::{AgentArgs, ListenArgs, OnceArgs, Output};
+use crate::node::settings::{AgentArgs, ListenArgs, MaxAgeArgs, OnceArgs, Output};
 
 const JSON: &str = "application/json";
 
@@ -21,9 +21,10 @@ pub(super) fn command(client: &Client, agent: &AgentArgs, once: &OnceArgs, outpu
 }
 
 /// Sends a query, and prints the answer.
-pub(super) fn query(client: &Client, agent: &AgentArgs, output: Output) -> Result<(), CtlError> {
+pub(super) fn query(client: &Client, agent: &AgentArgs, age: MaxAgeArgs, output: Output) -> Result<(), CtlError> {
     let query = input::json(&agent.json)?;
-    let answered = client.read(Request::query(path(agent, "query"), &query).with("Content-Type", JSON))?;
+    let request = Request::query(path(agent, "query"), &query).with("Content-Type", JSON);
+    let answered = client.read(with_max_age(request, age))?;
     print(&answered, "answer", output)
 }
 

@@ -8,15 +8,15 @@ use dist_agent_dev::client::Request;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::requests::request;
+use super::requests::{request, with_max_age};
 use super::{Answer, Client, CtlError, encode, input, write_out};
 use crate::node::cli::table::Table;
 use crate::node::key_headers::EXPIRES_HEADER;
-use crate::node::settings::{JsonArgs, KeyspaceCommand, OnceArgs, ValueArgs};
+use crate::node::settings::{JsonArgs, KeyspaceCommand, MaxAgeArgs, OnceArgs, ValueArgs};
 
 /// Prints a value as raw bytes. This ignores `--output`, because a value need not be text.
-pub(super) fn print(client: &Client, keyspace: &str, key: &str) -> Result<(), CtlError> {
-    let mut value = client.read(Request::get(path(keyspace, key)))?.body;
+pub(super) fn print(client: &Client, keyspace: &str, key: &str, age: MaxAgeArgs) -> Result<(), CtlError> {
+    let mut value = client.read(with_max_age(Request::get(path(keyspace, key)), age))?.body;
     let output = std::io::stdout().lock();
     // Add a newline, so that the shell's prompt begins on its own line.
     if output.is_terminal() && !value.ends_with(b"\n") {

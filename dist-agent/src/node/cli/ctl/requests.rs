@@ -11,6 +11,8 @@ use ureq::http::Method;
 
 use super::{Client, CtlError};
 use crate::error::IdempotencyKey;
+use crate::node::key_headers::MAX_AGE_HEADER;
+use crate::node::settings::MaxAgeArgs;
 
 /// The answer of a node.
 pub(super) type Answered = client::Response;
@@ -107,6 +109,11 @@ pub(super) fn request<'a>(method: &Method, path: &str, sent: Sent<'a>) -> Reques
         Some((kind, _)) => request.with("Content-Type", kind),
         None => request,
     }
+}
+
+/// Adds the header that allows an old answer, unless the maximum age is zero.
+pub(super) fn with_max_age(request: Request<'_>, MaxAgeArgs { max_age }: MaxAgeArgs) -> Request<'_> {
+    if max_age.is_zero() { request } else { request.with(MAX_AGE_HEADER, max_age.as_millis().to_string()) }
 }
 
 /// Converts the client's `Problem` to a `CtlError`. `key` is the request's idempotency key. If the outcome is unknown,
