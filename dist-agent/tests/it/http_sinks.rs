@@ -287,7 +287,7 @@ fn wrong_flags_are_explained_without_secrets() {
         ("--sink-concurrency b=1", "this node has no sinks"),
         ("--sink-patience 1m --sink-patience 2m", "two values have no name"),
         ("--sink-patience 2h", "100 ms to 1 hour"),
-        ("--sink-patience 60", "ms, s, m or h"),
+        ("--sink-patience 60", "ms, s, m, h or d"),
         ("--sink-concurrency 0", "1 to 4096"),
         ("--sink-ca Cargo.toml", "has no certificate"),
     ];

@@ -33,7 +33,7 @@ pub(super) fn stop_delay(given: &str) -> Result<Duration, String> {
 /// Reads the time after which a key expires.
 pub(super) fn lifetime(given: &str) -> Result<Duration, String> {
     let lifetime = Some(duration(given)?).filter(|lifetime| LIFETIMES.contains(lifetime));
-    lifetime.ok_or_else(|| format!("{given:?} is not allowed: give a time from 1s to 87600h (10 years)"))
+    lifetime.ok_or_else(|| format!("{given:?} is not allowed: give a time from 1s to 3650d (10 years)"))
 }
 
 /// Reads how old the answer to a read may be.
@@ -45,13 +45,14 @@ pub(super) fn max_age(given: &str) -> Result<Duration, String> {
 pub(super) fn duration(given: &str) -> Result<Duration, String> {
     let digits = given.find(|character: char| !character.is_ascii_digit()).unwrap_or(given.len());
     let (number, unit) = given.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| format!("{given:?} is not a whole number with ms, s, m or h"))?;
+    let number: u64 = number.parse().map_err(|_| format!("{given:?} is not a whole number with ms, s, m, h or d"))?;
     let millis = match unit {
         "ms" => Some(number),
         "s" => number.checked_mul(1_000),
         "m" => number.checked_mul(60_000),
         "h" => number.checked_mul(3_600_000),
-        _ => return Err(format!("{given:?} is not a whole number with ms, s, m or h")),
+        "d" => number.checked_mul(86_400_000),
+        _ => return Err(format!("{given:?} is not a whole number with ms, s, m, h or d")),
     };
     millis.map(Duration::from_millis).ok_or_else(|| format!("{given:?} is too long"))
 }
@@ -62,10 +63,11 @@ mod tests {
 
     #[test]
     fn times_have_units_and_bounds() {
-        for (given, millis) in [("250ms", 250), ("5s", 5_000), ("2m", 120_000), ("1h", 3_600_000)] {
+        for (given, millis) in [("250ms", 250), ("5s", 5_000), ("2m", 120_000), ("1h", 3_600_000), ("2d", 172_800_000)]
+        {
             assert_eq!(duration(given), Ok(Duration::from_millis(millis)));
         }
-        for wrong in ["", "s", "5", "5 s", "-1s", "1.5s", "5d", "99999999999999999999s", "9999999999999999h"] {
+        for wrong in ["", "s", "5", "5 s", "-1s", "1.5s", "5w", "99999999999999999999s", "9999999999999999h"] {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
         assert_eq!(sleep_after("never"), Ok(SleepAfter(None)));
