@@ -338,17 +338,21 @@ fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
     let mut cluster = Cluster::start(3, true, &[]);
     cluster.client(2).put_quota("q", "null");
     let nodes: Vec<String> = (0..3).map(|node| cluster.client(node).address.to_string()).collect();
-    let listen = |flags: &[&str]| {
+    let listen = |count: usize, flags: &[&str]| {
         let mut command = program();
         command.args(["ctl", "--http", &nodes.join(","), "listen", "q", "topic", "l"]).args(flags);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        (BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap), Process::adopt(child))
+        // A thread reads the first `count` lines and then closes the pipe. The test waits for each line with a deadline.
+        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), std::sync::mpsc::channel());
+        thread::spawn(move || output.lines().map_while(Result::ok).take(count).try_for_each(|line| sender.send(line)));
+        let next = move || lines.recv_timeout(START).expect("a line from `ctl listen`");
+        (std::iter::repeat_with(next), Process::adopt(child))
     };
     for entry in ["1", "1"] {
         cluster.client(2).command("topic/l", &format!(r#"{{"publish": {entry}}}"#)).expect(200);
     }
     let entry = |index: u64, value: u64| json!({"index": index, "value": value}).to_string();
-    let (mut lines, mut process) = listen(&["--after", "0"]);
+    let (mut lines, mut process) = listen(3, &["--after", "0"]);
     assert_eq!([lines.next().unwrap(), lines.next().unwrap()], [entry(0, 1), entry(1, 1)]);
     cluster.nodes[0].kill();
     let publish = || {
@@ -361,11 +365,10 @@ fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
     };
     until(START, "the cluster has a leader", || (publish().status == 200).then_some(()));
     assert_eq!(lines.next().unwrap(), entry(2, 2));
-    drop(lines);
     assert!(process.wait(START).success());
 
-    let (mut lines, _process) = listen(&["--after", "0", "--output", "json"]);
+    let (mut lines, _process) = listen(2, &["--after", "0", "--output", "json"]);
     let second: Value = serde_json::from_str(&lines.nth(1).unwrap()).unwrap();
-    let (mut lines, _process) = listen(&["--after", second["id"].as_str().unwrap()]);
+    let (mut lines, _process) = listen(1, &["--after", second["id"].as_str().unwrap()]);
     assert_eq!([second["message"].to_string(), lines.next().unwrap()], [entry(1, 1), entry(2, 2)]);
 }
