@@ -206,7 +206,7 @@ pub(crate) struct CtlArgs {
     )]
     pub(crate) http: Vec<String>,
     /// How long to retry while the nodes cannot serve a request, such as 500ms, 30s or 2m. This applies to requests
-    /// that access an agent or a key
+    /// that access an agent or a key, and to each part of a restore
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration, global = true)]
     pub(crate) timeout: Duration,
     /// The output format

@@ -181,6 +181,9 @@ fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
     let block = client.get("/v1/backup").expect(200).body;
     client.post("/v1/restore", &block).expect_error(429, "overloaded");
     client.post("/v1/restore?check=true", &block).expect(200);
+    let file = cluster.directory().join("backup").display().to_string();
+    expect_ctl(&client, &format!("backup {file}"), 0, "");
+    expect_ctl(&client, &format!("restore {file} --timeout 500ms"), 1, &format!("{name} is full"));
     let health = client.get("/v1/health").json();
     let is_it = |problem: &Value| problem["code"] == "data_full" && problem["subject"] == *name;
     assert!(health["problems"].as_array().unwrap().iter().any(is_it), "{health}");

@@ -23,7 +23,7 @@ use crate::node::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES
 use crate::node::cli::table::strings;
 use crate::node::settings::toml_file::FileError;
 
-/// How long the transfer of one block is retried after errors, for instance while a node restarts.
+/// How long a backup retries one block after errors, for instance while a node restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before each retry.
@@ -147,7 +147,7 @@ fn write(client: &Client, path: &Path, out: File, without: &[String]) -> Result<
     };
     let (mut next_path, mut too_large) = (first_path.clone(), Vec::new());
     loop {
-        let Answered { headers, body, .. } = retry_for_a_while(|| client.send(&Method::GET, &next_path, None))?;
+        let Answered { headers, body, .. } = retry_for(RETRY_TIMEOUT, || client.send(&Method::GET, &next_path, None))?;
         let block = Block::from_bytes(&body).map_err(|error| file_error(Path::new("a node's answer"), &error))?;
         if let Block::Agents { agents, .. } = &block {
             let large = agents.iter().filter(|(_, cell)| cell.is_empty() || cell.len() > MAX_RESTORED_BYTES);
@@ -209,7 +209,7 @@ fn send_all(client: &Client, file: &Path, path: &str, done: &'static str) -> Res
     let (mut totals, mut progress) = (Totals::default(), Progress::new(done));
     for_each_block(file, |block, bytes| {
         let send = || client.send(&Method::POST, path, Some(("application/octet-stream", bytes)));
-        let answer = retry_for_a_while(send)?.json()?;
+        let answer = retry_for(client.timeout, send)?.json()?;
         totals.restored.add(block, answer["restored"].as_u64());
         totals.kept.add(block, answer["kept"].as_u64());
         totals.expired += answer["expired"].as_u64().unwrap_or(0);
@@ -249,9 +249,9 @@ fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(),
     }
 }
 
-/// Retries a request after temporary errors, for up to [`RETRY_TIMEOUT`]. It is safe to fetch or send a block again,
+/// Retries a request after temporary errors, for up to `timeout`. It is safe to fetch or send a block again,
 /// even if the outcome of the last attempt is unknown.
-fn retry_for_a_while(mut send: impl FnMut() -> Result<Answered, CtlError>) -> Result<Answered, CtlError> {
+fn retry_for(timeout: Duration, mut send: impl FnMut() -> Result<Answered, CtlError>) -> Result<Answered, CtlError> {
     let is_temporary = |error: &CtlError| match error {
         CtlError::NoNode { .. } => true,
         CtlError::Refused { code, .. } => matches!(code.as_str(), "overloaded" | "unknown_outcome"),
@@ -260,7 +260,7 @@ fn retry_for_a_while(mut send: impl FnMut() -> Result<Answered, CtlError>) -> Re
     let since = Instant::now();
     loop {
         match send() {
-            Err(error) if is_temporary(&error) && since.elapsed() < RETRY_TIMEOUT => thread::sleep(PAUSE),
+            Err(error) if is_temporary(&error) && since.elapsed() < timeout => thread::sleep(PAUSE),
             result => return result,
         }
     }
