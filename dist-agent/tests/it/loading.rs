@@ -1,8 +1,10 @@
 //! Tests requests with many commands, and `ctl load`, on real nodes.
 
-use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use serde_json::{Value, json};
 
@@ -224,4 +226,33 @@ fn a_load_names_failed_lines_and_refuses_to_continue_unsafely() {
     let file = write(&cluster, [add("c"), item("counter", "c", json!("sub")), add("c")]);
     let other = cluster.directory().join("other");
     expect(&file, &["--progress", other.to_str().unwrap()], 1, &["line 2: invalid_request", "2 lines have run"]);
+}
+
+/// Starts a proxy that delays the first answer on each connection. Its threads end with the test's process.
+fn slow_proxy(node: SocketAddr, delay: Duration) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let serve = move |mut client: TcpStream| {
+        let mut node = TcpStream::connect(node)?;
+        let (mut requests, mut to_node) = (client.try_clone()?, node.try_clone()?);
+        thread::spawn(move || io::copy(&mut requests, &mut to_node));
+        let mut first = [0];
+        node.read_exact(&mut first)?;
+        thread::sleep(delay);
+        client.write_all(&first)?;
+        io::copy(&mut node, &mut client)
+    };
+    thread::spawn(move || listener.incoming().flatten().for_each(|client| drop(thread::spawn(move || serve(client)))));
+    address
+}
+
+#[test]
+#[ignore = "long"]
+fn a_load_waits_longer_for_a_slow_cluster() {
+    let cluster = start(1);
+    let file = write(&cluster, [add("a"), add("a")]);
+    let proxy = slow_proxy(cluster.client(0).address, Duration::from_secs(5)).to_string();
+    let (code, text) = run(&["ctl", "--http", &proxy, "--timeout", "10s", "load", "q", file.to_str().unwrap()]);
+    assert!(code == 0 && text.starts_with("2 lines have run"), "{text}");
+    assert_eq!(cluster.client(0).query("counter/a", "\"get\"").json(), json!({"answer": 2}));
 }

@@ -39,6 +39,13 @@ use crate::node::settings::{LoadArgs, Unsure};
 /// The pause after a request in which no line got an outcome.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The timeout of the first request. It is short, so that the load soon leaves a node that hangs.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The longest timeout of a request. It must be shorter than [`KEEP_MARGIN`], so that the idempotency keys outlast the
+/// request.
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A safety margin, because idempotency keys may expire early. If the key of an unsure line has less than this time
 /// left, the line is no longer repeated.
 const KEEP_MARGIN: Duration = Duration::from_secs(90);
@@ -66,6 +73,8 @@ struct Load<'a> {
     progress_file: PathBuf,
     progress: Progress,
     bar: Bar,
+    /// The timeout of the next request; see [`Load::adapt_timeout`].
+    request_timeout: Duration,
 }
 
 pub(super) fn run(client: &Client, args: &LoadArgs) -> Result<Answer, CtlError> {
@@ -77,7 +86,8 @@ pub(super) fn run(client: &Client, args: &LoadArgs) -> Result<Answer, CtlError> 
     let progress = Progress::read_or_begin(&progress_file, args, &contents)?;
     let earlier = progress.ran + progress.failed;
     signals::install().map_err(|error| CtlError::Load(format!("signals cannot be handled: {error}")))?;
-    let mut load = Load { client, args, progress_file, progress, bar: Bar::new(earlier, contents.commands) };
+    let bar = Bar::new(earlier, contents.commands);
+    let mut load = Load { client, args, progress_file, progress, bar, request_timeout: FIRST_REQUEST_TIMEOUT };
     let mut lines = Lines::new(path, &file)?;
     lines.skip_through(load.progress.finished_through)?;
     loop {
@@ -142,8 +152,9 @@ impl Load<'_> {
                 return Err(self.stopped("it was interrupted"));
             }
             self.settle_forgotten(chunk, None)?;
-            let before = self.finished();
+            let (before, began) = (self.finished(), Instant::now());
             let obstacle = self.send_request(chunk)?;
+            self.adapt_timeout(began.elapsed(), self.finished() > before);
             self.bar.draw(self.finished());
             if self.finished() > before {
                 advanced_at = Instant::now();
@@ -155,6 +166,17 @@ impl Load<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Doubles the timeout of requests if a request was slow and finished no line. Otherwise, a cluster that needs
+    /// longer for each answer could never finish a line. Halves the timeout again if a request needed under 25 % of it.
+    fn adapt_timeout(&mut self, took: Duration, has_advanced: bool) {
+        let timeout = match self.request_timeout {
+            timeout if !has_advanced && took > timeout / 2 => timeout * 2,
+            timeout if has_advanced && took < timeout / 4 => timeout / 2,
+            timeout => timeout,
+        };
+        self.request_timeout = timeout.min(self.client.timeout).clamp(FIRST_REQUEST_TIMEOUT, MAX_REQUEST_TIMEOUT);
     }
 
     /// Handles the unsure lines whose idempotency keys may have expired. If there are such lines, fails unless the user
@@ -191,6 +213,7 @@ impl Load<'_> {
         // Do not mark the request as safe to repeat: a retry inside the HTTP client would hide an unknown outcome.
         let request = Request::post(format!("/v1/agents/{}", encode(&self.args.quota)), body.as_bytes());
         let request = request.with("Content-Type", "application/json").waits(Waits::Never);
+        let request = request.patience(self.request_timeout).within(MAX_REQUEST_TIMEOUT);
         let results = match self.client.http.send(&request, || false) {
             Ok(answer) => serde_json::from_slice::<Results>(&answer.body)?.results,
             Err(problem) => {
