@@ -256,3 +256,29 @@ fn a_load_waits_longer_for_a_slow_cluster() {
     assert!(code == 0 && text.starts_with("2 lines have run"), "{text}");
     assert_eq!(cluster.client(0).query("counter/a", "\"get\"").json(), json!({"answer": 2}));
 }
+
+#[test]
+fn a_load_keeps_its_order_after_a_missing_quota_and_says_which_lines_may_have_run() {
+    let cluster = Cluster::start(1, true, &[]);
+    let client = cluster.client(0);
+    let (append, wrong) = (|entry: u64| item("log", "a", json!({"append": entry})), item("log", "a", json!("sub")));
+    let lines = [append(1), wrong.clone(), append(3), wrong, append(5)];
+    // A node would reject the wrong commands if it looked at them. It must not look at any command after the first
+    // one: if the quota were created meanwhile, that command would overtake the first one.
+    assert_eq!(outcomes(&send(client, &[], &lines)), json!(vec!["quota_not_found"; 5]));
+    let file = write(&cluster, lines);
+    let (code, text) = load(&cluster, &file, &[]);
+    assert!(code == 1 && text.contains("after 0 lines: line 1: quota_not_found"), "{text}");
+
+    // Pretend that the load was killed a moment ago, while line 2 was under way.
+    let mut saved = progress(&file);
+    assert_eq!(saved["unsure"], json!([]));
+    (saved["unsure"], saved["safe_until"]) = (json!([2]), json!(u64::MAX));
+    fs::write(file.with_extension("jsonl.progress"), saved.to_string()).unwrap();
+    client.put_quota("q", "null");
+    let (code, text) = load(&cluster, &file, &[]);
+    let has_advice =
+        |line: &str| text.lines().find(|told| told.contains(line)).map(|told| told.contains("may have run"));
+    assert_eq!((code, has_advice("line 2: "), has_advice("line 4: ")), (1, Some(true), Some(false)), "{text}");
+    assert_eq!(client.query("log/a", r#"{"from": 0}"#).json(), json!({"answer": [1, 3, 5]}));
+}
