@@ -8,7 +8,7 @@ import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.j
 import { lost, trackSending } from "./failures.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
-import type { AgentAnswer, Received, Request, Seen, SentLetters, Value } from "./requests.js";
+import type { AgentAnswer, MaxAge, Received, Request, Seen, SentLetters, Value } from "./requests.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -100,6 +100,8 @@ export class Client {
   readonly #timeout: number;
   readonly #names = new Names(() => requests.randomName(8));
   #preferredNode = 0;
+  /** The node that answered the latest read that may be old. Another node could answer with an older value. */
+  #nodeForOldReads: number | undefined;
 
   /**
    * Creates a client. `nodes` is one or more node addresses, such as `https://n1:8101`. In a browser, pass `""` to use
@@ -293,8 +295,10 @@ export class Client {
     let end: "close" | "abandon" = "close";
     try {
       let problem: Problem;
+      const { mayBeOld } = sending.request;
+      if (mayBeOld && ("answer" in step || step.problem.status === 404)) this.#nodeForOldReads = call.node;
       if ("answer" in step) {
-        this.#preferredNode = call.node;
+        if (!mayBeOld) this.#preferredNode = call.node;
         try {
           const found = resultOf(sending, step.answer);
           sending.answer = step.answer;
@@ -343,8 +347,8 @@ export class Client {
     const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - ageOf(sending) : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.timeoutOf(options), left);
-    const [nodes, first] = [this.#nodes.length, this.#preferredNode];
-    return new Call({ nodes, first, deadline, changes, mayHaveHappened, endsAgent });
+    const first = (request.mayBeOld ? this.#nodeForOldReads : undefined) ?? this.#preferredNode;
+    return new Call({ nodes: this.#nodes.length, first, deadline, changes, mayHaveHappened, endsAgent });
   }
 
   #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
@@ -390,8 +394,8 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
   }
 
   /** Returns the agent's current answer to a query. Rejects with `NotFound` if the agent does not exist. */
-  query(query: Query, options: CallOptions = {}): Promise<Answer> {
-    return this.#client.run(requests.query<Answer>(this.#path, query), options);
+  query(query: Query, options: CallOptions & MaxAge = {}): Promise<Answer> {
+    return this.#client.run(requests.withMaxAge(requests.query<Answer>(this.#path, query), options), options);
   }
 
   /**
@@ -542,8 +546,8 @@ export class Keyspace {
   }
 
   /** Returns the key's value and its ETag. Rejects with `NotFound` if the key does not exist. */
-  get(key: string, options: CallOptions = {}): Promise<Value> {
-    return this.#client.run(requests.get(this.#path, key), options);
+  get(key: string, options: CallOptions & MaxAge = {}): Promise<Value> {
+    return this.#client.run(requests.withMaxAge(requests.get(this.#path, key), options), options);
   }
 
   /**

@@ -26,6 +26,7 @@ export type {
   Conditions,
   DeadLetter,
   Expiry,
+  MaxAge,
   OwnKey,
   Received,
   Seen,

@@ -25,6 +25,14 @@ export interface Request<T> {
   readonly endsAgent?: boolean;
   /** The hold that the request reserves or extends, if any, and how long it lasts after the command has run. */
   readonly hold?: { readonly name: string; readonly duration: number };
+  /** Whether the request is a read that allows an old answer. */
+  readonly mayBeOld?: boolean;
+}
+
+/** Allows a read to return an old answer. */
+export interface MaxAge {
+  /** How old the answer may be, in milliseconds: at most 24 hours. Any replica can then answer. Defaults to 0. */
+  readonly maxAge?: number | undefined;
 }
 
 /** The caller's own idempotency key for a write. Without a key, the client generates one. */
@@ -429,6 +437,13 @@ export function randomName(length: number): string {
 export function milliseconds(name: string, time: number, least: number, most: number, allowed: string): number {
   if (time >= least && time <= most) return Math.round(time);
   throw new TypeError(`\`${name}\` is ${time} milliseconds, but must be ${allowed}`);
+}
+
+/** Allows the answer to a read to be up to `maxAge` milliseconds old. */
+export function withMaxAge<T>(request: Request<T>, { maxAge }: MaxAge): Request<T> {
+  const age = milliseconds("maxAge", maxAge ?? 0, 0, DAY, "0 to 24 hours");
+  if (age === 0) return request;
+  return { ...request, headers: { ...request.headers, "X-Max-Age-Ms": String(age) }, mayBeOld: true };
 }
 
 function checkedKey({ key, keep }: OwnKey): OwnKey {

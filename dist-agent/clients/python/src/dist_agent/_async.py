@@ -259,9 +259,12 @@ class AsyncAgent:
         """
         return await self._client._run(requests.command(self._path, command, key, keep), timeout)
 
-    async def query(self, query: Any = None, *, timeout: float | None = None) -> Any:
-        """Returns the agent's current answer to a query. Raises `NotFound` if the agent does not exist."""
-        return await self._client._run(requests.query(self._path, query), timeout)
+    async def query(self, query: Any = None, *, max_age: float | None = None, timeout: float | None = None) -> Any:
+        """Returns the agent's current answer to a query. Raises `NotFound` if the agent does not exist.
+
+        With `max_age`, the answer may be up to this many seconds old (at most 24 hours). Any replica can then answer.
+        """
+        return await self._client._run(requests.query(self._path, query, max_age), timeout)
 
     def watch(self, query: Any = None, *, timeout: float | None = None) -> AsyncIterator[Seen]:
         """Yields the agent's current answer to the query, and then the new answer after each change.
@@ -325,9 +328,12 @@ class AsyncKeyspace:
     def __init__(self, client: AsyncClient, path: str) -> None:
         self._client, self._path = client, path
 
-    async def get(self, key: str, *, timeout: float | None = None) -> Value:
-        """Returns the key's value and its ETag. Raises `NotFound` if the key does not exist."""
-        return await self._client._run(requests.get(self._path, key), timeout)
+    async def get(self, key: str, *, max_age: float | None = None, timeout: float | None = None) -> Value:
+        """Returns the key's value and its ETag. Raises `NotFound` if the key does not exist.
+
+        With `max_age`, the value may be up to this many seconds old (at most 24 hours). Any replica can then answer.
+        """
+        return await self._client._run(requests.get(self._path, key, max_age), timeout)
 
     async def put(
         self,

@@ -177,6 +177,8 @@ class Cluster(Generic[H]):
             self._tls.load_cert_chain(*certificate)
         self._timeout = _checked(timeout)
         self._preferred_node = 0
+        # The node that answered the latest read that may be old. Another node could answer with an older value.
+        self._node_for_old_reads: int | None = None
         self._latest = ProcessState(self._connect())
 
     def _connect(self) -> H:
@@ -212,9 +214,10 @@ class Cluster(Generic[H]):
             seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - sending.age())
             if seconds <= 0:
                 raise ValueError("too late to retry: the request could run twice; check whether it took effect")
+        first = self._node_for_old_reads if sending.request.may_be_old else None
         return Call(
             nodes=len(self._nodes),
-            first=self._preferred_node,
+            first=self._preferred_node if first is None else first,
             deadline=time.monotonic() + seconds,
             changes=sending.request.changes,
             may_have_happened=sending.may_have_happened,
@@ -250,8 +253,11 @@ class Cluster(Generic[H]):
         self, sending: Sending[T], call: Call, end: Answer | Problem, retry: Callable[[float | None], Any]
     ) -> T:
         """Finishes a call: closes or abandons its serial, and then returns the result or raises the error."""
-        if isinstance(end, Answer):
+        if sending.request.may_be_old and (isinstance(end, Answer) or end.status == 404):
+            self._node_for_old_reads = call.node
+        elif isinstance(end, Answer):
             self._preferred_node = call.node
+        if isinstance(end, Answer):
             try:
                 found = sending.read(end)
             except DistAgentError:

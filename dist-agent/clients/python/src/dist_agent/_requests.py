@@ -63,6 +63,8 @@ class Request(Generic[T]):
     """Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`."""
     hold: HoldTime | None = None
     """The hold that the request reserves or extends, if any."""
+    may_be_old: bool = False
+    """Whether the request is a read that allows an old answer."""
 
 
 class Value(NamedTuple):
@@ -193,9 +195,9 @@ def end(path: str, key: str | None, keep: float | None) -> Request[bool]:
     return _with_key(Request("DELETE", path, _existed, changes=True, ends_agent=True), key, keep)
 
 
-def query(path: str, query: Any) -> Request[Any]:
+def query(path: str, query: Any, max_age: float | None = None) -> Request[Any]:
     """Builds the request that sends a query to an agent."""
-    return Request("POST", f"{path}/query", _member("answer"), _json(query), _JSON)
+    return _with_max_age(Request("POST", f"{path}/query", _member("answer"), _json(query), _JSON), max_age)
 
 
 def answer_page(
@@ -270,9 +272,9 @@ def dead_letter_page(
     return Request("GET", f"/v1/agents/{_quoted(quota)}?{asked}", read)
 
 
-def get(path: str, key: str) -> Request[Value]:
+def get(path: str, key: str, max_age: float | None = None) -> Request[Value]:
     """Builds the request that reads a key."""
-    return Request("GET", f"{path}/{_quoted(key)}", _value)
+    return _with_max_age(Request("GET", f"{path}/{_quoted(key)}", _value), max_age)
 
 
 def put(
@@ -406,6 +408,14 @@ def milliseconds(name: str, seconds: float, least: float, most: float, allowed: 
     if not least <= seconds <= most:
         raise ValueError(f"`{name}` is {seconds!r} seconds, but must be {allowed}")
     return round(seconds * 1000)
+
+
+def _with_max_age(request: Request[T], max_age: float | None) -> Request[T]:
+    """Allows the answer to a read to be up to `max_age` seconds old."""
+    max_age_ms = 0 if max_age is None else milliseconds("max_age", max_age, 0, DAY, "0 to 24 hours")
+    if max_age_ms == 0:
+        return request
+    return replace(request, headers={**request.headers, "X-Max-Age-Ms": str(max_age_ms)}, may_be_old=True)
 
 
 def _with_key(request: Request[T], key: str | None, keep: float | None) -> Request[T]:

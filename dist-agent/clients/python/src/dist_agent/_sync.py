@@ -212,9 +212,12 @@ class Agent:
         """
         return self._client._run(requests.command(self._path, command, key, keep), timeout)
 
-    def query(self, query: Any = None, *, timeout: float | None = None) -> Any:
-        """Returns the agent's current answer to a query. Raises `NotFound` if the agent does not exist."""
-        return self._client._run(requests.query(self._path, query), timeout)
+    def query(self, query: Any = None, *, max_age: float | None = None, timeout: float | None = None) -> Any:
+        """Returns the agent's current answer to a query. Raises `NotFound` if the agent does not exist.
+
+        With `max_age`, the answer may be up to this many seconds old (at most 24 hours). Any replica can then answer.
+        """
+        return self._client._run(requests.query(self._path, query, max_age), timeout)
 
     def watch(self, query: Any = None, *, timeout: float | None = None) -> Iterator[Seen]:
         """Yields the agent's current answer to the query, and then the new answer after each change.
@@ -277,9 +280,12 @@ class Keyspace:
     def __init__(self, client: Client, path: str) -> None:
         self._client, self._path = client, path
 
-    def get(self, key: str, *, timeout: float | None = None) -> Value:
-        """Returns the key's value and its ETag. Raises `NotFound` if the key does not exist."""
-        return self._client._run(requests.get(self._path, key), timeout)
+    def get(self, key: str, *, max_age: float | None = None, timeout: float | None = None) -> Value:
+        """Returns the key's value and its ETag. Raises `NotFound` if the key does not exist.
+
+        With `max_age`, the value may be up to this many seconds old (at most 24 hours). Any replica can then answer.
+        """
+        return self._client._run(requests.get(self._path, key, max_age), timeout)
 
     def put(
         self,
