@@ -108,7 +108,7 @@ async fn a_failed_agent_is_a_row_and_an_ended_agent_is_not() {
     assert!(matches!(&found["huge"], Err(AgentError::TooLarge { reason }) if reason.contains("alone")), "{found:?}");
     assert!(matches!(&found["panics"], Err(AgentError::AgentFailed { reason }) if reason.contains("on purpose")));
 
-    // The client has the old quota in its cache, and the old agents are still stored.
+    // The old agents are still stored after their quota was deleted.
     let quotas = nodes[0].agents.quotas();
     quotas.delete("q", TIMEOUT).await.unwrap();
     assert_eq!(items(&client, "q").next_page().await, Err(AgentError::QuotaNotFound { quota: "q".into() }));
@@ -117,6 +117,30 @@ async fn a_failed_agent_is_a_row_and_an_ended_agent_is_not() {
     assert_eq!(read_all(items(&client, "q")).await.0, Found::from([("new".into(), Ok(2))]));
     assert!(client.list("q", None, None, 9, TIMEOUT).await.unwrap().agents.len() > 1, "leftovers must still be stored");
     client.shutdown().await;
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_notices_a_deleted_or_replaced_quota_that_is_still_cached() {
+    let site = Site::new(1, 1);
+    let nodes = site.start_all(|_| registry::<Item>()).await;
+    let (node, first, second) = (&nodes[0].agents, site.client("app").await, site.client("app").await);
+    fill(node, 3, Item::Bytes(1)).await;
+    // Both clients cache the quota.
+    let (mut begun, mut found) = (items(&first, "default").limit(1), Found::new());
+    assert_eq!(read_page(&mut begun, &mut found).await, Some(1));
+    assert_eq!(read_all(items(&second, "default")).await.0.len(), 3);
+    // `delete` returns only after the caches have expired. So read while it waits.
+    let meanwhile = async {
+        eventually("the quota is deleted", true, async || first.quotas().get("default", TIMEOUT).await.is_err()).await;
+        let missing = AgentError::QuotaNotFound { quota: "default".into() };
+        assert_eq!(items(&second, "default").next_page().await, Err(missing));
+        node.quotas().put("default", None, TIMEOUT).await.unwrap();
+        fill(node, 3, Item::Bytes(2)).await;
+        assert_eq!(read_all(begun).await.0.into_values().collect::<Vec<_>>(), [Ok(2), Ok(2)]);
+    };
+    tokio::join!(node.quotas().delete("default", TIMEOUT), meanwhile).0.unwrap();
+    join_all([first.shutdown(), second.shutdown()]).await;
     stop(nodes).await;
 }
 

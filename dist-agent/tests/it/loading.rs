@@ -161,7 +161,7 @@ fn a_load_that_is_killed_and_continued_runs_each_line_once_and_in_order() {
     let cluster = start(1);
     let file = write(&cluster, (0..LINES).map(|line| item("log", line % AGENTS, json!({"append": line}))));
     let entries = |key| cluster.client(0).query(&format!("log/{key}"), r#"{"from": 0}"#).json()["answer"].take();
-    for (signal, after) in [("KILL", 5), ("INT", 70), ("KILL", 135)] {
+    for (signal, after) in [("KILL", 5), ("KILL", 80), ("INT", 135)] {
         let mut loading = Process::spawn(program().args(load_arguments(&cluster, &file)));
         until(START, "some lines have run", || entries(0).as_array().filter(|all| all.len() >= after).map(drop));
         loading.signal(signal);

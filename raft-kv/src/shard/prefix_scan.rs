@@ -169,6 +169,11 @@ mod tests {
             assert_eq!(failed, [&("b/100".to_owned(), KeyAnswer::Failed("the query panicked: planned".to_owned()))]);
             assert_eq!(found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), wanted);
         }
+        // After a merge, a pass may continue at a hash in the middle of a cell.
+        let (lower, query) = (KeyHash::of(&wanted[70]), encode_to_vec(&()).unwrap());
+        let scan = PrefixScan { prefix: "b/".to_owned(), lower, after: None, limit: 2, query };
+        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&early, &scan) else { panic!("no page") };
+        assert_eq!(page.keys.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), wanted[70..72]);
         assert!(shard.cells.count() > 2);
         assert_eq!((pass(&shard, &early, "x/").0, pass(&shard, &late, "x/").0), (1, shard.cells.count()));
     }
