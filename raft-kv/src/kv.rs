@@ -2,6 +2,7 @@
 //! of one type. It is divided into shards, each of which is a Raft group. Another Raft group, called `keyspaces`,
 //! stores the list of keyspaces and the *table of shards*. Each node keeps a copy of this table, its *routing table*.
 
+pub(crate) mod checkpoint;
 pub(crate) mod client;
 pub(crate) mod data_meter;
 pub(crate) mod keyspace;

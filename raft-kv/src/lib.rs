@@ -62,11 +62,12 @@ pub use crate::{
     error::is_request_name,
     hash::HashRange,
     kv::KnownShards,
+    kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,
     kv::keyspace::PrefixCursor,
     shard::{
-        Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, ShardActivity,
-        TEXT, Tenure, Ticked, time_of_version, written_version,
+        Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Remembered,
+        ShardActivity, TEXT, Tenure, Ticked, time_of_version, written_version,
     },
     types::led_shard::LedShard,
 };

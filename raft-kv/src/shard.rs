@@ -21,8 +21,9 @@
 
 mod activity;
 mod queries;
-mod prefix_scan;
 mod pieces;
+mod checkpoints;
+mod prefix_scan;
 mod splitting;
 mod copying;
 mod decisions;
@@ -51,6 +52,7 @@ use rafted_value::{
 use self::archive::Key;
 use self::cells::{Cells, Measure};
 use self::changes::Changes;
+use self::checkpoints::Checkpoints;
 use self::copying::Partial;
 use self::decisions::ShardDecider;
 use self::forwarding::Redirects;
@@ -66,14 +68,16 @@ use crate::keyed_value::{KeyedValue, Next};
 
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
+pub(crate) use self::checkpoints::MAX_PAUSE;
 pub use self::forwarding::Destination;
 pub use self::idempotency::{
     KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY, MIN_KEPT_FOR,
     PROGRAM, TEXT, WINDOW,
 };
 pub use self::message::{
-    Accounts, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition, PrefixScan, Refused, Removed, Run,
-    Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, StepTaken, Ticked, VersionedReply,
+    Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition,
+    PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
+    ShardStats, StepTaken, Ticked, VersionedReply,
 };
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
@@ -104,6 +108,7 @@ pub struct Shard<K: KeyedValue> {
     unswept: u64,
     /// The load of queries, which only this replica knows.
     queries: QueryLoads,
+    checkpoints: Checkpoints<K>,
 }
 
 /// The event that the user's hook (`KeyedHook`) gets after a command or timeout has run on a key. It has the key's old
@@ -129,6 +134,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             garbage: Vec::new(),
             unswept: 0,
             queries: QueryLoads::default(),
+            checkpoints: Checkpoints::default(),
         }
     }
 }
@@ -161,7 +167,20 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn command_in(&mut self, context: &Context<'_>, command: Self::Command) -> Self::Reply {
+        let is_tick = matches!(command, ShardCommand::Tick { .. } | ShardCommand::Timeouts { .. });
+        if self.checkpoints.needs_cleaning(context.log_time()) {
+            self.checkpoints.clean(context.log_time(), is_tick);
+        }
+        let is_paused = self.checkpoints.is_paused();
         match command {
+            _ if is_paused && is_tick => ShardReply::Ticked(Ticked { more: true, ..Ticked::default() }),
+            ShardCommand::Run(_) | ShardCommand::RemovePrefix { .. } | ShardCommand::ForgetClient { .. }
+                if is_paused =>
+            {
+                ShardReply::Moved { wait: true, to: None }
+            }
+            ShardCommand::Pause { id } => self.pause(context, id),
+            ShardCommand::Resume { id, keep_ms } => self.resume(context, id, keep_ms),
             ShardCommand::Run(mut run) => {
                 let retention = run.once.as_mut().map_or(Retention::FirstRelease, Once::take_retention);
                 self.run(context, run, Rules::new(retention, has_receipts(context)))
@@ -200,6 +219,10 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn downgrade_command(version: u32, command: &Self::Command) -> Option<Vec<u8>> {
         let schema = Self::schema_of(version)?;
+        let is_for_checkpoint = matches!(command, ShardCommand::Pause { .. } | ShardCommand::Resume { .. });
+        if is_for_checkpoint && version >> SCHEMA_BITS < CHECKPOINTS_SINCE {
+            return None;
+        }
         let has_retention = matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.has_retention());
         let in_first_format =
             (version >> SCHEMA_BITS == FIRST_FORMAT && has_retention).then(|| in_first_format(command));
@@ -353,10 +376,10 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.next_deadline(self.ownership.served()?)
     }
 
-    /// Whether the shard needs a `Tick` command to remove expired records of named requests.
+    /// Whether the shard needs a `Tick` command to remove expired checkpoints or records of named requests.
     pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
         let earlier = LogTime::from_millis(now.as_millis().saturating_sub(CLEANED_AFTER.as_millis() as u64));
-        has_receipts(context) && self.cells.has_expired_requests(earlier)
+        self.checkpoints.needs_cleaning(now) || (has_receipts(context) && self.cells.has_expired_requests(earlier))
     }
 
     fn run(&mut self, context: &Context<'_>, run: Run<K::Command>, rules: Rules) -> ShardReply<K::Reply> {
@@ -482,6 +505,12 @@ impl<K: KeyedValue> Shard<K> {
             let (log_time, source_time) = (context.log_time().as_millis(), frozen.log_time);
             return Err(StepRefused::TooFarAhead { log_time, source_time });
         }
+        if matches!(step, Step::Freeze { .. })
+            && self.ownership.tracked_range().is_some()
+            && !self.checkpoints.is_empty()
+        {
+            return Err(StepRefused::HasCheckpoint);
+        }
         let taken = self.ownership.take(step)?;
         if let (Step::Drop { target: Some(shard), .. }, Some(range)) = (step, frozen)
             && taken != KeyAction::Already
@@ -571,11 +600,14 @@ impl<K: KeyedValue> Shard<K> {
 /// The version of the shard's own format, as opposed to that of the user's values. Raise it when the stored format or
 /// the behaviour of the shard's commands changes. Version 5 lets a client set how long a key remembers its named
 /// requests. Version 6 adds *receipts*, which are compact records of requests without a serial number. It also lets
-/// `Tick` commands remove expired records of named requests.
+/// `Tick` commands remove expired records of named requests, and adds checkpoints.
 const FORMAT: u32 = 6;
 
 /// The first `FORMAT` with receipts (`receipts.rs`).
 const RECEIPTS_SINCE: u32 = 6;
+
+/// The first `FORMAT` with checkpoints (`checkpoints.rs`).
+const CHECKPOINTS_SINCE: u32 = 6;
 
 /// The `FORMAT` of the first published version of this crate.
 const FIRST_FORMAT: u32 = 4;

@@ -33,7 +33,7 @@ use crate::keyspaces::workflow::Effect;
 use crate::keyspaces::{Keyspaces, KeyspacesCommand};
 use crate::rebalancing::group_ops::{EffectError, GroupOps, add_group, remove_group};
 use crate::rebalancing::move_executor::Mover;
-use crate::shard::{ShardId, Step};
+use crate::shard::{ShardId, Step, StepRefused};
 use crate::types::shard_groups::ShardGroups;
 
 /// Carries out workflows while this node leads the `keyspaces` group.
@@ -149,6 +149,8 @@ impl Driver<'_> {
         tracing::debug!(keyspace = name, ?effect, "workflow step started");
         let (command, mut is_done) = match self.effect(&task).await {
             Ok(ended) => (Some(KeyspacesCommand::Done { keyspace, effect, ended }), true),
+            // This is no failure: the move waits for the end of a backup.
+            Err(EffectError::Refused(StepRefused::HasCheckpoint)) => (None, false),
             Err(error) => {
                 tracing::warn!(keyspace = name, ?effect, %error, "workflow step failed, will retry");
                 (task.abort(&error), false)

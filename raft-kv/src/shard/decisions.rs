@@ -162,8 +162,10 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             let decision = match command {
                 ShardCommand::Run(run) => self.decide_command(round, (place, id), run, applied),
                 ShardCommand::Tick { limit } => self.decide_timeouts(round, place, limit),
-                // This command changes no value.
-                ShardCommand::ForgetClient { .. } => Ok(Decision::Unchanged),
+                // These commands change no value.
+                ShardCommand::ForgetClient { .. } | ShardCommand::Pause { .. } | ShardCommand::Resume { .. } => {
+                    Ok(Decision::Unchanged)
+                }
                 _ => {
                     self.plan.lock().last_for_all = round.number();
                     Ok(Decision::Unchanged)

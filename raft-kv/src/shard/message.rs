@@ -54,6 +54,18 @@ rafted_value::messages! {
             /// Whether more keys are due.
             more: bool,
         },
+        /// Copies the keys for a checkpoint, and makes commands wait (`checkpoints.rs`).
+        Pause {
+            /// The id of the checkpoint.
+            id: u64,
+        },
+        /// Ends the pause of a checkpoint, and sets how long the checkpoint is kept.
+        Resume {
+            /// The id of the checkpoint.
+            id: u64,
+            /// The time in milliseconds, counted from now. The value 0 deletes the checkpoint.
+            keep_ms: u64,
+        },
     }
 
     /// A key whose timeout is due.
@@ -172,6 +184,10 @@ rafted_value::messages! {
         Taken(Result<StepTaken, StepRefused>),
         /// The result of `ForgetClient`: whether the client was known and is now forgotten.
         Forgot(bool),
+        /// The result of `Pause`: the hash range that the shard serves, if any.
+        Paused(Option<HashRange>),
+        /// The result of `Resume`: whether the shard still had the checkpoint.
+        Resumed(bool),
     }
 
     /// The reply to a command, and the version of the value after the command.
@@ -294,6 +310,8 @@ rafted_value::messages! {
         /// Queries one page of the keys that begin with a given prefix. Only programs that can read version 3 of the
         /// data formats support this query.
         ScanPrefix(Box<PrefixScan>),
+        /// Reads a checkpoint. The answer is [`ShardAnswer::NotFound`] if the replica does not have the checkpoint.
+        AtCheckpoint(Box<CheckpointQuery>),
     }
 
     /// The answer of a shard to a query.
@@ -347,6 +365,34 @@ rafted_value::messages! {
         },
         /// The answer to [`ShardQuery::ScanPrefix`].
         PrefixPage(Box<PrefixPage>),
+        /// For each named request, whether it had run at a checkpoint.
+        Remembered(Vec<Remembered>),
+    }
+
+    /// The arguments of [`ShardQuery::AtCheckpoint`].
+    pub struct CheckpointQuery {
+        pub(crate) id: u64,
+        /// The first hash that is read.
+        pub(crate) from: KeyHash,
+        pub(crate) read: CheckpointRead,
+    }
+
+    /// The part of a checkpoint that a query reads.
+    pub enum CheckpointRead {
+        /// The fields are those of [`ShardQuery::ScanWithDeadlines`].
+        Scan { range: HashRange, after: Option<String>, limit: u32, query: Option<Vec<u8>> },
+        /// Asks whether these named requests had run. They are sorted by the hashes of their keys.
+        Requests(Vec<(String, Once)>),
+    }
+
+    /// Whether a key remembers a named request.
+    pub enum Remembered {
+        /// The request has not run.
+        No,
+        /// The request has run, and this is its encoded reply.
+        Reply(Vec<u8>),
+        /// The request has run, but its reply is gone.
+        WithoutReply,
     }
 
     /// The arguments of [`ShardQuery::ScanPrefix`].

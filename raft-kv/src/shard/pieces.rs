@@ -12,6 +12,7 @@
 //! 3. the keys, clients and receipts of each cell that the shard has received in an unfinished move
 //! 4. the keys and receipts that were recorded as changed during a move
 //! 5. the new owners of ranges that have moved to other shards
+//! 6. the checkpoints, without their copies of the keys
 //! ```
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use rafted_value::{PieceError, PieceReader, PieceWriter, UpgradeError, Value, Wi
 use super::Shard;
 use super::archive::{AsList, Entries, Key};
 use super::cells::Cell;
+use super::checkpoints::{Checkpoints, Lease};
 use super::copying::Partial;
 use super::forwarding::Destination;
 use super::idempotency::KeyClients;
@@ -72,6 +74,7 @@ enum Piece<K: Archive> {
         since: bool,
         receipts: Vec<(Key, NameHash)>,
     },
+    Checkpoints(Vec<Lease>),
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -128,6 +131,9 @@ fn write_as<K: KeyedValue, V: Wire>(
     if !shard.redirects.all().is_empty() {
         pieces.write(&Piece::<V>::Redirects(shard.redirects.all().to_vec()))?;
     }
+    if !shard.checkpoints.is_empty() {
+        pieces.write(&Piece::<V>::Checkpoints(shard.checkpoints.leases()))?;
+    }
     Ok(())
 }
 
@@ -162,6 +168,7 @@ fn read_as<K: KeyedValue, V: Wire>(
                 if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
             }
             Piece::Redirects(redirects) => redirects.into_iter().for_each(|redirect| shard.redirects.add(redirect)),
+            Piece::Checkpoints(leases) => shard.checkpoints = Checkpoints::without_copies(leases),
         }
     }
     Ok(shard)

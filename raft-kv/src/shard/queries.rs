@@ -31,6 +31,7 @@ impl<K: KeyedValue> Shard<K> {
                 self.with_deadlines(self.answer(context, ShardQuery::Scan { range, after, limit, query }))
             }
             ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
+            ShardQuery::AtCheckpoint(query) => self.read_checkpoint(context, *query),
             ShardQuery::Room { key, once } => self.room(context, &key, &once),
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),

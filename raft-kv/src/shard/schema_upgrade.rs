@@ -46,6 +46,8 @@ impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
             ShardCommand::RemovePrefix { prefix, limit } => ShardCommand::RemovePrefix { prefix, limit },
             ShardCommand::Take(step) => ShardCommand::Take(step),
             ShardCommand::Install(chunk) => ShardCommand::Install(chunk),
+            ShardCommand::Pause { id } => ShardCommand::Pause { id },
+            ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id, keep_ms },
             ShardCommand::ForgetClient { key, client, after } => ShardCommand::ForgetClient { key, client, after },
             ShardCommand::Timeouts { keys, more } => {
                 let upgrade = |DueKey { key, command }| DueKey { key, command: command.map(O::upgrade_command) };
@@ -73,6 +75,8 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
                 ShardCommand::RemovePrefix { prefix: prefix.clone(), limit: *limit }
             }
             ShardCommand::Take(step) => ShardCommand::Take(*step),
+            ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
+            ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },
             ShardCommand::ForgetClient { key, client, after } => {
                 ShardCommand::ForgetClient { key: key.clone(), client: client.clone(), after: *after }
             }

@@ -278,6 +278,9 @@ rafted_value::messages! {
             /// The reason.
             reason: String,
         },
+        /// The shard keeps its keys until it has no checkpoint any more.
+        #[error("the keys cannot move while a backup reads them")]
+        HasCheckpoint,
     }
 }
 

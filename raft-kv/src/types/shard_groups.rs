@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_fleet::{Fleet, GroupError};
 use rafted_value::{BoxFuture, CommandError, NotHappened, QueryError};
 
+use crate::hash::HashRange;
 use crate::keyed_value::KeyedValue;
 use crate::shard::{
     Chunk, Cursor, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, Step, StepRefused, StepTaken,
@@ -23,6 +24,12 @@ pub(crate) trait ShardGroups: Send + Sync {
     fn export(&self, group: String, part: ChunkRequest, timeout: Duration) -> BoxFuture<Result<Exported, QueryError>>;
     /// Returns the size, load and phase of a shard.
     fn stats(&self, group: String, timeout: Duration) -> BoxFuture<Result<ShardStats, QueryError>>;
+    /// Pauses a shard for the checkpoint `id`. Returns the range that the shard serves; `None` if the shard serves
+    /// nothing, or has not replied.
+    fn pause(&self, group: String, id: u64, timeout: Duration) -> BoxFuture<Option<HashRange>>;
+    /// Resumes a shard, which then keeps the checkpoint `id` for the time `keep`. Returns whether the shard has replied
+    /// that it still had the checkpoint.
+    fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<bool>;
 }
 
 /// The reply of a shard to a step or chunk.
@@ -99,6 +106,20 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
                 _ => Err(NotHappened::Malformed("the shard did not answer with a chunk".into()).into()),
             }
         })
+    }
+
+    fn pause(&self, group: String, id: u64, timeout: Duration) -> BoxFuture<Option<HashRange>> {
+        let shard = self.fleet.group::<Shard<K>>(&group);
+        Box::pin(async move {
+            let reply = shard.command(ShardCommand::Pause { id }).timeout(timeout).await;
+            if let Ok(ShardReply::Paused(range)) = reply { range } else { None }
+        })
+    }
+
+    fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<bool> {
+        let shard = self.fleet.group::<Shard<K>>(&group);
+        let resume = ShardCommand::Resume { id, keep_ms: u64::try_from(keep.as_millis()).unwrap_or(u64::MAX) };
+        Box::pin(async move { matches!(shard.command(resume).timeout(timeout).await, Ok(ShardReply::Resumed(true))) })
     }
 
     fn stats(&self, group: String, timeout: Duration) -> BoxFuture<Result<ShardStats, QueryError>> {

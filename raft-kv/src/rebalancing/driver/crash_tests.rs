@@ -560,6 +560,14 @@ impl ShardGroups for World {
         })
     }
 
+    fn pause(&self, _: String, _: u64, _: Duration) -> BoxFuture<Option<HashRange>> {
+        unreachable!("the driver takes no checkpoints")
+    }
+
+    fn resume(&self, _: String, _: u64, _: Duration, _: Duration) -> BoxFuture<bool> {
+        unreachable!("the driver takes no checkpoints")
+    }
+
     fn stats(&self, group: String, _: Duration) -> BoxFuture<Result<ShardStats, QueryError>> {
         let world = self.clone();
         Box::pin(async move {

@@ -1,0 +1,166 @@
+//! Takes a *checkpoint*: a copy of several keyspaces that belongs to one moment.
+//!
+//! ```text
+//!   ask each shard whether it has a leader --> pause all shards --> resume all shards --> list the keyspaces again
+//! ```
+//!
+//! Each shard copies its keys when it pauses (`shard/checkpoints.rs`). No shard resumes before all have paused. So
+//! there is a moment at which all shards stand still, and all copies belong to that moment. This does not depend on
+//! clocks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _};
+use rafted_value::{BoxFuture, LogTime};
+use tokio::time::Instant;
+
+use super::Kv;
+use crate::error::KvError;
+use crate::hash::{HashRange, fingerprint};
+use crate::routing::Route;
+use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
+use crate::shard::MAX_PAUSE;
+use crate::types::shard_groups::ShardGroups;
+
+/// The maximum number of shards that get a request at the same time.
+const MAX_SHARDS_AT_ONCE: usize = 1_024;
+/// The time limit for pausing all shards. The other half of [`MAX_PAUSE`] is left for resuming them.
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(MAX_PAUSE.as_millis() as u64 / 2);
+/// The maximum number of attempts to take a checkpoint.
+const MAX_ATTEMPTS: u32 = 5;
+/// After a failed attempt, the shards run undisturbed for `REST_FACTOR * duration of the attempt + MIN_REST`.
+const REST_FACTOR: u32 = 3;
+const MIN_REST: Duration = Duration::from_millis(100);
+
+/// Identifies a checkpoint. Any node can read a checkpoint, not only the node that took it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// A random number.
+    pub id: u64,
+    /// The time at which the shards stood still, by the clock of the node that paused them.
+    pub time: LogTime,
+    /// The highest id of a keyspace at that time. A keyspace with a higher id was created later.
+    pub newest_keyspace: u64,
+}
+
+/// The shards of one keyspace.
+struct Shards {
+    route: Arc<Route>,
+    groups: Box<dyn ShardGroups>,
+}
+
+impl Kv {
+    /// Takes a checkpoint of all keyspaces except those in `without`, and keeps it for the time `keep`. Commands wait
+    /// until all shards have committed two log entries. While the checkpoint is kept, no split or merge can finish.
+    ///
+    /// Returns `None` if the shards could not be paused at the same time. All nodes must be able to read version 3 of
+    /// the data formats.
+    #[doc(hidden)]
+    pub fn take_checkpoint(&self, without: Vec<String>, keep: Duration) -> Request<Option<Checkpoint>> {
+        let kv = self.clone();
+        Request::new(DEFAULT_TIMEOUT, async move |limit| {
+            for _ in 0..MAX_ATTEMPTS {
+                let before = kv.serving_shards(&without, limit).await?;
+                // Without this check, one shard without a leader would stop all other shards for `PAUSE_TIMEOUT`.
+                let stats = to_each(&before, |groups, group| groups.stats(group, limit.left())).await;
+                stats.into_iter().flatten().try_for_each(|stats| stats.map(drop))?;
+                let (began, node) = (Instant::now(), kv.clone());
+                let known: Vec<u64> = before.iter().map(|shards| shards.route.id).collect();
+                // Use a task, so that the shards resume even if the caller drops this future.
+                let taken = tokio::spawn(async move { node.pause_and_resume(&before, keep).await }).await;
+                let rest = began.elapsed() * REST_FACTOR + MIN_REST;
+                if let Ok(Some(checkpoint)) = taken {
+                    // A new keyspace may have been written before the pause, and is not part of the checkpoint.
+                    if kv.serving_shards(&without, limit).await?.iter().all(|shards| known.contains(&shards.route.id)) {
+                        return Ok(Some(checkpoint));
+                    }
+                    kv.keep_checkpoint(checkpoint, Duration::ZERO).await?;
+                }
+                if rest + MAX_PAUSE > limit.left() {
+                    break;
+                }
+                limit.pause(rest).await;
+            }
+            Ok(None)
+        })
+    }
+
+    /// Keeps a checkpoint for the time `keep`, counted from now. A time of zero deletes the checkpoint. Shards that do
+    /// not answer in time keep their earlier deadline.
+    #[doc(hidden)]
+    pub fn keep_checkpoint(&self, checkpoint: Checkpoint, keep: Duration) -> Request<()> {
+        let kv = self.clone();
+        Request::new(DEFAULT_TIMEOUT, async move |limit| {
+            kv.dispatcher.refresh(limit).await?;
+            let routes = kv.dispatcher.routing.all().into_iter().filter(|route| route.id <= checkpoint.newest_keyspace);
+            let all: Vec<Shards> = routes.filter_map(|route| kv.shards_of(route).ok()).collect();
+            to_each(&all, |groups, group| groups.resume(group, checkpoint.id, keep, limit.left())).await;
+            Ok(())
+        })
+    }
+
+    /// Whether the keyspace with this name has existed since before the checkpoint, according to this node's table.
+    #[doc(hidden)]
+    pub fn is_in_checkpoint(&self, keyspace: &str, checkpoint: Checkpoint) -> bool {
+        self.dispatcher.routing.get(keyspace).is_some_and(|route| route.id <= checkpoint.newest_keyspace)
+    }
+
+    /// Pauses and resumes all shards. Returns `None` unless they stood still together, and had all keys between them.
+    async fn pause_and_resume(&self, all: &[Shards], keep: Duration) -> Option<Checkpoint> {
+        let (id, limit) = (self.new_checkpoint_id(), TimeLimit::new(PAUSE_TIMEOUT));
+        let paused = to_each(all, |groups, group| groups.pause(group, id, limit.left())).await;
+        let time = self.fleet.store().clock().wall();
+        let is_whole = paused.into_iter().all(|ranges| are_all_hashes(ranges.into_iter().flatten()));
+        let resume = |keep| to_each(all, move |groups, group| groups.resume(group, id, keep, MAX_PAUSE));
+        if is_whole && resume(keep).await.into_iter().flatten().all(|was_paused| was_paused) {
+            let newest_keyspace = all.iter().map(|shards| shards.route.id).max().unwrap_or(0);
+            return Some(Checkpoint { id, time, newest_keyspace });
+        }
+        resume(Duration::ZERO).await;
+        None
+    }
+
+    /// Fetches the latest table, and waits for keyspaces that are being created.
+    async fn serving_shards(&self, without: &[String], limit: TimeLimit) -> Result<Vec<Shards>, KvError> {
+        self.dispatcher.refresh(limit).await?;
+        let mut all = Vec::new();
+        for route in self.dispatcher.routing.all().into_iter().filter(|route| !without.contains(&route.name)) {
+            match self.dispatcher.route(&route.name, &route.type_name, limit).await {
+                Ok(route) => all.push(self.shards_of(route)?),
+                Err(KvError::KeyspaceNotFound { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
+    }
+
+    fn shards_of(&self, route: Arc<Route>) -> Result<Shards, KvError> {
+        let keyed = self.types.get(&route.type_name);
+        let keyed = keyed.ok_or_else(|| KvError::UnknownType { type_name: route.type_name.clone() })?;
+        Ok(Shards { groups: keyed.shards(self.fleet.clone()), route })
+    }
+
+    fn new_checkpoint_id(&self) -> u64 {
+        static TAKEN: AtomicU64 = AtomicU64::new(0);
+        let (process, number) = (self.fleet.endpoint().instance(), TAKEN.fetch_add(1, Ordering::Relaxed));
+        fingerprint(format!("{} {process} {number}", self.fleet.name()).as_bytes())
+    }
+}
+
+/// Sends a request to each shard. Returns the answers of each keyspace, in the order of their hash ranges.
+async fn to_each<T>(all: &[Shards], send: impl Fn(&dyn ShardGroups, String) -> BoxFuture<T>) -> Vec<Vec<T>> {
+    let of_keyspace = |(at, shards): (usize, &Shards)| (0..shards.route.shards.len()).map(move |shard| (at, shard));
+    let places: Vec<(usize, usize)> = all.iter().enumerate().flat_map(of_keyspace).collect();
+    let send = |(at, shard): (usize, usize)| send(&*all[at].groups, all[at].route.shards[shard].group.to_string());
+    let answers: Vec<T> = stream::iter(places).map(send).buffered(MAX_SHARDS_AT_ONCE).collect().await;
+    let mut answers = answers.into_iter();
+    all.iter().map(|shards| answers.by_ref().take(shards.route.shards.len()).collect()).collect()
+}
+
+/// Whether these ranges, in this order, cover every hash once.
+fn are_all_hashes(mut ranges: impl Iterator<Item = HashRange>) -> bool {
+    let follow = |next, range: HashRange| (u64::from(range.lower().0) == next).then(|| u64::from(range.upper().0) + 1);
+    ranges.try_fold(0, follow) == Some(u64::from(u32::MAX) + 1)
+}

@@ -1,0 +1,86 @@
+//! Reads a keyspace as it was at a checkpoint (`kv/checkpoint.rs`).
+
+use rafted_value::{LogTime, NotHappened, encode_to_vec};
+
+use super::{Keyspace, Scan, ScanCursor};
+use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::KeyedValue;
+use crate::routing::dispatcher::Target;
+use crate::routing::request::{DEFAULT_TIMEOUT, Request};
+use crate::shard::{CheckpointQuery, CheckpointRead, Once, Remembered, Scanned, Shard, ShardAnswer, ShardQuery};
+
+/// The maximum number of keys or requests in one query.
+const ITEMS_PER_QUERY: usize = 256;
+
+/// A page of keys, each with its answer and its deadline.
+type SavedPage<A> = Scan<(A, Option<LogTime>)>;
+
+impl<K: KeyedValue> Keyspace<K> {
+    /// Like [`Keyspace::scan_with_deadlines`], but reads the checkpoint with this id. Returns `None` if the shard's
+    /// leader does not have the checkpoint.
+    #[doc(hidden)]
+    pub fn scan_at(&self, id: u64, query: K::Query, from: Option<ScanCursor>) -> Request<Option<SavedPage<K::Answer>>> {
+        let keyspace = self.clone();
+        Request::new(DEFAULT_TIMEOUT, async move |limit| {
+            let query = Some(encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?);
+            let ScanCursor { keyspace_id, lower, after } = match from {
+                Some(from) => from,
+                None => ScanCursor { keyspace_id: keyspace.route(limit).await?.id, lower: KeyHash(0), after: None },
+            };
+            let from = after.as_deref().map_or(lower, KeyHash::of);
+            let range = HashRange::new(lower, HashRange::ALL.upper()).unwrap_or(HashRange::ALL);
+            let read = CheckpointRead::Scan { range, after, limit: ITEMS_PER_QUERY as u32, query };
+            let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from, read }));
+            let target = Target { id: Some(keyspace_id), hash: from, ..keyspace.target("") };
+            let read = |answer| match answer {
+                ShardAnswer::ScannedWithDeadlines(scanned) => Ok(Ok(Some(*scanned))),
+                ShardAnswer::NotFound => Ok(Ok(None)),
+                ShardAnswer::Unreadable(reason) => Ok(Err(NotHappened::Malformed(reason))),
+                other => Err(other.into()),
+            };
+            let page = keyspace.dispatcher.query::<Shard<K>, _>(target, &query, limit, read).await??;
+            let Some((Scanned { keys, upper, next }, deadlines)) = page else { return Ok(None) };
+            let next = match next {
+                Some(_) => Some(ScanCursor { keyspace_id, lower, after: next }),
+                None => {
+                    upper.0.checked_add(1).map(|hash| ScanCursor { keyspace_id, lower: KeyHash(hash), after: None })
+                }
+            };
+            let row = |((key, answer), end): ((_, Option<_>), Option<_>)| {
+                Some((key, (answer?, end.map(LogTime::from_millis))))
+            };
+            Ok(Some(Scan { keys: keys.into_iter().zip(deadlines).filter_map(row).collect(), next }))
+        })
+    }
+
+    /// Finds out which named requests had run at the checkpoint with this id. Each request comes with the key that it
+    /// addresses. Returns one answer for each request, or `None` if some shard's leader does not have the checkpoint.
+    #[doc(hidden)]
+    pub fn remembered_at(&self, id: u64, requests: Vec<(String, Once)>) -> Request<Option<Vec<Remembered>>> {
+        let keyspace = self.clone();
+        Request::new(DEFAULT_TIMEOUT, async move |limit| {
+            let mut sorted: Vec<(KeyHash, usize)> = requests.iter().map(|(key, _)| KeyHash::of(key)).zip(0..).collect();
+            sorted.sort_unstable();
+            let (mut left, mut answers) = (&sorted[..], vec![Remembered::No; requests.len()]);
+            while let Some(&(from, first)) = left.first() {
+                let key = &requests[first].0;
+                let range = keyspace.range_of(key).unwrap_or(HashRange::ALL);
+                let asked = left.iter().take(ITEMS_PER_QUERY).take_while(|(hash, _)| range.contains(*hash));
+                let read = CheckpointRead::Requests(asked.map(|(_, at)| requests[*at].clone()).collect());
+                let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from, read }));
+                let read = |answer| match answer {
+                    ShardAnswer::Remembered(found) => Ok(Some(found)),
+                    ShardAnswer::NotFound => Ok(None),
+                    other => Err(other.into()),
+                };
+                let found = keyspace.dispatcher.query::<Shard<K>, _>(keyspace.target(key), &query, limit, read).await?;
+                // The shard answers the requests up to the end of its range, which include the first request.
+                let Some(found) = found else { return Ok(None) };
+                let (answered, rest) = left.split_at(found.len().min(left.len()));
+                answered.iter().zip(found).for_each(|((_, at), answer)| answers[*at] = answer);
+                left = rest;
+            }
+            Ok(Some(answers))
+        })
+    }
+}

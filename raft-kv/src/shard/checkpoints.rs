@@ -1,0 +1,161 @@
+//! The checkpoints of one shard. A *checkpoint* is a copy of all shards that belongs to one moment. `kv/checkpoint.rs`
+//! takes it with two commands to each shard:
+//!
+//! ```text
+//!   none --Pause--> paused: commands wait --Resume--> kept: commands run, and the copy can be read --+
+//!    ^                 |                                |   ^----------------- Resume: keep it longer -+
+//!    '-- MAX_PAUSE ----'-------- its time is over ------'
+//! ```
+//!
+//! A pause that reaches [`MAX_PAUSE`] deletes its checkpoint. So if `Resume` finds the checkpoint, no key has changed
+//! since `Pause`.
+//!
+//! A copy shares its memory with the shard, until keys change. Snapshots list the checkpoints, but leave out the
+//! copies. So a replica that starts from a snapshot pauses like the others, but cannot answer reads of the checkpoint.
+//!
+//! While a shard has a checkpoint, none of its keys move to another shard. So the present owner of a key also has the
+//! key's copy.
+
+use std::time::Duration;
+
+use rafted_value::{Context, LogTime};
+
+use super::cells::Cells;
+use super::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
+use super::message::{CheckpointQuery, CheckpointRead, Once, Refused, Remembered, ShardAnswer, ShardQuery, ShardReply};
+use super::named_requests::Rules;
+use super::ownership::Owner;
+use super::{SWEPT_AT_ONCE, Shard};
+use crate::hash::KeyHash;
+use crate::keyed_value::KeyedValue;
+
+/// A paused shard continues by itself after this time, for example because the node that paused it has died.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+/// The maximum number of checkpoints per shard. A further checkpoint replaces the oldest one.
+const MAX_CHECKPOINTS: usize = 4;
+
+rafted_value::messages! {
+    /// The replicated part of a checkpoint.
+    #[derive(Copy)]
+    pub(super) struct Lease {
+        id: u64,
+        /// The log time, in ms, after which the checkpoint is deleted.
+        until: u64,
+        is_paused: bool,
+    }
+}
+
+/// The checkpoints of a shard.
+#[derive(Debug, Clone)]
+pub(super) struct Checkpoints<K> {
+    /// The checkpoints, oldest first.
+    kept: Vec<(Lease, Option<Copied<K>>)>,
+    /// The copies of deleted checkpoints. They are freed gradually, because freeing them at once would block commands.
+    garbage: Vec<Cells<K>>,
+}
+
+#[derive(Debug, Clone)]
+struct Copied<K> {
+    cells: Cells<K>,
+    at: LogTime,
+}
+
+impl<K> Default for Checkpoints<K> {
+    fn default() -> Self {
+        Self { kept: Vec::new(), garbage: Vec::new() }
+    }
+}
+
+impl<K: KeyedValue> Checkpoints<K> {
+    /// Returns the checkpoints that a snapshot has listed.
+    pub(super) fn without_copies(leases: Vec<Lease>) -> Self {
+        Self { kept: leases.into_iter().map(|lease| (lease, None)).collect(), garbage: Vec::new() }
+    }
+
+    pub(super) fn leases(&self) -> Vec<Lease> {
+        self.kept.iter().map(|(lease, _)| *lease).collect()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.kept.is_empty()
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.kept.iter().any(|(lease, _)| lease.is_paused)
+    }
+
+    /// Whether [`Checkpoints::clean`] has work to do at `now`.
+    pub(super) fn needs_cleaning(&self, now: LogTime) -> bool {
+        !self.garbage.is_empty() || self.kept.iter().any(|(lease, _)| lease.until < now.as_millis())
+    }
+
+    /// Deletes the checkpoints whose time is over, and frees some memory. A tick frees more than another command,
+    /// because an idle shard gets only one tick per second.
+    pub(super) fn clean(&mut self, now: LogTime, is_tick: bool) {
+        self.delete(|lease| lease.until < now.as_millis());
+        let limit = if is_tick { SWEPT_AT_ONCE } else { 1 };
+        if self.garbage.last_mut().is_some_and(|cells| cells.drop_cells(limit) < limit) {
+            self.garbage.pop();
+        }
+    }
+
+    fn delete(&mut self, is_deleted: impl Fn(&Lease) -> bool) {
+        let deleted = self.kept.extract_if(.., |(lease, _)| is_deleted(lease));
+        self.garbage.extend(deleted.filter_map(|(_, copied)| Some(copied?.cells)));
+    }
+}
+
+impl<K: KeyedValue> Shard<K> {
+    /// Copies the keys, and makes commands wait.
+    pub(super) fn pause(&mut self, context: &Context<'_>, id: u64) -> ShardReply<K::Reply> {
+        let (at, checkpoints) = (context.log_time(), &mut self.checkpoints);
+        if checkpoints.kept.len() >= MAX_CHECKPOINTS {
+            let oldest = checkpoints.kept[0].0.id;
+            checkpoints.delete(|lease| lease.id == oldest);
+        }
+        let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
+        checkpoints.kept.push((lease, Some(Copied { cells: self.cells.clone(), at })));
+        ShardReply::Paused(self.ownership.served())
+    }
+
+    /// Ends the pause, and keeps the checkpoint for `keep_ms` from now. The value 0 deletes the checkpoint.
+    pub(super) fn resume(&mut self, context: &Context<'_>, id: u64, keep_ms: u64) -> ShardReply<K::Reply> {
+        let Some((lease, _)) = self.checkpoints.kept.iter_mut().find(|(lease, _)| lease.id == id) else {
+            return ShardReply::Resumed(false);
+        };
+        *lease = Lease { id, until: context.log_time().as_millis().saturating_add(keep_ms), is_paused: false };
+        self.checkpoints.delete(|lease| lease.id == id && keep_ms == 0);
+        ShardReply::Resumed(true)
+    }
+
+    pub(super) fn read_checkpoint(&self, context: &Context<'_>, query: CheckpointQuery) -> ShardAnswer<K::Answer> {
+        if let Owner::Moved { wait } = self.ownership.owner(query.from) {
+            return ShardAnswer::Moved { wait, to: self.redirects.find(query.from).filter(|_| !wait) };
+        }
+        let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
+        let Some((_, Some(Copied { cells, at }))) = found else { return ShardAnswer::NotFound };
+        let copy = Self { ownership: self.ownership.clone(), cells: cells.clone(), ..Self::default() };
+        match query.read {
+            CheckpointRead::Scan { range, after, limit, query } => {
+                copy.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query })
+            }
+            CheckpointRead::Requests(requests) => {
+                let is_here = |(key, _): &&(String, Once)| self.ownership.owner(KeyHash::of(key)) == Owner::Here;
+                let here = requests.iter().take_while(is_here);
+                ShardAnswer::Remembered(here.map(|(key, once)| copy.remembered(key, once, *at)).collect())
+            }
+        }
+    }
+
+    fn remembered(&self, key: &str, once: &Once, at: LogTime) -> Remembered {
+        match self.cells.check(KeyHash::of(key), key, once, Rules::new(Retention::Requested(KEPT_FOR), true), at) {
+            Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
+            Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),
+            Verdict::Ran(_) | Verdict::Refused(_) => Remembered::WithoutReply,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,132 @@
+//! Tests how a shard pauses, and how long it keeps its copies.
+
+use rafted_value::{Value as _, decode, encode, encode_to_vec};
+
+use super::*;
+use crate::hash::HashRange;
+use crate::keyed_value::Outcome;
+use crate::shard::{Precondition, Run, ShardCommand, ShardId, Step, StepRefused, Ticked, Transfer};
+
+rafted_value::messages! {
+    /// A counter that its timeout removes at the log time of one second.
+    pub struct Count { count: u64 }
+}
+
+impl KeyedValue for Count {
+    const NAME: &'static str = "count";
+    type Command = ();
+    type Reply = u64;
+    type Query = ();
+    type Answer = u64;
+
+    fn command(current: Option<&Self>, _: &str, (): ()) -> Outcome<Self, u64> {
+        let count = current.map_or(1, |current| current.count + 1);
+        Outcome::set(Self { count }, count)
+    }
+
+    fn query(&self, _: &str, (): ()) -> u64 {
+        self.count
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        Some(LogTime::from_millis(1_000))
+    }
+
+    fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
+        Outcome::remove(())
+    }
+}
+
+const WAITS: ShardReply<u64> = ShardReply::Moved { wait: true, to: None };
+
+fn at(shard: &mut Shard<Count>, millis: u64, command: ShardCommand<()>) -> ShardReply<u64> {
+    shard.command_in(&Context::new(LogTime::from_millis(millis), 0, None), command)
+}
+
+fn once(serial: u64) -> Once {
+    Once { client: "~c".into(), serial, fingerprint: 7 }
+}
+
+fn add(serial: u64) -> ShardCommand<()> {
+    ShardCommand::Run(Run { key: "a".into(), precondition: Precondition::None, once: Some(once(serial)), command: () })
+}
+
+/// Returns a shard whose key has the count 1, and that has paused for checkpoint 9 at the log time of one second.
+fn paused() -> Shard<Count> {
+    let mut shard = Shard::default();
+    shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
+    shard.command(add(1));
+    assert_eq!(at(&mut shard, 1_000, ShardCommand::Pause { id: 9 }), ShardReply::Paused(Some(HashRange::ALL)));
+    shard
+}
+
+fn read(shard: &Shard<Count>, id: u64, read: CheckpointRead) -> ShardAnswer<u64> {
+    shard.query(ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: KeyHash(0), read })))
+}
+
+fn saved_count(shard: &Shard<Count>, id: u64) -> Option<u64> {
+    let query = encode_to_vec(&()).ok();
+    match read(shard, id, CheckpointRead::Scan { range: HashRange::ALL, after: None, limit: 9, query }) {
+        ShardAnswer::ScannedWithDeadlines(scanned) => scanned.0.keys[0].1,
+        _ => None,
+    }
+}
+
+#[test]
+fn nothing_changes_during_the_pause_even_on_a_replica_from_a_snapshot() {
+    let from_snapshot: Shard<Count> = decode(&encode(&paused()).unwrap()).unwrap();
+    for (mut shard, saved) in [(paused(), Some(1)), (from_snapshot, None)] {
+        let forget = ShardCommand::ForgetClient { key: "a".into(), client: "~c".into(), after: 0 };
+        for command in [add(2), ShardCommand::RemovePrefix { prefix: String::new(), limit: 9 }, forget] {
+            assert_eq!(at(&mut shard, 1_001, command), WAITS);
+        }
+        let not_ticked = ShardReply::Ticked(Ticked { more: true, ..Ticked::default() });
+        assert_eq!(at(&mut shard, 1_001, ShardCommand::Tick { limit: 9 }), not_ticked);
+        assert_eq!(at(&mut shard, 1_002, ShardCommand::Resume { id: 9, keep_ms: 500 }), ShardReply::Resumed(true));
+        assert!(matches!(at(&mut shard, 1_003, add(2)), ShardReply::Ran(ran) if ran.reply == 2));
+        assert_eq!(saved_count(&shard, 9), saved);
+    }
+}
+
+#[test]
+fn the_copy_remembers_only_the_requests_before_the_pause() {
+    let mut shard = paused();
+    at(&mut shard, 1_002, ShardCommand::Resume { id: 9, keep_ms: 500 });
+    at(&mut shard, 1_003, add(2));
+    let requests = CheckpointRead::Requests(vec![("a".into(), once(1)), ("a".into(), once(2))]);
+    let first = Remembered::Reply(encode_to_vec(&1_u64).unwrap());
+    assert_eq!(read(&shard, 9, requests), ShardAnswer::Remembered(vec![first, Remembered::No]));
+}
+
+#[test]
+fn a_long_pause_ends_by_itself_and_voids_the_checkpoint() {
+    let mut shard = paused();
+    assert_eq!(at(&mut shard, 3_000, add(2)), WAITS);
+    assert!(matches!(at(&mut shard, 3_001, add(2)), ShardReply::Ran(_)));
+    assert_eq!(at(&mut shard, 3_002, ShardCommand::Resume { id: 9, keep_ms: 500 }), ShardReply::Resumed(false));
+    assert_eq!(saved_count(&shard, 9), None);
+}
+
+#[test]
+fn keys_move_only_after_the_checkpoint_has_expired() {
+    let mut shard = paused();
+    at(&mut shard, 1_002, ShardCommand::Resume { id: 9, keep_ms: 500 });
+    at(&mut shard, 1_003, ShardCommand::Take(Step::Send { transfer: Transfer { workflow: 2, range: HashRange::ALL } }));
+    at(&mut shard, 1_400, ShardCommand::Resume { id: 9, keep_ms: 500 });
+    let freeze = || ShardCommand::Take(Step::Freeze { workflow: 2, finished: 0 });
+    assert_eq!(at(&mut shard, 1_900, freeze()), ShardReply::Taken(Err(StepRefused::HasCheckpoint)));
+    assert!(shard.checkpoints.needs_cleaning(LogTime::from_millis(1_901)));
+    assert!(matches!(at(&mut shard, 1_901, freeze()), ShardReply::Taken(Ok(_))));
+    at(&mut shard, 1_902, ShardCommand::Tick { limit: 0 });
+    assert!(!shard.checkpoints.needs_cleaning(LogTime::from_millis(9_000)), "the copy is freed");
+}
+
+#[test]
+fn a_further_checkpoint_replaces_the_oldest() {
+    let mut shard = paused();
+    for id in (10..).take(MAX_CHECKPOINTS) {
+        assert_eq!(saved_count(&shard, 9), Some(1));
+        at(&mut shard, 1_001, ShardCommand::Pause { id });
+    }
+    assert_eq!((saved_count(&shard, 9), saved_count(&shard, 10)), (None, Some(1)));
+}
