@@ -5,6 +5,7 @@ pub(crate) mod replicated_state;
 pub(crate) mod saved_cell;
 mod decision;
 mod due_timeout;
+mod restoring;
 mod settling;
 pub(crate) mod sender;
 pub(crate) mod results;

@@ -35,6 +35,8 @@ mod dead_letters;
 mod query_all;
 #[cfg(feature = "node")]
 mod backup;
+#[cfg(feature = "node")]
+mod saving;
 mod ending;
 pub(crate) mod keys;
 mod querying;
@@ -89,7 +91,9 @@ use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
 
 #[cfg(feature = "node")]
-pub(crate) use self::backup::{CELL_VERSION, MAX_RESTORED_BYTES, check_readable, other_cell_version, too_large};
+pub(crate) use self::backup::{
+    CELL_VERSION, MAX_RESTORED_BYTES, check_readable, other_cell_version, targets_of, too_large,
+};
 pub use self::dead_letters::{DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent};
 pub use self::listening::{ListenRequest, Listener, Received};
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};

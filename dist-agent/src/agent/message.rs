@@ -50,6 +50,9 @@ pub(crate) const TELLS_SINCE: u32 = 4;
 /// requests to resend or drop dead letters.
 pub(crate) const OUTGOING_FORMS: u32 = 3;
 
+/// The first version of the cluster's data formats that supports backups of one moment, and restoring them.
+pub(crate) const CHECKPOINT_FORMS: u32 = 3;
+
 /// The version of `SavedCell`, the format in which the first two releases of dist-agent stored an agent. Backups also
 /// use this format.
 pub(crate) const SAVED_VERSION: u32 = 3;
@@ -164,6 +167,21 @@ rafted_value::messages! {
         Claim(Box<ClaimRequest>),
         /// Turns the dead letters into waiting effects if `send` is `true`. Otherwise, drops them.
         DeadLetters { incarnation: u64, send: bool },
+        /// Like `Restore`, but the agent's timeout and effects wait for `Release` (`restoring.rs`).
+        RestoreHeld(Restore),
+        /// Ends the wait of a restored agent. Unless `sends_effects` is set, its saved effects become dead letters.
+        Release { sends_effects: bool },
+    }
+
+    /// The result of restoring an agent.
+    #[derive(Copy, Eq)]
+    pub(crate) struct Restored {
+        /// `false` if the agent already existed and was kept.
+        pub(crate) is_written: bool,
+        /// Whether the agent now has the state that is in the backup.
+        pub(crate) is_as_saved: bool,
+        /// Whether the agent waits for [`AgentCommand::Release`].
+        pub(crate) is_held: bool,
     }
 
     /// An agent from a backup.
@@ -230,6 +248,10 @@ rafted_value::messages! {
         Claimed(bool),
         /// The reply to [`AgentCommand::DeadLetters`]: how many letters were sent or dropped, and how many are left.
         DeadLetters { removed: u64, left: u64 },
+        /// The reply to [`AgentCommand::RestoreHeld`].
+        RestoredHeld(Restored),
+        /// The reply to [`AgentCommand::Release`].
+        Released,
     }
 
     /// Why a command did not run.

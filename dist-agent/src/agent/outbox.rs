@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use raft_kv::written_version;
-use rafted_value::Context;
+use rafted_value::{Context, LogTime};
 
 use crate::agent::effect::EffectKind;
 
@@ -35,6 +35,12 @@ const FORMER_MAX_DEAD: usize = 16;
 pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
 /// How long an agent that has ended keeps its dead letters.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The log index in the epoch of a held outbox (`restoring.rs`). No log entry has this index.
+const HELD_INDEX: u64 = u64::MAX;
+/// In a held outbox, the effects from the backup have the serial numbers up to this one. Later effects have higher ones.
+const LAST_SAVED_SERIAL: u64 = MAX_EFFECTS as u64;
+/// The reason in the dead letter of an effect from a backup.
+const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
 
 rafted_value::messages! {
     /// The effects of an agent. An agent without effects has no outbox, which saves memory for idle agents.
@@ -78,6 +84,10 @@ impl OutboxEpoch {
     pub(crate) const FIRST: Self = Self { log_time: 0, index: 0 };
     /// An upper bound of all epochs.
     pub(crate) const LAST: Self = Self { log_time: u64::MAX, index: u64::MAX };
+
+    fn of(context: &Context<'_>) -> Self {
+        Self { log_time: context.log_time().as_millis(), index: context.index() }
+    }
 }
 
 impl Outbox {
@@ -92,14 +102,15 @@ impl Outbox {
         if effects.is_empty() {
             return Ok(before.cloned().map(Box::new));
         }
-        let epoch = OutboxEpoch { log_time: context.log_time().as_millis(), index: context.index() };
-        let new = || Self { epoch, next_serial: 1, waiting: Vec::new(), dead: Vec::new() };
+        let new = || Self { epoch: OutboxEpoch::of(context), next_serial: 1, waiting: Vec::new(), dead: Vec::new() };
         // If no effects are waiting, restart the serial numbers in a new epoch. A delayed `Settle` for the previous
         // effects may still arrive. It names the old epoch, so it cannot remove new effects that have the same serial
         // numbers.
-        let mut outbox = before.cloned().map_or_else(new, |before| match before.waiting.is_empty() {
-            true => Self { dead: before.dead, ..new() },
-            false => before,
+        let mut outbox = before.cloned().map_or_else(new, |before| {
+            match before.waiting.is_empty() && before.held_since().is_none() {
+                true => Self { dead: before.dead, ..new() },
+                false => before,
+            }
         });
         for kind in effects {
             if hops > MAX_HOPS {
@@ -161,20 +172,51 @@ impl Outbox {
     }
 
     fn unless_empty(self) -> Option<Box<Self>> {
-        (!self.waiting.is_empty() || !self.dead.is_empty()).then(|| Box::new(self))
+        (!self.waiting.is_empty() || !self.dead.is_empty() || self.held_since().is_some()).then(|| Box::new(self))
     }
 
     /// Returns the outbox for an agent that is restored from a backup. All waiting effects become dead letters, because
     /// they may already have been carried out since the backup was taken.
     pub(crate) fn restored(mut self, context: &Context<'_>) -> Option<Box<Self>> {
-        for PendingEffect { kind, .. } in std::mem::take(&mut self.waiting) {
-            self.add_dead_letter(
-                context,
-                kind,
-                "it waited when the agent was saved, and may have been carried out since".to_owned(),
-            );
+        self.give_up(context, |_| true);
+        if self.held_since().is_some() {
+            self.epoch = OutboxEpoch::of(context);
         }
         self.unless_empty()
+    }
+
+    /// Returns the outbox for a restored agent that is held. Its commands to other agents keep waiting. Its deliveries
+    /// to sinks become dead letters, because a restore does not undo what other systems have done.
+    pub(crate) fn held(saved: Option<Box<Self>>, context: &Context<'_>) -> Box<Self> {
+        let (waiting, dead) = saved.map(|saved| (saved.waiting, saved.dead)).unwrap_or_default();
+        let epoch = OutboxEpoch { index: HELD_INDEX, ..OutboxEpoch::of(context) };
+        let mut held = Self { epoch, next_serial: LAST_SAVED_SERIAL + 1, waiting, dead };
+        held.give_up(context, |effect| matches!(effect.kind, EffectKind::Deliver { .. }));
+        held.waiting.iter_mut().zip(1..).for_each(|(effect, serial)| effect.serial = serial);
+        Box::new(held)
+    }
+
+    /// Ends the hold. The effects get a new epoch, so that no target confuses them with effects before the restore.
+    pub(crate) fn released(mut self, context: &Context<'_>, sends_saved: bool) -> Option<Box<Self>> {
+        self.give_up(context, |effect| !sends_saved && effect.serial <= LAST_SAVED_SERIAL);
+        Self { epoch: OutboxEpoch::of(context), ..self }.unless_empty()
+    }
+
+    /// If the outbox is held, returns the time at which it was restored.
+    pub(crate) fn held_since(&self) -> Option<LogTime> {
+        (self.epoch.index == HELD_INDEX).then(|| LogTime::from_millis(self.epoch.log_time))
+    }
+
+    pub(crate) fn has_effects_to_send(&self) -> bool {
+        !self.waiting.is_empty() && self.held_since().is_none()
+    }
+
+    /// Turns the chosen effects from a backup into dead letters.
+    fn give_up(&mut self, context: &Context<'_>, is_chosen: impl Fn(&PendingEffect) -> bool) {
+        let chosen: Vec<PendingEffect> = self.waiting.extract_if(.., |effect| is_chosen(effect)).collect();
+        chosen
+            .into_iter()
+            .for_each(|effect| self.add_dead_letter(context, effect.kind, SAVED_WHILE_WAITING.to_owned()));
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -40,16 +40,15 @@
 
 use std::time::Duration;
 
-use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForms, Outcome, written_version};
+use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForms, Outcome};
 use rafted_value::{Context, LogTime};
 
 use super::feed::{Feed, Position};
 use super::message::{
-    Activation, AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, NO_RESERVATION, Outgoing,
-    Refusal, Restore, SAVED_VERSION, TYPE_NAME,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Outgoing, Refusal, SAVED_VERSION,
+    TYPE_NAME,
 };
 use super::module_registry::Registry;
-use super::outbox::KEEPS_LETTERS_SINCE;
 use super::results::{
     find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided, run_handled,
     unknown_module,
@@ -58,7 +57,7 @@ use super::saved_cell::SavedCell;
 use super::sender::Call;
 use super::stored_state::HandlerError;
 use super::timers::{Schedule, tick_begins};
-use super::{decision, due_timeout, settling};
+use super::{decision, due_timeout, restoring, settling};
 use crate::config::DEFAULT_HANDLER_LIMIT;
 
 impl KeyedValue for AgentCell {
@@ -193,11 +192,11 @@ impl KeyedValue for AgentCell {
     }
 
     fn has_work(&self) -> bool {
-        self.outbox.as_ref().is_some_and(|outbox| !outbox.waiting.is_empty())
+        self.outbox.as_ref().is_some_and(|outbox| outbox.has_effects_to_send())
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval()))
+        self.held_until().or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
     }
 
     fn account(key: &str) -> Option<&str> {
@@ -207,6 +206,7 @@ impl KeyedValue for AgentCell {
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
         let moment = current.moment(context);
         let outcome = match current.schedule {
+            _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
             Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => Outcome::remove(()),
             Schedule::Deactivate { due, .. } if due <= moment.tick() => {
                 current.end_agent(context, Outgoing::of(current), ())
@@ -243,7 +243,11 @@ fn run(
         AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
         AgentCommand::Claim(request) => settling::claim(context, current, *request),
         AgentCommand::DeadLetters { incarnation, send } => settling::dead_letters(context, current, incarnation, send),
-        AgentCommand::Restore(saved) => restore(context, current, &saved),
+        AgentCommand::Restore(saved) => restoring::restore(context, current, &saved, false),
+        AgentCommand::RestoreHeld(saved) => restoring::restore(context, current, &saved, true),
+        AgentCommand::Release { sends_effects } => {
+            restoring::release(context, current, sends_effects, AgentReply::Released)
+        }
         AgentCommand::User(_) | AgentCommand::FromProgram(_) | AgentCommand::From { .. } => {
             let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
             let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call);
@@ -298,29 +302,6 @@ fn run_user_command(
         context.keep_log();
     }
     run_handled(context, known, key, command, outcome, 0)
-}
-
-fn restore(context: &Context<'_>, current: Option<&AgentCell>, saved: &Restore) -> Outcome<AgentCell, AgentReply> {
-    let incarnation = saved.incarnation;
-    if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
-        return refuse(Refusal::OldIncarnation);
-    }
-    let active = current.filter(|cell| cell.activation.incarnation == incarnation);
-    if active.is_some() && !saved.replace {
-        return Outcome::keep(AgentReply::Restored { is_written: false });
-    }
-    let activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
-    match AgentCell::from_saved(&saved.cell) {
-        Ok(cell) => {
-            let outbox = cell.outbox.and_then(|outbox| outbox.restored(context));
-            let (cell, reply) = (AgentCell { activation, outbox, ..cell }, AgentReply::Restored { is_written: true });
-            match written_version(context) >= KEEPS_LETTERS_SINCE {
-                true => settling::store(context, cell, reply),
-                false => Outcome::set(cell, reply),
-            }
-        }
-        Err(error) => refuse(Refusal::Malformed(error.to_string())),
-    }
 }
 
 #[cfg(test)]

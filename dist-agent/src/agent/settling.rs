@@ -99,7 +99,7 @@ fn with_outbox(cell: &AgentCell, outbox: Option<Box<Outbox>>) -> AgentCell {
 }
 
 /// Stores a cell. If the agent has ended, and the cell has nothing left to keep, deletes the cell instead.
-pub(super) fn store(context: &Context<'_>, cell: AgentCell, reply: AgentReply) -> Outcome<AgentCell, AgentReply> {
+pub(super) fn store<R>(context: &Context<'_>, cell: AgentCell, reply: R) -> Outcome<AgentCell, R> {
     match cell.state {
         Some(_) => Outcome::set(cell, reply),
         None => cell.end_agent(context, Outgoing::of(&cell), reply),

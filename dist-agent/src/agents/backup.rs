@@ -1,13 +1,12 @@
-//! Reads agents for backups, and restores them. A backup contains each agent's whole encoded cell (`AgentCell`), which
+//! Restores agents from a backup. A backup contains each agent's whole encoded cell (`AgentCell`), which
 //! includes its state, timer and effects.
 
 use std::time::Duration;
 
-use raft_kv::ScanCursor;
-
 use super::{Agents, malformed, unexpected_answer};
+use crate::agent::effect::EffectKind;
 use crate::agent::message::SAVED_VERSION;
-use crate::agent::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal, Restore};
+use crate::agent::message::{AgentCell, AgentCommand, AgentReply, Refusal, Restore, Restored};
 use crate::agent::module_registry::Registry;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -18,9 +17,6 @@ pub(crate) const CELL_VERSION: u32 = SAVED_VERSION;
 /// The maximum size of an encoded agent that can be restored. The command that restores an agent is limited to 2 MiB,
 /// of which 2 KiB are reserved for the agent's key and the command's other fields.
 pub(crate) const MAX_RESTORED_BYTES: usize = (2 << 20) - (2 << 10);
-
-/// Pairs of an agent's key and its encoded cell. The cell is empty if the agent is too large to be sent between nodes.
-type Cells = Vec<(String, Vec<u8>)>;
 
 /// Explains why an agent of this size cannot be restored. The size is 0 if the agent was too large to be saved.
 pub(crate) fn too_large(bytes: usize) -> String {
@@ -56,36 +52,14 @@ pub(crate) fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> 
     module.check(id, state).map_err(|error| format!("its state cannot be read: {error}"))
 }
 
-impl Agents {
-    /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
-    /// first call. Skips agents whose quota (tenant) was deleted.
-    pub(crate) async fn save(
-        &self,
-        from: Option<ScanCursor>,
-        timeout: Duration,
-    ) -> Result<(Cells, Option<ScanCursor>), AgentError> {
-        let scan = self.inner.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
-        let mut cells = Vec::new();
-        for (key, answer) in scan.keys {
-            let Ok(id) = AgentId::from_stored(&key) else { continue };
-            let (incarnation, cell) = match answer {
-                AgentAnswer::Cell { incarnation, cell } => (incarnation, cell),
-                AgentAnswer::Failed(reason) => {
-                    tracing::warn!(%id, reason, "agent left out of a backup");
-                    cells.push((key, Vec::new()));
-                    continue;
-                }
-                _ => return Err(unexpected_answer()),
-            };
-            match self.inner.quotas.incarnation(id.quota(), timeout).await {
-                Ok(current) if current == incarnation => cells.push((key, cell)),
-                Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok((cells, scan.next))
-    }
+/// Returns the agents to which a saved agent has yet to send commands.
+pub(crate) fn targets_of(cell: &[u8]) -> Vec<String> {
+    let outbox = AgentCell::from_saved(cell).ok().and_then(|cell| cell.outbox);
+    let kinds = outbox.into_iter().flat_map(|outbox| outbox.waiting).map(|effect| effect.kind);
+    kinds.filter(|kind| matches!(kind, EffectKind::Command { .. })).map(|kind| kind.target()).collect()
+}
 
+impl Agents {
     /// Returns an error if this agent cannot be restored in this cluster, for instance because some node cannot read
     /// its state.
     pub(crate) fn check_restorable(&self, key: &str, cell: &[u8]) -> Result<(), AgentError> {
@@ -130,12 +104,40 @@ impl Agents {
         replace: bool,
         timeout: Duration,
     ) -> Result<bool, AgentError> {
+        Ok(self.restore_by(AgentCommand::Restore, (key, cell), replace, timeout).await?.is_written)
+    }
+
+    /// Like [`Agents::restore`], but the agent's timeout and effects wait for [`Agents::release`].
+    pub(crate) async fn restore_held(
+        &self,
+        key: &str,
+        cell: Vec<u8>,
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<Restored, AgentError> {
+        self.restore_by(AgentCommand::RestoreHeld, (key, cell), replace, timeout).await
+    }
+
+    /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held.
+    pub(crate) async fn release(&self, id: &AgentId, sends_effects: bool, timeout: Duration) -> Result<(), AgentError> {
+        self.inner.keyspace.command(id.as_stored(), AgentCommand::Release { sends_effects }).timeout(timeout).await?;
+        Ok(())
+    }
+
+    async fn restore_by(
+        &self,
+        command: fn(Restore) -> AgentCommand,
+        (key, cell): (&str, Vec<u8>),
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<Restored, AgentError> {
         let id = AgentId::from_stored(key)?;
         self.check_restorable(key, &cell)?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
-        let command = AgentCommand::Restore(Restore { incarnation, cell, replace });
+        let command = command(Restore { incarnation, cell, replace });
         match self.inner.keyspace.command(key, command).timeout(timeout).await? {
-            AgentReply::Restored { is_written } => Ok(is_written),
+            AgentReply::Restored { is_written } => Ok(Restored { is_written, is_as_saved: is_written, is_held: false }),
+            AgentReply::RestoredHeld(restored) => Ok(restored),
             AgentReply::Refused(Refusal::OldIncarnation) => {
                 self.inner.quotas.forget(id.quota());
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());

@@ -167,7 +167,7 @@ impl<'a> Sender<'a> {
             Ok(_) | Err(KvError::KeyNotFound { .. }) => return Err(gone()),
             Err(error) => return Err((TurnEnd::Failed(error.to_string()), OutboxEpoch::FIRST)),
         };
-        let outbox = outbox.filter(|outbox| !outbox.waiting.is_empty());
+        let outbox = outbox.filter(|outbox| outbox.has_effects_to_send());
         let outbox = outbox.ok_or((TurnEnd::Finished, OutboxEpoch { log_time, index: 0 }))?;
         let id = AgentId::from_stored(agent).map_err(|_| gone())?;
         claims.retain(|claim| claim.until > log_time);

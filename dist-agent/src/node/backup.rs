@@ -26,9 +26,17 @@ pub(crate) const BLOCK_HEAD_BYTES: usize = 8;
 /// with a very large state.
 pub(crate) const MAX_BLOCK_BYTES: usize = 63 << 20;
 
+/// The maximum number of agents in one request that releases restored agents.
+pub(crate) const MAX_RELEASED_AT_ONCE: usize = 500;
+
+/// The end of the message of each error after which a new backup may succeed.
+pub(crate) const BACK_UP_AGAIN: &str = "back up again";
+
 /// A part of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Block {
+    /// The first block of a backup whose agents and keys belong to one moment. The time is in ms since 1970.
+    Moment { time: u64 },
     /// The name and the limits of each quota (tenant). The limits are in JSON, as in the HTTP interface.
     Quotas(Vec<(String, Vec<u8>)>),
     /// The name and the sharding policy of a keyspace (a sharded key-value map). This block precedes the blocks with
@@ -112,6 +120,10 @@ impl Block {
         let mut body = Vec::new();
         match self {
             Self::End => body.push(0),
+            Self::Moment { time } => {
+                body.push(7);
+                body.extend(time.to_le_bytes());
+            }
             Self::Quotas(quotas) => {
                 body.push(5);
                 put_pairs(&mut body, quotas);
@@ -189,6 +201,7 @@ impl Fields<'_> {
             4 => Block::Agents { version: self.number()?, agents: self.pairs()? },
             5 => Block::Quotas(self.pairs()?),
             6 => Block::ExpiringKeys { keyspace: self.text()?, keys: self.saved_keys()? },
+            7 => Block::Moment { time: self.number()? },
             _ => return None,
         };
         self.0.is_empty().then_some(block)
@@ -256,6 +269,7 @@ mod tests {
             },
             Block::of_keys("demo".into(), vec![("k".into(), vec![1], Some(7)), ("l".into(), vec![2], None)]),
             Block::Agents { version: 2, agents: vec![("q/m/a".into(), vec![1])] },
+            Block::Moment { time: 7 },
             Block::End,
         ]
     }
@@ -282,6 +296,7 @@ mod tests {
         assert_eq!(of_key(None), block, "older programs must be able to read keys that do not expire");
         let body = b"\x06\x01\0\0\0d\x01\0\0\0k\x01\0\0\0v\x07\0\0\0\0\0\0\0";
         assert_eq!(of_key(Some(7)).to_bytes()[BLOCK_HEAD_BYTES..], *body);
+        assert_eq!(Block::Moment { time: 9 }.to_bytes()[BLOCK_HEAD_BYTES..], *b"\x07\x09\0\0\0\0\0\0\0");
         let limits = b"\x01\x01\0\0\0a\x07\0\0\0\0\0\0\0\x01\0\0\0b\xff\xff\xff\xff\xff\xff\xff\xff";
         let quotas = vec![("a".into(), br#"{"limit":7}"#.to_vec()), ("b".into(), br#"{"limit":null}"#.to_vec())];
         assert_eq!(Fields(limits).block(), Some(Block::Quotas(quotas)));

@@ -6,6 +6,7 @@ pub(crate) mod plain_page;
 mod about;
 mod agents;
 mod backup;
+mod restore;
 mod cluster;
 pub(crate) mod sampling;
 mod events;
@@ -204,7 +205,8 @@ pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
         .route("/v1/shards", get(numbers::shards))
         .route("/v1/events", get(events::listen))
         .route("/v1/backup", get(backup::read))
-        .route("/v1/restore", post(backup::restore))
+        .route("/v1/restore", post(restore::restore))
+        .route("/v1/restore/release", post(restore::release))
         .route("/v1/openapi.json", get(openapi))
         .layer(middleware::from_fn_with_state(shared.clone(), only_when_ready))
         // The routes below work before the node is serving. A starting node may be waiting for Raft groups that are

@@ -364,14 +364,16 @@ pub(crate) enum CtlCommand {
         #[arg(long, value_name = "PLAN")]
         apply: Option<PathBuf>,
     },
-    /// Writes all quotas, agents, keyspaces and keys to a file. They are read at different moments, so the backup is
-    /// not a point-in-time snapshot
+    /// Writes all quotas, agents, keyspaces and keys to a file, as they are at one moment
     Backup {
         /// The backup file to write
         file: PathBuf,
         /// Leave out these keyspaces. A backup cannot hold a keyspace that has a value type of your own program
         #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
         without: Vec<String>,
+        /// Never make commands wait. The shards are then read at different moments
+        #[arg(long)]
+        no_pause: bool,
     },
     /// Restores a backup. If the restore is interrupted, run it again
     Restore {

@@ -7,6 +7,7 @@ mod support;
 mod agents_in_process;
 mod agents_that_move;
 mod assistant;
+mod backup_of_one_moment;
 mod backup_over_http;
 mod bad_starts;
 mod budgets;

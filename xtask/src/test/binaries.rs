@@ -47,6 +47,7 @@ const ALONE: [(&str, &str); 1] = [("batched-comm", "hostile")];
 /// as modules of test binaries. This saves time: each separate executable takes seconds to build, mostly for linking.
 const STARTED_EXAMPLES: [&str; 11] = [
     "assistant",
+    "bank",
     "chat",
     "corrected",
     "desk",

@@ -2,6 +2,7 @@
 //! for most answers.
 
 mod agent_requests;
+mod restore;
 mod backup;
 mod credentials;
 mod dead_letters;
@@ -99,6 +100,11 @@ enum CtlError {
     /// The listed parts of the backup were not restored. All other parts were restored.
     #[error("not everything is restored: {0}")]
     NotRestored(String),
+    /// A restore has stopped after it may have restored some agents.
+    #[error(
+        "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait"
+    )]
+    Unfinished(Box<CtlError>),
     /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
     #[error("not everything can be restored: {0}")]
     NotRestorable(String),
@@ -135,7 +141,7 @@ pub(crate) fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>
     };
     let answered = match &args.command {
         CtlCommand::Restore { file, check: true, .. } => {
-            registry.map_err(CtlError::from).and_then(|registry| backup::offline::check(&registry, file)).map(Some)
+            registry.map_err(CtlError::from).and_then(|registry| restore::offline::check(&registry, file)).map(Some)
         }
         _ => Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials)
             .and_then(|client| answer(&client, args)),
@@ -237,9 +243,11 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Upgrade(command) => upgrade::run(client, *command),
         CtlCommand::Recover { apply: None, .. } => recovery::plan(client),
         CtlCommand::Recover { apply: Some(file), .. } => recovery::apply(client, file),
-        CtlCommand::Backup { file, without } => return backup::save(client, file, without),
-        CtlCommand::Restore { file, dry_run: true, .. } => backup::dry_run(client, file),
-        CtlCommand::Restore { file, replace, .. } => backup::restore(client, file, *replace),
+        CtlCommand::Backup { file, without, no_pause } => {
+            return backup::save(client, file, backup::Wanted { without, pauses: !no_pause });
+        }
+        CtlCommand::Restore { file, dry_run: true, .. } => restore::dry_run(client, file),
+        CtlCommand::Restore { file, replace, .. } => restore::restore(client, file, *replace),
         CtlCommand::Events => match events::print(client, args.output)? {},
     };
     answer.map(Some)

@@ -88,6 +88,7 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::GET, "/v1/events", Some(Role::Read)),
     (Method::GET, "/v1/backup", Some(Role::Admin)),
     (Method::POST, "/v1/restore", Some(Role::Admin)),
+    (Method::POST, "/v1/restore/release", Some(Role::Admin)),
 ];
 
 /// The route that tells a client its own permissions. Even clients that are limited to certain quotas may use it.

@@ -1,50 +1,47 @@
-//! The routes that back up and restore all user data. A backup is a sequence of *blocks*, and each request transfers
-//! one block. The data consists of quotas (tenants) and keyspaces (sharded key-value maps). One of the keyspaces stores
-//! the agents. A node keeps no state between two requests, so any node can answer the next request, even after a
-//! failure.
+//! The route that backs up all user data. A backup is a sequence of *blocks*, and each request transfers one block. The
+//! data consists of quotas (tenants) and keyspaces (sharded key-value maps). One of the keyspaces stores the agents. A
+//! node keeps no state between two requests, so any node can answer the next request, even after a failure.
 //!
 //! ```text
-//!   quotas --> for each keyspace: its policy --> its keys or agents, a few hundred KiB per block --> end marker
+//!   moment --> quotas --> for each keyspace: its policy --> its keys or agents, a few hundred KiB per block --> end
 //! ```
 //!
-//! A backup is not a consistent snapshot, because each block is read at a different time. If two keys are written
-//! during a backup, the backup may contain only one of the two writes.
-//!
-//! The backup is not sent as a single long answer, because that answer would break off if the answering node failed. A
-//! block can be restored twice without harm, so an interrupted restore can simply be started again.
+//! For a backup of one moment, the first request takes a *checkpoint*: each shard keeps a copy of its keys. The cursor
+//! names this checkpoint, and later requests read the copies. Without a checkpoint, each block is read at another time.
 
-use axum::body::{Body, to_bytes};
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, header};
-use axum::response::{IntoResponse, Json, Response};
-use futures_util::stream::{self, StreamExt as _};
-use raft_kv::{KeyHash, KeyedValue as _, KvError, Policy, Precondition, ScanCursor};
+use axum::response::{IntoResponse, Response};
+use raft_kv::{Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor};
 use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
+use super::Shared;
 use super::error::{ApiError, Code};
 use super::quotas::{Limits, read_all};
-use super::request::{ApiQuery, Options, Page, cursor, from_json};
-use super::{Shared, expiry};
-use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
-use crate::agents::{CELL_VERSION, other_cell_version};
-use crate::blob::{Blob, BlobCommand, EXPIRY_FORMS};
-use crate::error::AgentError;
-use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, SavedKey};
+use super::request::{ApiQuery, Options, Page, cursor};
+use crate::agent::message::{AGENTS_KEYSPACE, CHECKPOINT_FORMS};
+use crate::agents::CELL_VERSION;
+use crate::blob::{Blob, EXPIRY_FORMS};
+use crate::node::backup::{BACK_UP_AGAIN, Block, SavedKey};
 use crate::node::http::state::Serving;
-use crate::quotas::client::Quota;
-use crate::quotas::state::DEFAULT_QUOTA;
-#[cfg(feature = "workers")]
-use crate::state_store::restoring;
+
+/// How long the shards keep a checkpoint after its last renewal. So an abandoned backup holds memory for this long.
+const CHECKPOINT_KEPT_FOR: Duration = Duration::from_secs(180);
+
+/// A request renews the checkpoint if the last renewal is this old.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The time limit for renewing or deleting a checkpoint.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP header that holds the cursor of the next block. The answer that contains the last block has no such header.
 const NEXT_CURSOR: HeaderName = HeaderName::from_static("next-cursor");
 
 /// The number of quotas in one block.
 const QUOTAS_PER_BLOCK: u32 = 200;
-
-/// The maximum number of keys that a restore writes concurrently.
-const KEYS_AT_ONCE: usize = 256;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,9 +50,35 @@ pub(super) struct BackupQuery {
     /// The keyspaces to leave out, separated by commas.
     #[serde(default)]
     without: String,
+    /// Whether to begin a backup of one moment. Older programs cannot read such a backup, so it is not the default.
+    #[serde(default)]
+    moment: bool,
 }
 
-/// The cursor of a backup: the block that comes next.
+/// The cursor of a backup.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Cursor {
+    AtMoment { next: NextBlock, moment: Moment },
+    Plain(NextBlock),
+}
+
+/// A serializable [`Checkpoint`], and the time of its last renewal. Times are in ms since 1970.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Moment {
+    id: u64,
+    time: u64,
+    newest_keyspace: u64,
+    renewed: u64,
+}
+
+impl Moment {
+    fn checkpoint(self) -> Checkpoint {
+        Checkpoint { id: self.id, time: LogTime::from_millis(self.time), newest_keyspace: self.newest_keyspace }
+    }
+}
+
+/// The block that comes next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum NextBlock {
     Quotas {
@@ -96,13 +119,29 @@ pub(super) async fn read(
     options: Options,
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
+    let without: Vec<String> = asked.without.split(',').map(|name| name.trim().to_owned()).collect();
     let position = match Page::new(asked.cursor, None).after()? {
-        None => NextBlock::Quotas { after: None },
-        Some(text) => serde_json::from_str(&text).map_err(|_| ApiError::wrong_cursor())?,
+        None => None,
+        Some(text) => Some(serde_json::from_str(&text).map_err(|_| ApiError::wrong_cursor())?),
+    };
+    let reading = async {
+        let (next, moment) = match position {
+            Some(Cursor::AtMoment { next, moment }) => (next, Some(renewed(&serving, moment).await?)),
+            Some(Cursor::Plain(next)) => (next, None),
+            None if asked.moment && can_take_checkpoint(&serving, &options).await => {
+                return begin(&serving, &without, &options).await;
+            }
+            None => (NextBlock::Quotas { after: None }, None),
+        };
+        let (block, next) = block(&serving, (next, moment.map(Moment::checkpoint)), &without, &options).await?;
+        let Some(moment) = moment else { return Ok((block, next.map(Cursor::Plain))) };
+        if next.is_none() {
+            delete(&serving, moment.checkpoint()).await;
+        }
+        Ok((block, next.map(|next| Cursor::AtMoment { next, moment })))
     };
     let late = |_| ApiError::new(Code::NO_LEADER, "the shards did not answer before the request's deadline");
-    let reading = tokio::time::timeout(options.timeout(), block(&serving, position, &asked.without, &options));
-    let (block, next) = reading.await.map_err(late)??;
+    let (block, next) = tokio::time::timeout(options.timeout(), reading).await.map_err(late)??;
     let mut response = ([(header::CONTENT_TYPE, "application/octet-stream")], block.to_bytes()).into_response();
     if let Some(next) = next {
         let internal = |error: &dyn std::fmt::Display| ApiError::new(Code::INTERNAL, error.to_string());
@@ -113,20 +152,75 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Reads a block, and returns the cursor of the next one.
+/// Whether all nodes know checkpoints. They do unless the cluster is being upgraded from an older release.
+async fn can_take_checkpoint(serving: &Serving, options: &Options) -> bool {
+    let required =
+        serving.agents.nodes().require_forms(CHECKPOINT_FORMS, "a backup of one moment", options.timeout() / 2);
+    required.await.is_ok()
+}
+
+/// Takes a checkpoint, and returns the first block of its backup.
+async fn begin(serving: &Serving, without: &[String], options: &Options) -> Result<(Block, Option<Cursor>), ApiError> {
+    // Pause no shard for a backup that is bound to fail.
+    for keyspace in serving.kv.keyspaces().await?.iter().filter(|keyspace| !without.contains(&keyspace.name)) {
+        first_block(&keyspace.name, &keyspace.type_name)?;
+    }
+    let taken = serving.kv.take_checkpoint(without.to_vec(), CHECKPOINT_KEPT_FOR).timeout(options.timeout()).await?;
+    let Some(Checkpoint { id, time, newest_keyspace }) = taken else {
+        let message = "the shards could not be paused at the same time, because they are overloaded or moving: back up \
+                       later, or add --no-pause to read each shard at a different moment";
+        return Err(ApiError::new(Code::WRONG_STATE, message));
+    };
+    let (time, next) = (time.as_millis(), NextBlock::Quotas { after: None });
+    let moment = Moment { id, time, newest_keyspace, renewed: time };
+    Ok((Block::Moment { time }, Some(Cursor::AtMoment { next, moment })))
+}
+
+/// Renews the checkpoint if that is due.
+async fn renewed(serving: &Serving, moment: Moment) -> Result<Moment, ApiError> {
+    let now = serving.fleet().store().clock().wall().as_millis();
+    if Duration::from_millis(now.abs_diff(moment.renewed)) < RENEWAL_INTERVAL {
+        return Ok(moment);
+    }
+    serving.kv.keep_checkpoint(moment.checkpoint(), CHECKPOINT_KEPT_FOR).timeout(RENEWAL_TIMEOUT).await?;
+    Ok(Moment { renewed: now, ..moment })
+}
+
+async fn delete(serving: &Serving, checkpoint: Checkpoint) {
+    // Ignore a failure: the checkpoint then expires.
+    let _ = serving.kv.keep_checkpoint(checkpoint, Duration::ZERO).timeout(RENEWAL_TIMEOUT).await;
+}
+
+/// Deletes a checkpoint that cannot be read completely, and returns the error for its backup.
+async fn give_up(serving: &Serving, checkpoint: Option<Checkpoint>, reason: &str) -> ApiError {
+    if let Some(checkpoint) = checkpoint {
+        delete(serving, checkpoint).await;
+    }
+    ApiError::new(Code::WRONG_STATE, format!("{reason}: {BACK_UP_AGAIN}"))
+}
+
+/// Reads a block, and returns the position of the next one.
 async fn block(
     serving: &Serving,
-    position: NextBlock,
-    without: &str,
+    (position, checkpoint): (NextBlock, Option<Checkpoint>),
+    without: &[String],
     options: &Options,
 ) -> Result<(Block, Option<NextBlock>), ApiError> {
+    let lost = || {
+        let reason =
+            "a shard has lost its copy for this backup, because a node has restarted or the backup has stalled";
+        give_up(serving, checkpoint, reason)
+    };
     match position {
         NextBlock::Quotas { after } => quotas(serving, after, options).await,
         NextBlock::Keyspace { after } => {
-            let without: Vec<&str> = without.split(',').map(str::trim).collect();
-            let found = serving.kv.keyspaces_after(after.as_deref(), without.len() + 1).await?;
-            let found = found.into_iter().find(|keyspace| !without.contains(&keyspace.name.as_str()));
-            let Some(keyspace) = found else { return Ok((Block::End, None)) };
+            let is_saved = |name: &String| {
+                !without.contains(name) && checkpoint.is_none_or(|at| serving.kv.is_in_checkpoint(name, at))
+            };
+            let found = serving.kv.keyspaces_after(after.as_deref(), usize::MAX).await?;
+            let Some(keyspace) = found.into_iter().find(|keyspace| is_saved(&keyspace.name)) else {
+                return Ok((Block::End, None));
+            };
             let name = keyspace.name;
             let policy = to_json(&keyspace.policy)?;
             let next = first_block(&name, &keyspace.type_name)?;
@@ -135,12 +229,18 @@ async fn block(
         NextBlock::Keys { keyspace: name, from } => {
             let from = from.map(KeyPosition::into_cursor);
             let behind = NextBlock::Keyspace { after: Some(name.clone()) };
-            let (keys, next) = match scan_keys(serving, &name, from, options).await {
-                Ok(scan) => scan,
-                Err(KvError::KeyspaceNotFound { .. }) if serving.kv.keyspace_info(&name).await.is_ok() => {
-                    let message =
-                        format!("the keyspace {name:?} was deleted and created again during the backup: back up again");
-                    return Err(ApiError::new(Code::WRONG_STATE, message));
+            let scan = match checkpoint {
+                Some(checkpoint) => scan_checkpoint(serving, &name, (checkpoint, from), options).await,
+                None => scan_keys(serving, &name, from, options).await.map(Some),
+            };
+            let (keys, next) = match scan {
+                Ok(Some(scan)) => scan,
+                Ok(None) => return Err(lost().await),
+                Err(KvError::KeyspaceNotFound { .. })
+                    if checkpoint.is_some() || serving.kv.keyspace_info(&name).await.is_ok() =>
+                {
+                    let reason = format!("the keyspace {name:?} was deleted during the backup");
+                    return Err(give_up(serving, checkpoint, &reason).await);
                 }
                 // The keyspace has been deleted since the previous block was read. Continue with the next keyspace.
                 Err(KvError::KeyspaceNotFound { .. }) => {
@@ -155,7 +255,12 @@ async fn block(
             Ok((Block::of_keys(name, keys), Some(next)))
         }
         NextBlock::Agents { from } => {
-            let (agents, next) = serving.agents.save(from.map(KeyPosition::into_cursor), options.timeout()).await?;
+            let from = from.map(KeyPosition::into_cursor);
+            let saved = match checkpoint {
+                Some(checkpoint) => serving.agents.save_at(checkpoint.id, from, options.timeout()).await?,
+                None => Some(serving.agents.save(from, options.timeout()).await?),
+            };
+            let Some((agents, next)) = saved else { return Err(lost().await) };
             let next = match next {
                 Some(position) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
                 None => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
@@ -163,6 +268,22 @@ async fn block(
             Ok((Block::Agents { version: CELL_VERSION.into(), agents }, Some(next)))
         }
     }
+}
+
+/// Like [`scan_keys`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
+async fn scan_checkpoint(
+    serving: &Serving,
+    keyspace: &str,
+    (checkpoint, from): (Checkpoint, Option<ScanCursor>),
+    options: &Options,
+) -> Result<Option<(Vec<SavedKey>, Option<ScanCursor>)>, KvError> {
+    let scan =
+        serving.kv.keyspace::<Blob>(keyspace).scan_at(checkpoint.id, (), from).timeout(options.timeout()).await?;
+    Ok(scan.map(|scan| (scan.keys.into_iter().map(saved_key).collect(), scan.next)))
+}
+
+fn saved_key((key, (value, deadline)): (String, (Vec<u8>, Option<LogTime>))) -> SavedKey {
+    (key, value, deadline.map(LogTime::as_millis))
 }
 
 /// Reads the next keys of a keyspace. Also returns the position of the keys that follow them.
@@ -184,8 +305,7 @@ async fn scan_keys(
         }
     }
     let scan = keyspace.scan_with_deadlines((), from).timeout(options.timeout()).await?;
-    let keys = scan.keys.into_iter().map(|(key, (value, deadline))| (key, value, deadline.map(LogTime::as_millis)));
-    Ok((keys.collect(), scan.next))
+    Ok((scan.keys.into_iter().map(saved_key).collect(), scan.next))
 }
 
 /// Returns the cursor of a keyspace's first block of keys or agents. Fails if the keyspace has a custom value type,
@@ -224,275 +344,10 @@ async fn quotas(
     Ok((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), Some(next)))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RestoreQuery {
-    /// Whether existing data is replaced. Otherwise, it stays as it is.
-    #[serde(default)]
-    replace: bool,
-    /// Whether this is a dry run, which writes nothing and only reports what would be restored.
-    #[serde(default)]
-    check: bool,
-}
-
-/// The result of restoring one block.
-#[derive(Debug, Default, Clone, Serialize)]
-pub(super) struct RestoreCounts {
-    restored: u64,
-    /// The number of items that already existed, and were left unchanged.
-    kept: u64,
-    /// The number of keys that were left out, because they have expired since the backup.
-    expired: u64,
-    /// The items that can never be restored, each with the reason.
-    failed: Vec<String>,
-}
-
-/// Restores one block. It is safe to send a block again, even if the outcome of the first attempt is unknown.
-pub(super) async fn restore(
-    State(shared): State<Shared>,
-    ApiQuery(RestoreQuery { replace, check }): ApiQuery<RestoreQuery>,
-    options: Options,
-    body: Body,
-) -> Result<Json<RestoreCounts>, ApiError> {
-    let serving = shared.serving()?;
-    let body = tokio::time::timeout(options.timeout(), to_bytes(body, BLOCK_HEAD_BYTES + MAX_BLOCK_BYTES)).await;
-    let body = body.map_err(|_| ApiError::invalid("the block did not arrive before the request's deadline"))?;
-    let body = body.map_err(|error| ApiError::invalid(format!("the block could not be read: {error}")))?;
-    let mut block =
-        Block::from_bytes(&body).map_err(|error| ApiError::invalid(format!("invalid backup block: {error}")))?;
-    let expired = remove_expired(&mut block, serving.fleet().store().clock().wall());
-    let has_forms = match &block {
-        Block::ExpiringKeys { .. } => expiry::require_forms(&serving, &options).await,
-        _ => Ok(()),
-    };
-    if check {
-        return Ok(Json(RestoreCounts { expired, ..checked(&serving, &block, has_forms) }));
-    }
-    has_forms?;
-    serving.agents.nodes().published().check_room()?;
-    let restored = match block {
-        Block::Quotas(quotas) => restore_quotas(&serving, quotas, replace, &options).await?,
-        Block::Keyspace { name, policy } => restore_keyspace(&serving, &name, &policy, replace, &options).await?,
-        Block::Keys { keyspace, .. } | Block::ExpiringKeys { keyspace, .. } if keyspace == AGENTS_KEYSPACE => {
-            return Err(ApiError::invalid("plain values cannot be restored into the keyspace of agents"));
-        }
-        Block::Keys { keyspace, keys } => {
-            let keys = keys.into_iter().map(|(key, value)| (key, value, None)).collect();
-            restore_keys(&serving, &keyspace, keys, replace, &options).await?
-        }
-        Block::ExpiringKeys { keyspace, keys } => restore_keys(&serving, &keyspace, keys, replace, &options).await?,
-        Block::Agents { version, agents } => restore_agents(&serving, version, agents, replace, &options).await?,
-        Block::End => RestoreCounts::default(),
-    };
-    Ok(Json(RestoreCounts { expired, ..restored }))
-}
-
-/// Removes the keys that have expired at `now` from a block, and returns their number.
-fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
-    let Block::ExpiringKeys { keyspace, keys } = block else { return 0 };
-    let all = keys.len();
-    keys.retain(|(_, _, expires_at)| expires_at.is_none_or(|time| time > now.as_millis()));
-    let expired = all - keys.len();
-    *block = Block::of_keys(std::mem::take(keyspace), std::mem::take(keys));
-    expired as u64
-}
-
-/// Counts the items of a block that can be restored, and lists those that cannot. Only agents and keys that expire are
-/// checked, because all other items can be restored whichever program the nodes run. `has_forms` is an error if the
-/// cluster cannot yet store keys that expire.
-fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
-    let mut counts = RestoreCounts::default();
-    match block {
-        Block::Quotas(quotas) => counts.restored = quotas.len() as u64,
-        Block::Keyspace { .. } => counts.restored = 1,
-        Block::Keys { keys, .. } => counts.restored = keys.len() as u64,
-        Block::ExpiringKeys { keyspace, keys } => match has_forms {
-            Ok(()) => counts.restored = keys.len() as u64,
-            Err(error) => counts.failed.push(format!("{} keys of {keyspace}: {}", keys.len(), error.message)),
-        },
-        Block::Agents { version, agents } if *version != u64::from(CELL_VERSION) => {
-            counts.failed.push(format!("{} agents: {}", agents.len(), other_cell_version(*version)));
-        }
-        Block::Agents { agents, .. } => {
-            for (key, cell) in agents {
-                match serving.agents.check_restorable(key, cell) {
-                    Ok(()) => counts.restored += 1,
-                    Err(error) => counts.failed.push(format!("{key}: {}", of_agent(error).message)),
-                }
-            }
-        }
-        Block::End => {}
-    }
-    counts
-}
-
-/// Converts the error from restoring one agent to an HTTP error.
-fn of_agent(error: AgentError) -> ApiError {
-    match error {
-        // Use only the reason. The full message speaks of a malformed request, but here the saved state is malformed.
-        AgentError::Malformed { reason, .. } => ApiError::invalid(reason),
-        error => error.into(),
-    }
-}
-
-async fn restore_quotas(
-    serving: &Serving,
-    given: Vec<(String, Vec<u8>)>,
-    replace: bool,
-    options: &Options,
-) -> Result<RestoreCounts, ApiError> {
-    let (quotas, mut done) = (serving.agents.quotas(), RestoreCounts::default());
-    for (name, limits) in given {
-        let limits = from_json::<Limits>(&limits)?.read()?;
-        match quotas.get(&name, options.timeout()).await {
-            Ok(found) if !replace && !is_untouched(&found) => done.kept += 1,
-            Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {
-                quotas
-                    .put(&name, limits, options.timeout())
-                    .await
-                    .map_err(|error| after_partial_restore(&done, error.into()))?;
-                done.restored += 1;
-            }
-            Err(error) => return Err(after_partial_restore(&done, error.into())),
-        }
-    }
-    Ok(done)
-}
-
-/// Whether `quota` is the default quota that every new cluster has, still unchanged and without agents. A restore
-/// overwrites such a quota even without `replace`.
-fn is_untouched(quota: &Quota) -> bool {
-    quota.name == DEFAULT_QUOTA && quota.limit.is_none() && quota.rate.is_none() && quota.count == 0
-}
-
-/// Whether `policy` is one of the default sharding policies that a new cluster uses for its agents. The default depends
-/// on the number of nodes. This function returns `true` for the default of any cluster size.
-fn is_untouched_policy(policy: &Policy) -> bool {
-    *policy == Policy::for_nodes(*policy.shards().start()) || *policy == Policy::default()
-}
-
-async fn restore_keyspace(
-    serving: &Serving,
-    name: &str,
-    policy: &[u8],
-    replace: bool,
-    options: &Options,
-) -> Result<RestoreCounts, ApiError> {
-    let restored = RestoreCounts { restored: 1, ..RestoreCounts::default() };
-    let policy: Policy = from_json(policy)?;
-    match serving.kv.keyspace_info(name).await {
-        // Every new cluster has the keyspace of agents. If it still has a default policy, overwrite that policy even
-        // without `replace`. There is one exception: the existing policy is kept if it adapts to the cluster's size and
-        // the backup also has a default policy.
-        Ok(found) if name == AGENTS_KEYSPACE && is_untouched_policy(&found.policy) => {
-            if found.policy.follows_cluster() && is_untouched_policy(&policy) {
-                return Ok(restored);
-            }
-        }
-        Ok(_) if !replace => return Ok(RestoreCounts { kept: 1, ..RestoreCounts::default() }),
-        Ok(_) | Err(KvError::KeyspaceNotFound { .. }) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let type_name = if name == AGENTS_KEYSPACE { AgentCell::NAME } else { Blob::NAME };
-    serving.kv.put_keyspace(name, type_name, policy).timeout(options.timeout()).await?;
-    Ok(restored)
-}
-
-async fn restore_keys(
-    serving: &Serving,
-    keyspace: &str,
-    keys: Vec<SavedKey>,
-    replace: bool,
-    options: &Options,
-) -> Result<RestoreCounts, ApiError> {
-    let keyspace = serving.kv.keyspace::<Blob>(keyspace);
-    let precondition = if replace { Precondition::None } else { Precondition::Absent };
-    let write = |(key, bytes, expires_at): SavedKey| {
-        let command = match expires_at {
-            Some(time) => BlobCommand::PutUntil(Box::new((bytes, time))),
-            None => BlobCommand::Put(bytes),
-        };
-        let request = keyspace.command(&key, command).require(precondition).timeout(options.timeout());
-        async move {
-            match request.versioned().await {
-                Ok(_) => (key, Ok(true)),
-                Err(KvError::PreconditionFailed { .. }) => (key, Ok(false)),
-                Err(error) => (key, Err(error.into())),
-            }
-        }
-    };
-    restore_each(keys.into_iter().map(write).collect()).await
-}
-
-/// Restores agents. Their quotas must exist.
-async fn restore_agents(
-    serving: &Serving,
-    version: u64,
-    agents: Vec<(String, Vec<u8>)>,
-    replace: bool,
-    options: &Options,
-) -> Result<RestoreCounts, ApiError> {
-    if version != u64::from(CELL_VERSION) {
-        return Err(ApiError::invalid(other_cell_version(version)));
-    }
-    let write = |(key, cell): (String, Vec<u8>)| async move {
-        let written = restore_agent(serving, &key, cell, replace, options).await;
-        (key, written.map_err(of_agent))
-    };
-    restore_each(agents.into_iter().map(write).collect()).await
-}
-
-async fn restore_agent(
-    serving: &Serving,
-    key: &str,
-    cell: Vec<u8>,
-    replace: bool,
-    options: &Options,
-) -> Result<bool, AgentError> {
-    #[cfg(feature = "workers")]
-    if restoring::is_state(key) {
-        return restoring::restore(&serving.agents, key, cell, replace, options.timeout()).await;
-    }
-    serving.agents.restore(key, cell, replace, options.timeout()).await
-}
-
-/// Runs the writes of a block concurrently. Each write returns `true` if it restored its item, and `false` if the item
-/// already existed and was kept.
-async fn restore_each(
-    writes: Vec<impl Future<Output = (String, Result<bool, ApiError>)>>,
-) -> Result<RestoreCounts, ApiError> {
-    let (mut done, mut failure) = (RestoreCounts::default(), None);
-    let mut writes = stream::iter(writes).buffer_unordered(KEYS_AT_ONCE);
-    while let Some((key, written)) = writes.next().await {
-        match written {
-            Ok(true) => done.restored += 1,
-            Ok(false) => done.kept += 1,
-            // Record the failure and continue: a retry would not help, and the other items can still be restored.
-            Err(error) if is_final(error.code) => done.failed.push(format!("{key}: {}", error.message)),
-            Err(error) => failure = Some(error),
-        }
-    }
-    failure.map_or(Ok(()), |error| Err(after_partial_restore(&done, error)))?;
-    Ok(done)
-}
-
-fn is_final(code: Code) -> bool {
-    matches!(code, Code::TOO_LARGE | Code::QUOTA_NOT_FOUND | Code::INVALID_REQUEST | Code::UNKNOWN_MODULE)
-}
-
-/// Adjusts the error of a failed block. If part of the block is already written, the error becomes "unknown outcome",
-/// because it must not claim that nothing happened.
-fn after_partial_restore(done: &RestoreCounts, error: ApiError) -> ApiError {
-    if done.restored == 0 {
-        return error;
-    }
-    let message = format!("the block is only partly restored, and can safely be sent again: {}", error.message);
-    ApiError::new(Code::UNKNOWN_OUTCOME, message)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::message::AgentCell;
 
     #[test]
     fn positions_round_trip_through_cursors() {
@@ -506,6 +361,7 @@ mod tests {
             let text = cursor(&serde_json::to_string(&position).unwrap());
             let read = Page::new(Some(text), None).after().unwrap().unwrap();
             assert_eq!(serde_json::from_str::<NextBlock>(&read).unwrap(), position);
+            assert!(matches!(serde_json::from_str(&read), Ok(Cursor::Plain(next)) if next == position));
         }
     }
 
@@ -515,15 +371,5 @@ mod tests {
         assert_eq!(first_block(AGENTS_KEYSPACE, AgentCell::NAME).unwrap(), NextBlock::Agents { from: None });
         let error = first_block("orders", "order").unwrap_err();
         assert!(error.code == Code::WRONG_STATE && error.message.contains("\"orders\" has the type \"order\""));
-    }
-
-    #[test]
-    fn a_restore_that_has_begun_never_fails_as_not_happened() {
-        let error = || ApiError::new(Code::NO_LEADER, "no leader");
-        assert_eq!(after_partial_restore(&RestoreCounts::default(), error()).code, Code::NO_LEADER);
-        assert_eq!(
-            after_partial_restore(&RestoreCounts { restored: 1, ..RestoreCounts::default() }, error()).code,
-            Code::UNKNOWN_OUTCOME
-        );
     }
 }

@@ -1,14 +1,11 @@
-//! `ctl backup` and `ctl restore`: save all user data to a file, and restore it from that file. Both work block by
-//! block.
-
-pub(super) mod offline;
+//! `ctl backup`: saves all user data to a file, block by block.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, BufWriter, Read, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use dist_agent_dev::client::escaped;
 use dist_agent_dev::signals;
@@ -19,12 +16,15 @@ use ureq::http::Method;
 use super::requests::Answered;
 use super::{Answer, Client, CtlError};
 use crate::agents::{self, MAX_RESTORED_BYTES};
-use crate::node::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES};
-use crate::node::cli::table::strings;
+use crate::node::backup::{self, BACK_UP_AGAIN, Block};
 use crate::node::settings::toml_file::FileError;
+use crate::node::timestamp::rfc3339;
 
 /// How long a backup retries one block after errors, for instance while a node restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often a backup to a file begins, if shards keep losing their copies.
+const MAX_BEGINNINGS: u32 = 3;
 
 /// The pause before each retry.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -37,37 +37,54 @@ const NEXT_CURSOR: &str = "next-cursor";
 
 /// The number of items of each kind.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
-struct Counts {
+pub(super) struct Counts {
     quotas: u64,
     keyspaces: u64,
     keys: u64,
     agents: u64,
 }
 
-/// The sum of the nodes' answers to the blocks of a backup.
+/// The options of a backup.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Wanted<'a> {
+    /// The keyspaces to leave out.
+    pub(super) without: &'a [String],
+    /// Whether the shards may be paused, for a backup of one moment.
+    pub(super) pauses: bool,
+}
+
+/// The content of a finished backup.
 #[derive(Debug, Default)]
-struct Totals {
-    restored: Counts,
-    /// The items that already existed, and were left unchanged.
-    kept: Counts,
-    /// The number of keys that have expired since the backup.
-    expired: u64,
-    /// The items that cannot be restored, each with the reason.
-    failed: Vec<String>,
+struct Saved {
+    /// The time of the backup in ms since 1970, if it is a backup of one moment.
+    moment: Option<u64>,
+    counts: Counts,
+    /// The agents that are too large to be restored, each with the reason.
+    too_large: Vec<String>,
 }
 
 /// Writes a backup. If the backup goes to standard output, prints the summary on standard error, and returns `None`.
-pub(super) fn save(client: &Client, file: &Path, without: &[String]) -> Result<Option<Answer>, CtlError> {
+pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Option<Answer>, CtlError> {
     let failed = |error: io::Error| file_error(file, &error);
     let output = own_output(file).map_err(failed)?;
     let is_output = output.is_some();
     let stream = if is_output { output } else { stream(file).map_err(failed)? };
-    let (counts, too_large) = match stream {
-        Some(stream) => write(client, file, stream, without)?,
-        None => replace(client, &resolve_links(file), without)?,
+    let Saved { moment, counts, too_large } = match stream {
+        Some(stream) => write(client, file, stream, wanted)?,
+        None => replace(client, &resolve_links(file), wanted)?,
     };
-    let json = json!({"file": file.display().to_string(), "saved": counts, "too_large": too_large, "without": without});
-    let mut text = format!("{} are in {}\n", counts.text(), file.display());
+    let (name, moment, without) = (file.display().to_string(), moment.map(time_text), wanted.without);
+    let json = json!({"file": name, "saved": counts, "too_large": too_large, "without": without, "moment": moment});
+    let mut text = format!("{} are in {name}", counts.text());
+    text += &match (moment, wanted.pauses) {
+        (Some(time), _) => format!(", as they were at {time}\n"),
+        (None, false) => "\nthe shards were read at different moments, because of --no-pause\n".to_owned(),
+        (None, true) => {
+            "\nthe shards were read at different moments, because the cluster has not finished its upgrade \
+                         to this version: see `ctl upgrade`\n"
+                .to_owned()
+        }
+    };
     if !without.is_empty() {
         text += &format!("left out because of --without: {}\n", without.join(", "));
     }
@@ -119,42 +136,58 @@ fn resolve_links(file: &Path) -> PathBuf {
 }
 
 /// Writes the backup to a temporary file, and then renames it to `file`. So `file` never contains a partial backup.
-fn replace(client: &Client, file: &Path, without: &[String]) -> Result<(Counts, Vec<String>), CtlError> {
+fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, CtlError> {
     let mut partial = OsString::from(file);
     partial.push(".partial");
     let partial = PathBuf::from(partial);
     let failed = |error: io::Error| file_error(&partial, &error);
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;
-    let out = File::create(&partial).map_err(failed)?;
-    let saved = write(client, &partial, out, without).and_then(|saved| {
+    let attempt = || write(client, &partial, File::create(&partial).map_err(failed)?, wanted);
+    let mut saved = attempt();
+    for _ in 1..MAX_BEGINNINGS {
+        let Err(CtlError::Refused { message, .. }) = &saved else { break };
+        let Some(reason) = message.strip_suffix(BACK_UP_AGAIN) else { break };
+        eprintln!("{reason}the backup begins again");
+        saved = attempt();
+    }
+    let saved = saved.and_then(|saved| {
         fs::rename(&partial, file).map_err(|error| file_error(file, &error))?;
         Ok(saved)
     });
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
-/// Writes all blocks. Returns the counts of saved items, and a list of the agents that are too large to be restored.
-fn write(client: &Client, path: &Path, out: File, without: &[String]) -> Result<(Counts, Vec<String>), CtlError> {
+/// Writes all blocks.
+fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<Saved, CtlError> {
     let failed = |error: io::Error| file_error(path, &error);
     let mut out = BufWriter::new(out);
     out.write_all(&backup::head()).map_err(failed)?;
-    let (mut counts, mut progress) = (Counts::default(), Progress::new("saved"));
+    let (mut saved, mut progress) = (Saved::default(), Progress::new("saved"));
     // Older nodes refuse the parameter `without`, so send it only if it is needed.
-    let (first_path, separator) = match without {
+    let (first_path, separator) = match wanted.without {
         [] => ("/v1/backup".to_owned(), '?'),
         names => (format!("/v1/backup?without={}", escaped(&names.join(","))), '&'),
     };
-    let (mut next_path, mut too_large) = (first_path.clone(), Vec::new());
+    let get = |path: &str| retry_for(RETRY_TIMEOUT, || client.send(&Method::GET, path, None));
+    let mut answered = match wanted.pauses.then(|| get(&format!("{first_path}{separator}moment=true"))) {
+        // Older nodes refuse the parameter `moment`.
+        Some(Err(CtlError::Refused { code, .. })) if code == "invalid_request" => get(&first_path)?,
+        Some(answered) => answered?,
+        None => get(&first_path)?,
+    };
     loop {
-        let Answered { headers, body, .. } = retry_for(RETRY_TIMEOUT, || client.send(&Method::GET, &next_path, None))?;
+        let Answered { headers, body, .. } = answered;
         let block = Block::from_bytes(&body).map_err(|error| file_error(Path::new("a node's answer"), &error))?;
+        if let Block::Moment { time } = block {
+            saved.moment = Some(time);
+        }
         if let Block::Agents { agents, .. } = &block {
             let large = agents.iter().filter(|(_, cell)| cell.is_empty() || cell.len() > MAX_RESTORED_BYTES);
-            too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
+            saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
         }
-        counts.add(&block, None);
-        progress.print_if_due(&counts);
+        saved.counts.add(&block, None);
+        progress.print_if_due(&saved.counts);
         out.write_all(&body).map_err(failed)?;
         if block == Block::End {
             break;
@@ -162,96 +195,22 @@ fn write(client: &Client, path: &Path, out: File, without: &[String]) -> Result<
         let next = headers.get(NEXT_CURSOR).and_then(|next| next.to_str().ok());
         let next =
             next.ok_or_else(|| file_error(Path::new("a node's answer"), &"the next block's cursor is missing"))?;
-        next_path = format!("{first_path}{separator}cursor={next}");
+        answered = get(&format!("{first_path}{separator}cursor={next}"))?;
     }
     let file = out.into_inner().map_err(|error| failed(error.into_error()))?;
     match file.sync_all() {
         // A pipe has nothing to sync.
         Err(error) if error.kind() != io::ErrorKind::InvalidInput => Err(failed(error)),
-        _ => Ok((counts, too_large)),
-    }
-}
-
-/// Checks which parts of a backup the cluster can restore. Nothing is written.
-pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> {
-    send_all(client, file, "/v1/restore?check=true", "checked").map(checked)
-}
-
-/// The answer of a check or a dry run.
-fn checked(Totals { restored: restorable, expired, failed, .. }: Totals) -> Answer {
-    let json = json!({"restorable": restorable, "expired": expired, "failed": failed});
-    let text = format!("{} can be restored\n{}", restorable.text(), expired_text(expired));
-    let failure = (!failed.is_empty()).then(|| CtlError::NotRestorable(failed.join("; ")));
-    Answer { json, text, failure }
-}
-
-/// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
-/// kept, or overwritten with the same data.
-pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
-    let Totals { restored, kept, expired, failed } =
-        send_all(client, file, &format!("/v1/restore?replace={replace}"), "restored")?;
-    let json = json!({"restored": restored, "kept": kept, "expired": expired, "failed": failed});
-    let mut text = format!("{} are restored\n{}", restored.text(), expired_text(expired));
-    if kept != Counts::default() {
-        text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
-    }
-    let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
-    Ok(Answer { json, text, failure })
-}
-
-fn expired_text(keys: u64) -> String {
-    if keys == 0 { String::new() } else { format!("{keys} keys have expired since the backup, and are left out\n") }
-}
-
-/// Validates the whole file first, and then sends each block to the HTTP endpoint `path`.
-fn send_all(client: &Client, file: &Path, path: &str, done: &'static str) -> Result<Totals, CtlError> {
-    for_each_block(file, |_, _| Ok(()))?;
-    let (mut totals, mut progress) = (Totals::default(), Progress::new(done));
-    for_each_block(file, |block, bytes| {
-        let send = || client.send(&Method::POST, path, Some(("application/octet-stream", bytes)));
-        let answer = retry_for(client.timeout, send)?.json()?;
-        totals.restored.add(block, answer["restored"].as_u64());
-        totals.kept.add(block, answer["kept"].as_u64());
-        totals.expired += answer["expired"].as_u64().unwrap_or(0);
-        totals.failed.extend(strings(&answer["failed"]));
-        progress.print_if_due(&totals.restored);
-        Ok(())
-    })?;
-    Ok(totals)
-}
-
-/// Reads a backup file, and calls `take` for each block except the end marker. An error about a block includes the
-/// block's byte offset.
-fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(), CtlError>) -> Result<(), CtlError> {
-    let mut input = BufReader::new(File::open(file).map_err(|error| file_error(file, &error))?);
-    let mut at = 0;
-    let wrong = |at: usize, error: &dyn std::fmt::Display| file_error(file, &format!("from byte {at} on, {error}"));
-    let mut bytes = vec![0; HEAD_BYTES];
-    input.read_exact(&mut bytes).map_err(|_| file_error(file, &FormatError::NoBackup))?;
-    backup::check_head(&bytes).map_err(|error| file_error(file, &error))?;
-    loop {
-        at += bytes.len();
-        let cut = |error: io::Error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => wrong(at, &"the file is cut off: the backup is incomplete"),
-            _ => file_error(file, &error),
-        };
-        let mut head = [0; BLOCK_HEAD_BYTES];
-        input.read_exact(&mut head).map_err(cut)?;
-        let length = backup::block_bytes(head).map_err(|error| wrong(at, &error))?;
-        bytes = vec![0; BLOCK_HEAD_BYTES + length];
-        bytes[..BLOCK_HEAD_BYTES].copy_from_slice(&head);
-        input.read_exact(&mut bytes[BLOCK_HEAD_BYTES..]).map_err(cut)?;
-        let block = Block::from_bytes(&bytes).map_err(|error| wrong(at, &error))?;
-        if block == Block::End {
-            return Ok(());
-        }
-        take(&block, &bytes)?;
+        _ => Ok(saved),
     }
 }
 
 /// Retries a request after temporary errors, for up to `timeout`. It is safe to fetch or send a block again,
 /// even if the outcome of the last attempt is unknown.
-fn retry_for(timeout: Duration, mut send: impl FnMut() -> Result<Answered, CtlError>) -> Result<Answered, CtlError> {
+pub(super) fn retry_for(
+    timeout: Duration,
+    mut send: impl FnMut() -> Result<Answered, CtlError>,
+) -> Result<Answered, CtlError> {
     let is_temporary = |error: &CtlError| match error {
         CtlError::NoNode { .. } => true,
         CtlError::Refused { code, .. } => matches!(code.as_str(), "overloaded" | "unknown_outcome"),
@@ -266,22 +225,27 @@ fn retry_for(timeout: Duration, mut send: impl FnMut() -> Result<Answered, CtlEr
     }
 }
 
-fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> CtlError {
+/// Formats a time that is given in ms since 1970.
+pub(super) fn time_text(millis: u64) -> String {
+    rfc3339(UNIX_EPOCH.checked_add(Duration::from_millis(millis)).unwrap_or(UNIX_EPOCH))
+}
+
+pub(super) fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> CtlError {
     FileError::new(path, reason).into()
 }
 
 /// Prints the progress on standard error from time to time.
-struct Progress {
+pub(super) struct Progress {
     what: &'static str,
     printed_at: Instant,
 }
 
 impl Progress {
-    fn new(what: &'static str) -> Self {
+    pub(super) fn new(what: &'static str) -> Self {
         Self { what, printed_at: Instant::now() }
     }
 
-    fn print_if_due(&mut self, counts: &Counts) {
+    pub(super) fn print_if_due(&mut self, counts: &Counts) {
         if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
             eprintln!("{} so far: {}", self.what, counts.text());
             self.printed_at = Instant::now();
@@ -292,7 +256,7 @@ impl Progress {
 impl Counts {
     /// Adds `count` to the counter for the block's kind of items. If `count` is `None`, adds the number of items in the
     /// block.
-    fn add(&mut self, block: &Block, count: Option<u64>) {
+    pub(super) fn add(&mut self, block: &Block, count: Option<u64>) {
         let all = |length: usize| count.unwrap_or(length as u64);
         match block {
             Block::Quotas(quotas) => self.quotas += all(quotas.len()),
@@ -300,47 +264,12 @@ impl Counts {
             Block::Keys { keys, .. } => self.keys += all(keys.len()),
             Block::ExpiringKeys { keys, .. } => self.keys += all(keys.len()),
             Block::Agents { agents, .. } => self.agents += all(agents.len()),
-            Block::End => {}
+            Block::Moment { .. } | Block::End => {}
         }
     }
 
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let Self { quotas, keyspaces, keys, agents } = self;
         format!("{quotas} quotas, {keyspaces} keyspaces, {keys} keys and {agents} agents")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn blocks(bytes: &[u8]) -> Result<usize, String> {
-        let directory = tempfile::tempdir().unwrap();
-        let (file, mut count) = (directory.path().join("backup"), 0);
-        fs::write(&file, bytes).unwrap();
-        let read = for_each_block(&file, |_, _| {
-            count += 1;
-            Ok(())
-        });
-        read.map(|()| count).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn a_file_is_read_completely_or_the_error_names_the_offset() {
-        let keys = Block::Keys { keyspace: "k".into(), keys: vec![("a".into(), vec![7; 100])] }.to_bytes();
-        let whole = [backup::head(), keys.clone(), keys, Block::End.to_bytes()].concat();
-        assert_eq!(blocks(&whole), Ok(2));
-        let second = HEAD_BYTES + (whole.len() - HEAD_BYTES - Block::End.to_bytes().len()) / 2;
-        let mut damaged = whole.clone();
-        damaged[second + 50] ^= 1;
-        let error = blocks(&damaged).unwrap_err();
-        assert!(error.contains(&format!("from byte {second} on")) && error.contains("checksum"), "{error}");
-        for length in [whole.len() - 1, whole.len() - 9, second + 50, HEAD_BYTES] {
-            let error = blocks(&whole[..length]).unwrap_err();
-            assert!(error.contains("cut off"), "{length}: {error}");
-        }
-        for other in [&b""[..], b"PK", &whole[1..]] {
-            assert!(blocks(other).unwrap_err().contains("not a dist-agent backup"));
-        }
     }
 }

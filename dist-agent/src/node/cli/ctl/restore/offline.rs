@@ -20,6 +20,7 @@ pub(in crate::node::cli::ctl) fn check(registry: &Registry, file: &Path) -> Resu
         // The number of the block's items that a restore would write. `None` stands for all of them.
         let mut count = None;
         match block {
+            Block::Moment { time } => totals.moment = Some(*time),
             Block::Quotas(saved) => quotas.extend(saved.iter().map(|(name, _)| name.clone())),
             Block::ExpiringKeys { keys, .. } => {
                 let expired = keys.iter().filter(|(_, _, end)| end.is_some_and(|end| u128::from(end) <= now)).count();

@@ -1,0 +1,157 @@
+//! The commands that restore an agent from a backup.
+//!
+//! A restored agent must not send a command to an agent that is not restored yet. The command would create that agent
+//! anew, and the restore would then skip its saved state. So an agent with a timeout or with waiting effects is *held*
+//! until all agents are restored. A held agent runs commands, but its timer and its effects wait.
+//!
+//! ```text
+//!   RestoreHeld --> held --- Release, or HELD_FOR has passed ---> its timer and its effects continue
+//! ```
+
+use std::time::Duration;
+
+use raft_kv::{Outcome, written_version};
+use rafted_value::{Context, LogTime};
+
+use super::message::{Activation, AgentCell, AgentReply, NO_RESERVATION, Refusal, Restore, Restored};
+use super::outbox::{KEEPS_LETTERS_SINCE, Outbox};
+use super::results::refuse;
+use super::settling;
+use super::timers::Schedule;
+
+/// A held agent is released after this time, even if its restore never ends.
+const HELD_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+impl AgentCell {
+    /// If the agent is held, returns the time at which it is released at the latest.
+    pub(super) fn held_until(&self) -> Option<LogTime> {
+        Some(self.outbox.as_ref()?.held_since()?.saturating_add(HELD_FOR))
+    }
+}
+
+/// Restores an agent. With `holds`, the agent is held if it has a timeout or waiting effects. Without `holds`, its
+/// waiting effects become dead letters.
+pub(super) fn restore(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    saved: &Restore,
+    holds: bool,
+) -> Outcome<AgentCell, AgentReply> {
+    let incarnation = saved.incarnation;
+    if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
+        return refuse(Refusal::OldIncarnation);
+    }
+    let reply = |is_written, is_as_saved, cell: &AgentCell| match holds {
+        true => AgentReply::RestoredHeld(Restored { is_written, is_as_saved, is_held: cell.held_until().is_some() }),
+        false => AgentReply::Restored { is_written },
+    };
+    let (active, cell) = (current.filter(|cell| cell.activation.incarnation == incarnation), &saved.cell);
+    if let Some(kept) = active.filter(|_| !saved.replace) {
+        let is_as_saved = holds && AgentCell::from_saved(cell).is_ok_and(|cell| cell.state == kept.state);
+        return Outcome::keep(reply(false, is_as_saved, kept));
+    }
+    let mut cell = match AgentCell::from_saved(cell) {
+        Ok(cell) => cell,
+        Err(error) => return refuse(Refusal::Malformed(error.to_string())),
+    };
+    cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
+    let has_effects = cell.outbox.as_ref().is_some_and(|outbox| !outbox.waiting.is_empty());
+    cell.outbox = match holds && (has_effects || matches!(cell.schedule, Schedule::Timeout { .. })) {
+        true => Some(Outbox::held(cell.outbox, context)),
+        false => cell.outbox.and_then(|outbox| outbox.restored(context)),
+    };
+    let reply = reply(true, true, &cell);
+    match written_version(context) >= KEEPS_LETTERS_SINCE {
+        true => settling::store(context, cell, reply),
+        false => Outcome::set(cell, reply),
+    }
+}
+
+/// Lets the timer and the effects of a held agent continue. Unless `sends_effects` is set, the effects from the backup
+/// become dead letters.
+pub(super) fn release<R>(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    sends_effects: bool,
+    reply: R,
+) -> Outcome<AgentCell, R> {
+    let Some(cell) = current.filter(|cell| cell.held_until().is_some()) else { return Outcome::keep(reply) };
+    let mut cell = cell.clone();
+    cell.outbox = cell.outbox.and_then(|outbox| outbox.released(context, sends_effects));
+    settling::store(context, cell, reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::{KeyedValue as _, Next};
+
+    use super::*;
+    use crate::agent::effect::EffectKind;
+
+    fn at(millis: u64) -> Context<'static> {
+        Context::new(LogTime::from_millis(millis), millis, None).with_version(KEEPS_LETTERS_SINCE)
+    }
+
+    fn to_agent(key: &str) -> EffectKind {
+        EffectKind::Command { quota: "q".into(), module: "m".into(), key: key.into(), version: 1, command: Vec::new() }
+    }
+
+    fn to_sink() -> EffectKind {
+        EffectKind::Deliver { sink: "s".into(), payload: Vec::new() }
+    }
+
+    fn saved(schedule: Schedule, effects: Vec<EffectKind>) -> Restore {
+        let (activation, state) = (Activation { incarnation: 1, reservation: 1 }, Some(vec![1]));
+        let (outbox, extras) = (Outbox::with(None, &at(1), effects, 1).unwrap(), None);
+        let cell =
+            AgentCell { activation, version: 1, tick_millis: 1, schedule, state, outbox, name: 0, form: 0, extras };
+        Restore { incarnation: 1, cell: cell.to_saved().unwrap(), replace: false }
+    }
+
+    fn stored<R>(outcome: Outcome<AgentCell, R>) -> AgentCell {
+        let Next::Set(cell) = outcome.next else { panic!("the cell is not stored") };
+        cell
+    }
+
+    /// Returns the waiting effects and the dead letters.
+    fn effects(cell: &AgentCell) -> (Vec<EffectKind>, Vec<EffectKind>) {
+        let Outbox { waiting, dead, .. } = *cell.outbox.clone().unwrap();
+        (waiting.into_iter().map(|effect| effect.kind).collect(), dead.into_iter().map(|letter| letter.kind).collect())
+    }
+
+    #[test]
+    fn effects_wait_for_the_release_and_only_saved_ones_can_become_dead_letters() {
+        let mut held = stored(restore(&at(5), None, &saved(Schedule::Idle, vec![to_sink(), to_agent("a")]), true));
+        held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_agent("new")], 1).unwrap();
+        assert!(!held.has_work());
+        let sent = stored(release(&at(7), Some(&held), true, ()));
+        assert_eq!(effects(&sent), (vec![to_agent("a"), to_agent("new")], vec![to_sink()]));
+        assert!(sent.has_work() && sent.outbox.as_ref().unwrap().epoch.index == 7, "the effects get new names");
+        assert!(matches!(release(&at(8), Some(&sent), false, ()).next, Next::Keep), "a second release does nothing");
+        let not_sent = stored(release(&at(7), Some(&held), false, ()));
+        assert_eq!(effects(&not_sent), (vec![to_agent("new")], vec![to_sink(), to_agent("a")]));
+    }
+
+    #[test]
+    fn a_timeout_waits_for_the_release_but_not_forever() {
+        let held = stored(restore(&at(5), None, &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
+        let end = held.deadline().unwrap();
+        assert_eq!(end, LogTime::from_millis(5).saturating_add(HELD_FOR));
+        let expired = AgentCell::timeout(&at(end.as_millis()), &held, "q/m/k");
+        for released in [stored(expired), stored(release(&at(6), Some(&held), true, ()))] {
+            assert_eq!((released.deadline(), released.outbox), (Some(LogTime::from_millis(2)), None));
+        }
+        let again = Restore { cell: held.to_saved().unwrap(), ..saved(Schedule::Idle, Vec::new()) };
+        assert_eq!(stored(restore(&at(7), None, &again, false)).held_until(), None);
+    }
+
+    #[test]
+    fn an_existing_agent_is_compared_with_the_saved_one() {
+        let saved = saved(Schedule::Idle, vec![to_agent("a")]);
+        let held = stored(restore(&at(5), None, &saved, true));
+        for (state, is_as_saved) in [(vec![1], true), (vec![2], false)] {
+            let reply = restore(&at(6), Some(&AgentCell { state: Some(state), ..held.clone() }), &saved, true).reply;
+            assert_eq!(reply, AgentReply::RestoredHeld(Restored { is_written: false, is_as_saved, is_held: true }));
+        }
+    }
+}

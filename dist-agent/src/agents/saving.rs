@@ -1,0 +1,110 @@
+//! Reads agents for a backup.
+//!
+//! An effect stays in its sender's outbox for a short while after it has run at its target. A restore must not run such
+//! an effect again. So a backup of a checkpoint (a copy of all shards at one moment) asks the targets which effects had
+//! run at the checkpoint, and leaves these effects out.
+
+use std::time::Duration;
+
+use raft_kv::{Once, Remembered, ScanCursor, fingerprint};
+use rafted_value::decode;
+
+use super::effect_turn::client_name;
+use super::{Agents, unexpected_answer};
+use crate::agent::effect::EffectKind;
+use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
+use crate::agent::outbox::{Outbox, PendingEffect};
+use crate::error::AgentError;
+use crate::id::AgentId;
+
+/// Pairs of an agent's key and its encoded cell. The cell is empty if the agent is too large to be sent between nodes.
+type Cells = Vec<(String, Vec<u8>)>;
+
+impl Agents {
+    /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
+    /// first call. Skips agents whose quota (tenant) was deleted.
+    pub(crate) async fn save(
+        &self,
+        from: Option<ScanCursor>,
+        timeout: Duration,
+    ) -> Result<(Cells, Option<ScanCursor>), AgentError> {
+        let scan = self.inner.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
+        Ok((self.of_existing_quotas(scan.keys, timeout).await?, scan.next))
+    }
+
+    /// Like [`Agents::save`], but reads the checkpoint with this id. Returns `None` if the checkpoint is lost.
+    pub(crate) async fn save_at(
+        &self,
+        checkpoint: u64,
+        from: Option<ScanCursor>,
+        timeout: Duration,
+    ) -> Result<Option<(Cells, Option<ScanCursor>)>, AgentError> {
+        let keyspace = &self.inner.keyspace;
+        let Some(scan) = keyspace.scan_at(checkpoint, AgentQuery::Cell, from).timeout(timeout).await? else {
+            return Ok(None);
+        };
+        let answers = scan.keys.into_iter().map(|(key, (answer, _))| (key, answer)).collect();
+        let mut cells = self.of_existing_quotas(answers, timeout).await?;
+        let (mut senders, mut requests) = (Vec::new(), Vec::new());
+        for (key, bytes) in &mut cells {
+            let Ok(cell @ AgentCell { outbox: Some(_), .. }) = AgentCell::from_saved(bytes) else { continue };
+            for outbox in cell.outbox.iter() {
+                requests.extend(outbox.waiting.iter().filter_map(|effect| request_of(key, outbox, effect)));
+            }
+            senders.push((bytes, cell));
+        }
+        let Some(found) = keyspace.remembered_at(checkpoint, requests).timeout(timeout).await? else { return Ok(None) };
+        let mut have_run = found.iter().map(has_run);
+        for (bytes, mut cell) in senders {
+            for outbox in cell.outbox.iter_mut() {
+                let is_command = |effect: &PendingEffect| matches!(effect.kind, EffectKind::Command { .. });
+                outbox.waiting.retain(|effect| !(is_command(effect) && have_run.next() == Some(true)));
+            }
+            *bytes = cell.to_saved().map_err(|error| AgentError::NotHappened { reason: error.to_string() })?;
+        }
+        Ok(Some((cells, scan.next)))
+    }
+
+    async fn of_existing_quotas(
+        &self,
+        answers: Vec<(String, AgentAnswer)>,
+        timeout: Duration,
+    ) -> Result<Cells, AgentError> {
+        let mut cells = Vec::new();
+        for (key, answer) in answers {
+            let Ok(id) = AgentId::from_stored(&key) else { continue };
+            let (incarnation, cell) = match answer {
+                AgentAnswer::Cell { incarnation, cell } => (incarnation, cell),
+                AgentAnswer::Failed(reason) => {
+                    tracing::warn!(%id, reason, "agent left out of a backup");
+                    cells.push((key, Vec::new()));
+                    continue;
+                }
+                _ => return Err(unexpected_answer()),
+            };
+            match self.inner.quotas.incarnation(id.quota(), timeout).await {
+                Ok(current) if current == incarnation => cells.push((key, cell)),
+                Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(cells)
+    }
+}
+
+/// Returns the target of an effect, and the name under which the target remembers it. Returns `None` for a sink.
+fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(String, Once)> {
+    let EffectKind::Command { command, .. } = &effect.kind else { return None };
+    let (client, serial) = (client_name(sender, outbox.epoch), effect.serial);
+    Some((effect.kind.target(), Once { client, serial, fingerprint: fingerprint(command) }))
+}
+
+/// An effect whose handler has failed does not count as run. It has changed nothing, and must become a dead letter if
+/// it fails again after a restore.
+fn has_run(remembered: &Remembered) -> bool {
+    match remembered {
+        Remembered::No => false,
+        Remembered::Reply(reply) => !matches!(decode(reply), Ok(AgentReply::Failed(_))),
+        Remembered::WithoutReply => true,
+    }
+}

@@ -1,0 +1,245 @@
+//! `ctl restore`: restores a backup file, block by block.
+//!
+//! The agents of a backup of one moment are restored in two passes. The first pass writes them, and *holds* their
+//! timers and effects. The second pass releases them. The saved effects are sent only if the cluster's agents are then
+//! as they were at the backup. Otherwise an effect may already have run, so it becomes a dead letter.
+
+pub(super) mod offline;
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _};
+use std::path::Path;
+
+use dist_agent_dev::client::escaped;
+use serde_json::json;
+use ureq::http::Method;
+
+use super::backup::{Counts, Progress, file_error, retry_for, time_text};
+use super::{Answer, Client, CtlError};
+use crate::agents;
+use crate::id::AgentId;
+use crate::node::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES, MAX_RELEASED_AT_ONCE};
+use crate::node::cli::table::strings;
+
+/// The sum of the nodes' answers to the blocks of a backup.
+#[derive(Debug, Default)]
+struct Totals {
+    /// The time of the backup in ms since 1970, if it is a backup of one moment.
+    moment: Option<u64>,
+    restored: Counts,
+    /// The items that already existed, and were left unchanged.
+    kept: Counts,
+    /// The number of keys that have expired since the backup.
+    expired: u64,
+    /// The items that cannot be restored, each with the reason.
+    failed: Vec<String>,
+    /// The number of kept agents whose state differs from the backup.
+    changed: u64,
+    /// The agents whose timers and effects wait for the second pass.
+    held: Vec<String>,
+}
+
+/// The results of reading the whole file before anything is sent.
+#[derive(Debug, Default)]
+struct Survey {
+    moment: Option<u64>,
+    /// The number of commands that the saved agents have yet to send to other agents.
+    effects: usize,
+    /// The targets of these commands.
+    targets: HashSet<String>,
+}
+
+/// Checks which parts of a backup the cluster can restore. Nothing is written.
+pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> {
+    send_all(client, file, &mut survey(file)?, "/v1/restore?check=true", "checked").map(checked)
+}
+
+/// The answer of a check or a dry run.
+fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals) -> Answer {
+    let moment = moment.map(time_text);
+    let json = json!({"restorable": restorable, "expired": expired, "failed": failed, "moment": moment});
+    let when = moment.map(|time| format!(", as they were at {time}")).unwrap_or_default();
+    let text = format!("{} can be restored{when}\n{}", restorable.text(), expired_text(expired));
+    let failure = (!failed.is_empty()).then(|| CtlError::NotRestorable(failed.join("; ")));
+    Answer { json, text, failure }
+}
+
+/// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
+/// kept, or overwritten with the same data.
+pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
+    let mut survey = survey(file)?;
+    let holds = survey.moment.is_some();
+    // Older nodes refuse the parameter `hold`, so send it only if it is needed.
+    let path = format!("/v1/restore?replace={replace}{}", if holds { "&hold=true" } else { "" });
+    let totals = send_all(client, file, &mut survey, &path, "restored")?;
+    let is_as_saved = release(client, &totals, &survey).map_err(|error| CtlError::Unfinished(Box::new(error)))?;
+    let Totals { moment, restored, kept, expired, failed, held, .. } = totals;
+    // Without a held agent, no saved effect was restored.
+    let effects_sent = (survey.effects > 0 && !held.is_empty()).then_some(is_as_saved);
+    let json = json!({
+        "restored": restored, "kept": kept, "expired": expired, "failed": failed,
+        "moment": moment.map(time_text), "effects_sent": effects_sent,
+    });
+    let mut text = format!("{} are restored\n{}", restored.text(), expired_text(expired));
+    if kept != Counts::default() {
+        text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
+    }
+    text += match effects_sent {
+        None => "",
+        Some(true) => "commands between agents that were under way at the backup now continue\n",
+        Some(false) => {
+            "the cluster's agents differ from the backup, so commands that restored agents had yet to send are now dead \
+             letters: see `ctl dead-letters QUOTA`\n"
+        }
+    };
+    let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
+    Ok(Answer { json, text, failure })
+}
+
+/// The second pass. Returns whether the saved effects are sent.
+fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
+    let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
+    // These targets are not in the backup. If one exists, the saved effect may have created it.
+    for target in survey.targets.iter().filter_map(|target| AgentId::from_stored(target).ok()) {
+        send_effects = send_effects && !exists(client, &target)?;
+    }
+    for agents in totals.held.chunks(MAX_RELEASED_AT_ONCE) {
+        let body = json!({"agents": agents, "send_effects": send_effects}).to_string();
+        let sent = Some(("application/json", body.as_bytes()));
+        retry_for(client.timeout, || client.send(&Method::POST, "/v1/restore/release", sent))?;
+    }
+    Ok(send_effects)
+}
+
+fn exists(client: &Client, id: &AgentId) -> Result<bool, CtlError> {
+    let path = format!("/v1/agents/{}/{}/{}", escaped(id.quota()), escaped(id.module()), escaped(id.key()));
+    match retry_for(client.timeout, || client.send(&Method::GET, &path, None)) {
+        Ok(_) => Ok(true),
+        Err(CtlError::Refused { code, .. }) if code == "too_large" => Ok(true),
+        Err(CtlError::Refused { code, .. }) if code.ends_with("_not_found") || code == "unknown_module" => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn expired_text(keys: u64) -> String {
+    if keys == 0 { String::new() } else { format!("{keys} keys have expired since the backup, and are left out\n") }
+}
+
+/// Validates the whole file.
+fn survey(file: &Path) -> Result<Survey, CtlError> {
+    let mut survey = Survey::default();
+    for_each_block(file, |block, _| {
+        match block {
+            Block::Moment { time } => survey.moment = Some(*time),
+            Block::Agents { agents, .. } if survey.moment.is_some() => {
+                for target in agents.iter().flat_map(|(_, cell)| agents::targets_of(cell)) {
+                    survey.effects += 1;
+                    survey.targets.insert(target);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    })?;
+    Ok(survey)
+}
+
+/// Sends each block to the HTTP endpoint `path`. Removes the agents of the backup from the targets in `survey`.
+fn send_all(
+    client: &Client,
+    file: &Path,
+    survey: &mut Survey,
+    path: &str,
+    done: &'static str,
+) -> Result<Totals, CtlError> {
+    let (mut totals, mut progress) = (Totals { moment: survey.moment, ..Totals::default() }, Progress::new(done));
+    let sent = for_each_block(file, |block, bytes| {
+        if let Block::Agents { agents, .. } = block {
+            for (key, _) in agents {
+                survey.targets.remove(key);
+            }
+        }
+        let send = || client.send(&Method::POST, path, Some(("application/octet-stream", bytes)));
+        let answer = retry_for(client.timeout, send)?.json()?;
+        totals.restored.add(block, answer["restored"].as_u64());
+        totals.kept.add(block, answer["kept"].as_u64());
+        totals.expired += answer["expired"].as_u64().unwrap_or(0);
+        totals.changed += answer["changed"].as_u64().unwrap_or(0);
+        totals.failed.extend(strings(&answer["failed"]));
+        totals.held.extend(strings(&answer["held"]));
+        progress.print_if_due(&totals.restored);
+        Ok(())
+    });
+    match sent {
+        Ok(()) => Ok(totals),
+        Err(error) if totals.held.is_empty() => Err(error),
+        Err(error) => Err(CtlError::Unfinished(Box::new(error))),
+    }
+}
+
+/// Reads a backup file, and calls `take` for each block except the end marker. An error about a block includes the
+/// block's byte offset.
+fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(), CtlError>) -> Result<(), CtlError> {
+    let mut input = BufReader::new(File::open(file).map_err(|error| file_error(file, &error))?);
+    let mut at = 0;
+    let wrong = |at: usize, error: &dyn std::fmt::Display| file_error(file, &format!("from byte {at} on, {error}"));
+    let mut bytes = vec![0; HEAD_BYTES];
+    input.read_exact(&mut bytes).map_err(|_| file_error(file, &FormatError::NoBackup))?;
+    backup::check_head(&bytes).map_err(|error| file_error(file, &error))?;
+    loop {
+        at += bytes.len();
+        let cut = |error: io::Error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => wrong(at, &"the file is cut off: the backup is incomplete"),
+            _ => file_error(file, &error),
+        };
+        let mut head = [0; BLOCK_HEAD_BYTES];
+        input.read_exact(&mut head).map_err(cut)?;
+        let length = backup::block_bytes(head).map_err(|error| wrong(at, &error))?;
+        bytes = vec![0; BLOCK_HEAD_BYTES + length];
+        bytes[..BLOCK_HEAD_BYTES].copy_from_slice(&head);
+        input.read_exact(&mut bytes[BLOCK_HEAD_BYTES..]).map_err(cut)?;
+        let block = Block::from_bytes(&bytes).map_err(|error| wrong(at, &error))?;
+        if block == Block::End {
+            return Ok(());
+        }
+        take(&block, &bytes)?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn blocks(bytes: &[u8]) -> Result<usize, String> {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, mut count) = (directory.path().join("backup"), 0);
+        fs::write(&file, bytes).unwrap();
+        let read = for_each_block(&file, |_, _| {
+            count += 1;
+            Ok(())
+        });
+        read.map(|()| count).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_file_is_read_completely_or_the_error_names_the_offset() {
+        let keys = Block::Keys { keyspace: "k".into(), keys: vec![("a".into(), vec![7; 100])] }.to_bytes();
+        let whole = [backup::head(), keys.clone(), keys, Block::End.to_bytes()].concat();
+        assert_eq!(blocks(&whole), Ok(2));
+        let second = HEAD_BYTES + (whole.len() - HEAD_BYTES - Block::End.to_bytes().len()) / 2;
+        let mut damaged = whole.clone();
+        damaged[second + 50] ^= 1;
+        let error = blocks(&damaged).unwrap_err();
+        assert!(error.contains(&format!("from byte {second} on")) && error.contains("checksum"), "{error}");
+        for length in [whole.len() - 1, whole.len() - 9, second + 50, HEAD_BYTES] {
+            let error = blocks(&whole[..length]).unwrap_err();
+            assert!(error.contains("cut off"), "{length}: {error}");
+        }
+        for other in [&b""[..], b"PK", &whole[1..]] {
+            assert!(blocks(other).unwrap_err().contains("not a dist-agent backup"));
+        }
+    }
+}

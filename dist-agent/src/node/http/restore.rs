@@ -1,0 +1,369 @@
+//! The routes that restore a backup, block by block. A block can be restored twice without harm, so an interrupted
+//! restore can simply be started again.
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Json;
+use futures_util::stream::{self, StreamExt as _};
+use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
+use rafted_value::LogTime;
+use serde::{Deserialize, Serialize};
+
+use super::error::{ApiError, Code};
+use super::quotas::Limits;
+use super::request::{ApiQuery, Options, from_json};
+use super::{Shared, expiry};
+use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, CHECKPOINT_FORMS, Restored};
+use crate::agents::{CELL_VERSION, other_cell_version};
+use crate::blob::{Blob, BlobCommand};
+use crate::error::AgentError;
+use crate::id::AgentId;
+use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, MAX_RELEASED_AT_ONCE, SavedKey};
+use crate::node::http::state::Serving;
+use crate::quotas::client::Quota;
+use crate::quotas::state::DEFAULT_QUOTA;
+#[cfg(feature = "workers")]
+use crate::state_store::restoring;
+
+/// The maximum number of keys that a restore writes concurrently.
+const KEYS_AT_ONCE: usize = 256;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RestoreQuery {
+    /// Whether existing data is replaced. Otherwise, it stays as it is.
+    #[serde(default)]
+    replace: bool,
+    /// Whether this is a dry run, which writes nothing and only reports what would be restored.
+    #[serde(default)]
+    check: bool,
+    /// Whether the timeouts and effects of restored agents wait for [`release`].
+    #[serde(default)]
+    hold: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Release {
+    /// The ids from [`RestoreCounts::held`].
+    agents: Vec<String>,
+    /// Whether the agents' saved effects are sent. Otherwise they become dead letters.
+    send_effects: bool,
+}
+
+/// The result of restoring one block.
+#[derive(Debug, Default, Clone, Serialize)]
+pub(super) struct RestoreCounts {
+    restored: u64,
+    /// The number of items that already existed, and were left unchanged.
+    kept: u64,
+    /// The number of keys that were left out, because they have expired since the backup.
+    expired: u64,
+    /// The items that can never be restored, each with the reason.
+    failed: Vec<String>,
+    /// The number of kept agents whose state differs from the backup. Counted only with `hold`.
+    changed: u64,
+    /// The agents that wait for [`release`].
+    held: Vec<String>,
+}
+
+/// Restores one block. It is safe to send a block again, even if the outcome of the first attempt is unknown.
+pub(super) async fn restore(
+    State(shared): State<Shared>,
+    ApiQuery(RestoreQuery { replace, check, hold }): ApiQuery<RestoreQuery>,
+    options: Options,
+    body: Body,
+) -> Result<Json<RestoreCounts>, ApiError> {
+    let serving = shared.serving()?;
+    let body = tokio::time::timeout(options.timeout(), to_bytes(body, BLOCK_HEAD_BYTES + MAX_BLOCK_BYTES)).await;
+    let body = body.map_err(|_| ApiError::invalid("the block did not arrive before the request's deadline"))?;
+    let body = body.map_err(|error| ApiError::invalid(format!("the block could not be read: {error}")))?;
+    let mut block =
+        Block::from_bytes(&body).map_err(|error| ApiError::invalid(format!("invalid backup block: {error}")))?;
+    let expired = remove_expired(&mut block, serving.fleet().store().clock().wall());
+    let has_forms = match &block {
+        Block::ExpiringKeys { .. } => expiry::require_forms(&serving, &options).await,
+        _ if hold => require_forms(&serving, &options).await,
+        _ => Ok(()),
+    };
+    if check {
+        return Ok(Json(RestoreCounts { expired, ..checked(&serving, &block, has_forms) }));
+    }
+    has_forms?;
+    serving.agents.nodes().published().check_room()?;
+    let restored = match block {
+        Block::Quotas(quotas) => restore_quotas(&serving, quotas, replace, &options).await?,
+        Block::Keyspace { name, policy } => restore_keyspace(&serving, &name, &policy, replace, &options).await?,
+        Block::Keys { keyspace, .. } | Block::ExpiringKeys { keyspace, .. } if keyspace == AGENTS_KEYSPACE => {
+            return Err(ApiError::invalid("plain values cannot be restored into the keyspace of agents"));
+        }
+        Block::Keys { keyspace, keys } => {
+            let keys = keys.into_iter().map(|(key, value)| (key, value, None)).collect();
+            restore_keys(&serving, &keyspace, keys, replace, &options).await?
+        }
+        Block::ExpiringKeys { keyspace, keys } => restore_keys(&serving, &keyspace, keys, replace, &options).await?,
+        Block::Agents { version, agents } => {
+            restore_agents(&serving, version, agents, (replace, hold), &options).await?
+        }
+        Block::Moment { .. } | Block::End => RestoreCounts::default(),
+    };
+    Ok(Json(RestoreCounts { expired, ..restored }))
+}
+
+/// Lets the timeouts and effects of restored agents continue. It is safe to repeat this request.
+pub(super) async fn release(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Bytes,
+) -> Result<StatusCode, ApiError> {
+    let (serving, Release { agents, send_effects }) = (shared.serving()?, from_json(&body)?);
+    if agents.len() > MAX_RELEASED_AT_ONCE {
+        let message =
+            format!("{} agents are given, and at most {MAX_RELEASED_AT_ONCE} are allowed: send fewer", agents.len());
+        return Err(ApiError::invalid(message));
+    }
+    let ids =
+        agents.iter().map(|id| AgentId::from_stored(id)).collect::<Result<Vec<_>, _>>().map_err(AgentError::from)?;
+    require_forms(&serving, &options).await?;
+    let releases = ids.iter().map(|id| serving.agents.release(id, send_effects, options.timeout()));
+    let released = futures_util::future::join_all(releases).await;
+    let partly = |error| {
+        ApiError::new(Code::UNKNOWN_OUTCOME, format!("not all agents are released: send the request again: {error}"))
+    };
+    released.into_iter().try_for_each(|released| released.map_err(partly))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn require_forms(serving: &Serving, options: &Options) -> Result<(), ApiError> {
+    let feature = "restoring a backup of one moment";
+    Ok(serving.agents.nodes().require_forms(CHECKPOINT_FORMS, feature, options.timeout()).await?)
+}
+
+/// Removes the keys that have expired at `now` from a block, and returns their number.
+fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
+    let Block::ExpiringKeys { keyspace, keys } = block else { return 0 };
+    let all = keys.len();
+    keys.retain(|(_, _, expires_at)| expires_at.is_none_or(|time| time > now.as_millis()));
+    let expired = all - keys.len();
+    *block = Block::of_keys(std::mem::take(keyspace), std::mem::take(keys));
+    expired as u64
+}
+
+/// Counts the items of a block that can be restored, and lists those that cannot. Only agents and keys that expire are
+/// checked, because all other items can be restored whichever program the nodes run. `has_forms` is an error if the
+/// cluster cannot yet store keys that expire.
+fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
+    let mut counts = RestoreCounts::default();
+    match block {
+        Block::Quotas(quotas) => counts.restored = quotas.len() as u64,
+        Block::Keyspace { .. } => counts.restored = 1,
+        Block::Keys { keys, .. } => counts.restored = keys.len() as u64,
+        Block::ExpiringKeys { keyspace, keys } => match has_forms {
+            Ok(()) => counts.restored = keys.len() as u64,
+            Err(error) => counts.failed.push(format!("{} keys of {keyspace}: {}", keys.len(), error.message)),
+        },
+        Block::Agents { version, agents } if *version != u64::from(CELL_VERSION) => {
+            counts.failed.push(format!("{} agents: {}", agents.len(), other_cell_version(*version)));
+        }
+        Block::Agents { agents, .. } => {
+            for (key, cell) in agents {
+                match serving.agents.check_restorable(key, cell) {
+                    Ok(()) => counts.restored += 1,
+                    Err(error) => counts.failed.push(format!("{key}: {}", of_agent(error).message)),
+                }
+            }
+        }
+        Block::Moment { .. } | Block::End => {}
+    }
+    counts
+}
+
+/// Converts the error from restoring one agent to an HTTP error.
+fn of_agent(error: AgentError) -> ApiError {
+    match error {
+        // Use only the reason. The full message speaks of a malformed request, but here the saved state is malformed.
+        AgentError::Malformed { reason, .. } => ApiError::invalid(reason),
+        error => error.into(),
+    }
+}
+
+async fn restore_quotas(
+    serving: &Serving,
+    given: Vec<(String, Vec<u8>)>,
+    replace: bool,
+    options: &Options,
+) -> Result<RestoreCounts, ApiError> {
+    let (quotas, mut done) = (serving.agents.quotas(), RestoreCounts::default());
+    for (name, limits) in given {
+        let limits = from_json::<Limits>(&limits)?.read()?;
+        match quotas.get(&name, options.timeout()).await {
+            Ok(found) if !replace && !is_untouched(&found) => done.kept += 1,
+            Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {
+                quotas
+                    .put(&name, limits, options.timeout())
+                    .await
+                    .map_err(|error| after_partial_restore(&done, error.into()))?;
+                done.restored += 1;
+            }
+            Err(error) => return Err(after_partial_restore(&done, error.into())),
+        }
+    }
+    Ok(done)
+}
+
+/// Whether `quota` is the default quota that every new cluster has, still unchanged and without agents. A restore
+/// overwrites such a quota even without `replace`.
+fn is_untouched(quota: &Quota) -> bool {
+    quota.name == DEFAULT_QUOTA && quota.limit.is_none() && quota.rate.is_none() && quota.count == 0
+}
+
+/// Whether `policy` is one of the default sharding policies that a new cluster uses for its agents. The default depends
+/// on the number of nodes. This function returns `true` for the default of any cluster size.
+fn is_untouched_policy(policy: &Policy) -> bool {
+    *policy == Policy::for_nodes(*policy.shards().start()) || *policy == Policy::default()
+}
+
+async fn restore_keyspace(
+    serving: &Serving,
+    name: &str,
+    policy: &[u8],
+    replace: bool,
+    options: &Options,
+) -> Result<RestoreCounts, ApiError> {
+    let restored = RestoreCounts { restored: 1, ..RestoreCounts::default() };
+    let policy: Policy = from_json(policy)?;
+    match serving.kv.keyspace_info(name).await {
+        // Every new cluster has the keyspace of agents. If it still has a default policy, overwrite that policy even
+        // without `replace`. There is one exception: the existing policy is kept if it adapts to the cluster's size and
+        // the backup also has a default policy.
+        Ok(found) if name == AGENTS_KEYSPACE && is_untouched_policy(&found.policy) => {
+            if found.policy.follows_cluster() && is_untouched_policy(&policy) {
+                return Ok(restored);
+            }
+        }
+        Ok(_) if !replace => return Ok(RestoreCounts { kept: 1, ..RestoreCounts::default() }),
+        Ok(_) | Err(KvError::KeyspaceNotFound { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let type_name = if name == AGENTS_KEYSPACE { AgentCell::NAME } else { Blob::NAME };
+    serving.kv.put_keyspace(name, type_name, policy).timeout(options.timeout()).await?;
+    Ok(restored)
+}
+
+async fn restore_keys(
+    serving: &Serving,
+    keyspace: &str,
+    keys: Vec<SavedKey>,
+    replace: bool,
+    options: &Options,
+) -> Result<RestoreCounts, ApiError> {
+    let keyspace = serving.kv.keyspace::<Blob>(keyspace);
+    let precondition = if replace { Precondition::None } else { Precondition::Absent };
+    let write = |(key, bytes, expires_at): SavedKey| {
+        let command = match expires_at {
+            Some(time) => BlobCommand::PutUntil(Box::new((bytes, time))),
+            None => BlobCommand::Put(bytes),
+        };
+        let request = keyspace.command(&key, command).require(precondition).timeout(options.timeout());
+        async move {
+            match request.versioned().await {
+                Ok(_) => (key, Ok(not_held(true))),
+                Err(KvError::PreconditionFailed { .. }) => (key, Ok(not_held(false))),
+                Err(error) => (key, Err(error.into())),
+            }
+        }
+    };
+    restore_each(keys.into_iter().map(write).collect()).await
+}
+
+/// Restores agents. Their quotas must exist.
+async fn restore_agents(
+    serving: &Serving,
+    version: u64,
+    agents: Vec<(String, Vec<u8>)>,
+    how: (bool, bool),
+    options: &Options,
+) -> Result<RestoreCounts, ApiError> {
+    if version != u64::from(CELL_VERSION) {
+        return Err(ApiError::invalid(other_cell_version(version)));
+    }
+    let write = |(key, cell): (String, Vec<u8>)| async move {
+        let written = restore_agent(serving, &key, cell, how, options).await;
+        (key, written.map_err(of_agent))
+    };
+    restore_each(agents.into_iter().map(write).collect()).await
+}
+
+async fn restore_agent(
+    serving: &Serving,
+    key: &str,
+    cell: Vec<u8>,
+    (replace, hold): (bool, bool),
+    options: &Options,
+) -> Result<Restored, AgentError> {
+    #[cfg(feature = "workers")]
+    if restoring::is_state(key) {
+        return restoring::restore(&serving.agents, key, cell, replace, options.timeout()).await.map(not_held);
+    }
+    match hold {
+        true => serving.agents.restore_held(key, cell, replace, options.timeout()).await,
+        false => serving.agents.restore(key, cell, replace, options.timeout()).await.map(not_held),
+    }
+}
+
+/// The result for an item that is neither held nor compared with the backup.
+fn not_held(is_written: bool) -> Restored {
+    Restored { is_written, is_as_saved: true, is_held: false }
+}
+
+/// Runs the writes of a block concurrently.
+async fn restore_each(
+    writes: Vec<impl Future<Output = (String, Result<Restored, ApiError>)>>,
+) -> Result<RestoreCounts, ApiError> {
+    let (mut done, mut failure) = (RestoreCounts::default(), None);
+    let mut writes = stream::iter(writes).buffer_unordered(KEYS_AT_ONCE);
+    while let Some((key, written)) = writes.next().await {
+        match written {
+            Ok(Restored { is_written, is_as_saved, is_held }) => {
+                *if is_written { &mut done.restored } else { &mut done.kept } += 1;
+                done.changed += u64::from(!is_as_saved);
+                done.held.extend(is_held.then_some(key));
+            }
+            // Record the failure and continue: a retry would not help, and the other items can still be restored.
+            Err(error) if is_final(error.code) => done.failed.push(format!("{key}: {}", error.message)),
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.map_or(Ok(()), |error| Err(after_partial_restore(&done, error)))?;
+    Ok(done)
+}
+
+fn is_final(code: Code) -> bool {
+    matches!(code, Code::TOO_LARGE | Code::QUOTA_NOT_FOUND | Code::INVALID_REQUEST | Code::UNKNOWN_MODULE)
+}
+
+/// Adjusts the error of a failed block. If part of the block is already written, the error becomes "unknown outcome",
+/// because it must not claim that nothing happened.
+fn after_partial_restore(done: &RestoreCounts, error: ApiError) -> ApiError {
+    if done.restored == 0 {
+        return error;
+    }
+    let message = format!("the block is only partly restored, and can safely be sent again: {}", error.message);
+    ApiError::new(Code::UNKNOWN_OUTCOME, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_has_begun_never_fails_as_not_happened() {
+        let error = || ApiError::new(Code::NO_LEADER, "no leader");
+        assert_eq!(after_partial_restore(&RestoreCounts::default(), error()).code, Code::NO_LEADER);
+        assert_eq!(
+            after_partial_restore(&RestoreCounts { restored: 1, ..RestoreCounts::default() }, error()).code,
+            Code::UNKNOWN_OUTCOME
+        );
+    }
+}
