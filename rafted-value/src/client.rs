@@ -31,7 +31,7 @@ use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::sessions::command_envelope::CommandId;
 use crate::sessions::encoding::{encode_config_change, send_readable};
 use crate::status::Member;
-use crate::transport::{Transport, TransportError};
+use crate::transport::{Transport, TransportError, transfer_time};
 use crate::value::Value;
 
 /// Finds the nodes that have replicas of a group, as far as this process knows them.
@@ -62,7 +62,8 @@ pub struct GroupClient {
     transport: Arc<dyn Transport>,
 }
 
-/// The timeout of the first attempt. It doubles after each attempt that got no answer.
+/// The timeout of the first attempt. It doubles after each attempt that got no answer. A large command gets additional
+/// time for its transfer.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONGEST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// About thirty years. Replaces a timeout that would overflow when it is added to an `Instant`.
@@ -129,11 +130,12 @@ impl GroupClient {
             let deadline = deadline_in(timeout);
             let mut search = Search::new(self, group, deadline);
             let (mut may_have_run, mut unable) = (None, None);
+            let transfers = command_transfer_time(command.len());
             while let Some((node, attempt_timeout)) = search.next().await {
                 // A command without an id cannot be sent again after a timeout, so each attempt gets all the time that
                 // is left.
-                let attempt_timeout =
-                    if has_id { attempt_timeout } else { deadline.saturating_duration_since(Instant::now()) };
+                let left = deadline.saturating_duration_since(Instant::now());
+                let attempt_timeout = if has_id { left.min(attempt_timeout + transfers) } else { left };
                 match self.attempt(group, &node, RequestBody::Command(command.clone()), attempt_timeout).await {
                     Outcome::Done(reply) => {
                         self.route.set_leader(group, Some(&node));
@@ -340,6 +342,12 @@ fn outcome_of(answer: Answer) -> Outcome {
             "the node sent an answer to another request: {other:?}"
         ))),
     }
+}
+
+/// Returns the time to add to the timeout of an attempt, for an encoded command of `bytes` bytes. It is zero below
+/// 1 MiB. A command is transferred twice: to the leader, and from there to the followers.
+pub fn command_transfer_time(bytes: usize) -> Duration {
+    2 * transfer_time(bytes)
 }
 
 /// Returns the deadline that is `timeout` from now. On overflow, returns a deadline about thirty years from now.

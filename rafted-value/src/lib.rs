@@ -137,7 +137,7 @@ pub use crate::quic::{QuicTransport, serve};
 #[doc(hidden)]
 pub use crate::{
     backoff::Backoff,
-    client::{GroupClient, Route, deadline_after, deadline_in},
+    client::{GroupClient, Route, command_transfer_time, deadline_after, deadline_in},
     clock::{Clock, SystemClock},
     codec::Malformed,
     forms::Forms,

@@ -1,5 +1,6 @@
-//! The transport over a batched-comm endpoint. Each request is a call to a mailbox. A snapshot is streamed as the
-//! *body* of a request, over the separate connection that batched-comm uses for bulk transfers.
+//! The transport over a batched-comm endpoint. Each request is a call to a mailbox. A snapshot or a large log
+//! entry is streamed as the *body* of a request, over the separate connection that batched-comm uses for bulk
+//! transfers.
 
 use std::future::Future;
 use std::io;
@@ -43,8 +44,7 @@ const MAX_CLIENT_WAIT: Duration = Duration::from_millis(750);
 /// If a replica's request has waited longer than this in the mailbox, it is dropped. With a group's default timeouts,
 /// the sender has already timed out by then. With longer timeouts, the sender retries.
 const MAX_REPLICA_WAIT: Duration = Duration::from_secs(2);
-/// The maximum number of snapshots that are received concurrently. The same number of snapshots may also wait in a
-/// queue.
+/// The maximum number of bodies that are received concurrently. The same number of bodies may also wait in a queue.
 const BULK_BACKLOG: usize = 4;
 
 /// Sends requests to other nodes. They arrive in a mailbox that has the same name on every node.
@@ -119,7 +119,7 @@ fn lost(error: impl std::fmt::Display) -> TransportError {
 }
 
 /// Answers the requests that arrive in `mailbox` by calling `handler`. Spawns two tasks on `tasks`: one serves ordinary
-/// requests, and the other serves snapshots.
+/// requests, and the other serves requests with a body.
 pub fn serve(
     endpoint: &Endpoint,
     mailbox: &str,
@@ -240,7 +240,7 @@ async fn answer_body(handler: Arc<dyn Handler>, receiver: BulkReceiver) {
     if let Some(receiver) = receiver
         && let Err(error) = receiver.reply(&answer).await
     {
-        tracing::debug!(%error, "answer to a snapshot not sent");
+        tracing::debug!(%error, "answer to a request with a body not sent");
     }
 }
 

@@ -405,7 +405,7 @@ impl UntypedReplica {
         Box::pin(async move { this.answer(request, timeout).await.encode() })
     }
 
-    /// Answers a request that is followed by a body, which is a snapshot.
+    /// Answers a request that is followed by a body: a snapshot, or a large log entry.
     pub fn handle_with_body(&self, request: Bytes, body: Box<dyn Body>) -> BoxFuture<Bytes> {
         let this = self.clone();
         Box::pin(async move { this.answer_with_body(request, body).await.encode() })
@@ -475,7 +475,8 @@ const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Handler for UntypedReplica {
     fn handle(&self, request: Bytes) -> BoxFuture<Bytes> {
-        Self::handle(self, request, SERVE_TIMEOUT)
+        let timeout = SERVE_TIMEOUT + crate::transport::transfer_time(request.len());
+        Self::handle(self, request, timeout)
     }
 
     fn handle_with_body(&self, request: Bytes, body: Box<dyn Body>) -> BoxFuture<Bytes> {

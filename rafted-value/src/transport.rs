@@ -11,6 +11,15 @@ use bytes::Bytes;
 /// A boxed future.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// The timeouts of requests assume that each link has at least this speed.
+const MIN_BYTES_PER_SECOND: usize = 1 << 20;
+
+/// Returns the time to add to the timeout of a request of this size, in whole seconds. Without this time, a large
+/// request could time out on every attempt, and each retry would queue another copy behind the first one.
+pub(crate) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs((bytes / MIN_BYTES_PER_SECOND) as u64)
+}
+
 /// Carries requests to replicas on other nodes. A request consists of opaque bytes. The receiving node passes the
 /// request to [`UntypedReplica::handle`](crate::UntypedReplica::handle), and sends back the answer.
 pub trait Transport: Send + Sync + 'static {

@@ -203,7 +203,10 @@ impl Dispatcher {
             let id = open.id().with_attempt(attempts.started);
             let mut moved = None;
             let started = Instant::now();
-            let send = |bytes| self.groups.command(&group, bytes, attempt_timeout);
+            let send = |bytes: Bytes| {
+                let timeout = limit.with_transfer_time(attempt_timeout, bytes.len());
+                self.groups.command(&group, bytes, timeout)
+            };
             // This future is large. Pin it before it is wrapped, so that it is not copied.
             let sending = pin!(send_in_forms::<V, _>(self.groups.forms(), command, Some(id), target.hash.0, send));
             let outcome =

@@ -2,6 +2,7 @@
 //! its group.
 
 mod commit_coalescing;
+mod large_append;
 mod snapshot_sender;
 
 use std::future::Future;
@@ -25,7 +26,7 @@ use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::status::{Member, ReplicaId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
-use crate::transport::{Transport, TransportError};
+use crate::transport::{Transport, TransportError, transfer_time};
 
 /// The minimum timeout of a request with entries. Such a request needs time, because the receiver syncs the entries to
 /// its disk before it answers.
@@ -128,8 +129,18 @@ impl RaftNetworkV2<Types> for RaftClient {
             .map(|entry| (**entry.log_id.committed_leader_id(), entry.log_id.index, encode_payload(&entry.payload)))
             .collect();
         let commit = commit_known_to(&rpc.vote, rpc.leader_commit);
-        let append = Append { vote: rpc.vote, previous: rpc.prev_log_id, commit, entries };
-        match self.call(RequestBody::Append(append), RPCTypes::AppendEntries, timeout).await? {
+        let append = |entries| Append { vote: rpc.vote, previous: rpc.prev_log_id, commit, entries };
+        let request = self.request(RequestBody::Append(append(entries)));
+        let timeout = timeout + transfer_time(request.len());
+        let mut answer = None;
+        if request.len() > large_append::MAX_ORDINARY_BYTES {
+            answer = self.send_as_body(append(Vec::new()), request.clone(), timeout).await;
+        }
+        let answer = match answer {
+            Some(answer) => Ok(answer),
+            None => self.network.transport.call(&self.node, request, timeout).await,
+        };
+        match self.decode_answer(answer, RPCTypes::AppendEntries, timeout)? {
             Answer::AppendSuccess => Ok(AppendEntriesResponse::Success),
             Answer::AppendPartial(last) => Ok(AppendEntriesResponse::PartialSuccess(last)),
             Answer::AppendConflict => Ok(AppendEntriesResponse::Conflict),
@@ -234,7 +245,8 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::raft_types::{LogId, entry, log_id, vote};
+    use crate::error::NotHappened;
+    use crate::raft_types::{EntryData, LogId, entry, log_id, vote};
     use crate::rpc::{ClusterTag, Request};
     use crate::transport::{Body, BoxFuture};
 
@@ -260,13 +272,54 @@ mod tests {
         }
     }
 
+    /// A member that cannot receive entries as a body, and that needs three seconds to receive an ordinary request.
+    /// The field is its answer to a body.
+    struct WithoutBodies(Result<Bytes, TransportError>);
+
+    impl Transport for WithoutBodies {
+        fn call(&self, _: &str, request: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, TransportError>> {
+            let RequestBody::Append(append) = Request::decode(request).unwrap().body else { panic!("no entries") };
+            assert_eq!(append.entries.len(), 1);
+            Box::pin(async move {
+                let received = tokio::time::timeout(timeout, tokio::time::sleep(Duration::from_secs(3))).await;
+                received.map(|()| Answer::AppendSuccess.encode()).map_err(|_| TransportError::Lost("timeout".into()))
+            })
+        }
+
+        fn call_with_body(
+            &self,
+            _: &str,
+            _: Bytes,
+            _: Box<dyn Body>,
+            _: Duration,
+        ) -> BoxFuture<Result<Bytes, TransportError>> {
+            Box::pin(std::future::ready(self.0.clone()))
+        }
+    }
+
+    async fn client_over(transport: Arc<dyn Transport>) -> RaftClient {
+        let sender = SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(1).unwrap(), 0);
+        let throttle = SnapshotThrottle::new(Arc::new(crate::clock::TokioClock::default()));
+        Network { sender, transport, throttle, asleep: Arc::default() }.new_client(2, &Member::default()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_entry_reaches_a_slow_member_that_refuses_it_as_a_body() {
+        let of_older_program = Answer::NotHappened(NotHappened::Malformed("no body allowed".into())).encode();
+        for refusal in [Ok(of_older_program), Err(TransportError::Lost("too many transfers".into()))] {
+            let mut client = client_over(Arc::new(WithoutBodies(refusal))).await;
+            let entries = vec![entry(2, 9, openraft::EntryPayload::Normal(EntryData(vec![7; 4 << 20].into())))];
+            let request =
+                AppendEntriesRequest { vote: vote(2, 1, true), prev_log_id: None, leader_commit: None, entries };
+            let answer = client.append_entries(request, RPCOption::new(Duration::from_millis(50))).await;
+            assert!(matches!(answer, Ok(AppendEntriesResponse::Success)), "{answer:?}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_request_of_an_old_term_omits_a_commit_index_from_a_later_term() {
         let transport = Arc::new(Commits::default());
-        let sender = SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(1).unwrap(), 0);
-        let throttle = SnapshotThrottle::new(Arc::new(crate::clock::TokioClock::default()));
-        let mut network = Network { sender, transport: transport.clone(), throttle, asleep: Arc::default() };
-        let mut client = network.new_client(2, &Member::default()).await;
+        let mut client = client_over(transport.clone()).await;
         let request = |commit, entries| AppendEntriesRequest {
             vote: vote(2, 1, true),
             prev_log_id: Some(log_id(2, 8)),

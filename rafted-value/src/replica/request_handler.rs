@@ -1,5 +1,6 @@
 //! Answers the requests that other nodes and clients send to a replica.
 
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
 
-use super::UntypedReplica;
+use super::{SERVE_TIMEOUT, UntypedReplica};
 use crate::error::{NotHappened, UnknownOutcome};
 use crate::raft_types::{LogId, Types, Vote, commit_known_to, decode_payload, entry};
 use crate::replica::bounded_staleness;
@@ -19,6 +20,9 @@ use crate::rpc::{Answer, Append, Envelope, Request, RequestBody};
 use crate::stats;
 use crate::status::{Member, ReplicaId};
 use crate::transport::Body;
+
+/// The maximum size of a request that is sent as a body. It equals the limit for an ordinary request.
+const MAX_REQUEST_BYTES: usize = 8 << 20;
 
 impl UntypedReplica {
     /// Whether a request is for this replica. It must name either this replica, or only this replica's group.
@@ -213,15 +217,35 @@ impl UntypedReplica {
         if let Some(answer) = self.wake_for_request(&request.body) {
             return answer;
         }
-        let RequestBody::Snapshot { vote, meta, id, offset } = request.body else {
-            return Answer::NotHappened(NotHappened::Malformed("this kind of request must not have a body".into()));
-        };
-        self.inner.installer.receive(vote, meta, id, offset, body).await
+        let malformed = |reason: String| Answer::NotHappened(NotHappened::Malformed(reason));
+        match request.body {
+            RequestBody::Snapshot { vote, meta, id, offset } => {
+                self.inner.installer.receive(vote, meta, id, offset, body).await
+            }
+            // The body is the whole request, with its entries; see `raft/network/large_append.rs`.
+            RequestBody::Append(_) => match read_request(body).await {
+                Ok(request) => self.answer(request, SERVE_TIMEOUT).await,
+                Err(error) => malformed(error.to_string()),
+            },
+            _ => malformed("this kind of request must not have a body".into()),
+        }
     }
 
     pub(super) fn stopped(&self, error: &dyn std::fmt::Display) -> Answer {
         Answer::NotHappened(NotHappened::stopped(&self.inner.spec.group, error))
     }
+}
+
+/// Reads a request that was sent as a body.
+async fn read_request(mut body: Box<dyn Body>) -> io::Result<Bytes> {
+    let mut request = Vec::new();
+    while let Some(chunk) = body.next().await? {
+        if request.len() + chunk.len() > MAX_REQUEST_BYTES {
+            return Err(io::Error::other(format!("the request has more than {MAX_REQUEST_BYTES} bytes")));
+        }
+        request.extend_from_slice(&chunk);
+    }
+    Ok(request.into())
 }
 
 fn vote_request(vote: Vote, last_log_id: Option<LogId>, leadership_transfer: bool) -> VoteRequest<Types> {

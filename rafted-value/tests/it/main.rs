@@ -11,6 +11,7 @@ mod hooks;
 mod hub;
 mod identity;
 mod large_answers;
+mod large_commands;
 mod logs;
 mod members;
 mod membership;

@@ -72,3 +72,16 @@ async fn a_deleted_keyspace_without_groups_is_detected_quickly() {
     assert_eq!(keyspace.command("k", ()).await, Err(KvError::KeyspaceNotFound { name: "a".into() }));
     assert!(begun.elapsed() < Duration::from_millis(400), "{:?}", begun.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_large_command_gets_time_for_its_transfer() {
+    let (world, dispatcher, keyspace) = world(1);
+    keyspace.command("k", ()).await.unwrap();
+    world.state.lock().delay = Duration::from_secs(3);
+    // The test's value has no large commands. So make a command large with a long client name.
+    let command = ShardCommand::ForgetClient { key: "k".into(), client: "c".repeat(2 << 20), after: 0 };
+    let target = Target { keyspace: "a", id: None, type_name: Count::NAME, key: "k", hash: KeyHash::of("k") };
+    let limit = TimeLimit::new(Duration::from_secs(20));
+    let reply = dispatcher.command::<Shard<Count>, _>(target, &command, limit, Ok).await;
+    assert!(matches!(reply, Ok(ShardReply::Forgot(_))), "{reply:?}");
+}
