@@ -136,6 +136,12 @@ pub trait KeyedValue: Wire + Clone {
         Self::command(current, key, command)
     }
 
+    /// Whether this command may exceed the shard's size limit for commands; see [`rafted_value::Value::may_be_large`].
+    fn may_be_large(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
 

@@ -240,6 +240,10 @@ impl<K: KeyedValue> Value for Shard<K> {
         K::DECIDES.then(|| Box::new(ShardDecider::default()) as _)
     }
 
+    fn may_be_large(command: &Self::Command) -> bool {
+        matches!(command, ShardCommand::Run(run) if K::may_be_large(&run.command))
+    }
+
     /// After a `Moved` reply, the command has not run. It may still run at the new owner, or here if the key moves
     /// back.
     fn ran(reply: &Self::Reply) -> bool {

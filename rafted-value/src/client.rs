@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::config::{GroupConfig, LARGEST_COMMAND_BYTES};
 use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
+use crate::replica::decisions::MAX_DECIDED_BYTES;
 use crate::replica::{UntypedReplica, check_length};
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::sessions::command_envelope::CommandId;
@@ -122,7 +123,13 @@ impl GroupClient {
             // all of it.
             let max_bytes =
                 self.route.local(group).map_or(LARGEST_COMMAND_BYTES, |replica| replica.max_command_bytes());
-            if command.len() > max_bytes + crate::sessions::command_envelope::HEADER_BYTES {
+            // Without a local replica, the value's type is unknown. The leader then decides whether to accept a large
+            // command.
+            let may_be_large = async || match self.route.local(group) {
+                Some(replica) => replica.accepts_large(&command).await,
+                None => command.len() <= MAX_DECIDED_BYTES,
+            };
+            if command.len() > max_bytes + crate::sessions::command_envelope::HEADER_BYTES && !may_be_large().await {
                 let bytes = command.len() - crate::sessions::command_envelope::HEADER_BYTES;
                 return Err(NotHappened::TooLarge { bytes, max_bytes }.into());
             }

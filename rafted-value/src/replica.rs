@@ -223,6 +223,19 @@ impl UntypedReplica {
         self.inner.shared.config().max_command_bytes().max(self.inner.spec.config.max_command_bytes())
     }
 
+    /// Whether the value exempts this encoded command from the group's size limit.
+    ///
+    /// Decoding a large command takes long, so it must not block a network thread. Other nodes would report this node
+    /// as silent, and retry the command. Each retry would block the thread again.
+    pub(crate) async fn accepts_large(&self, command: &Bytes) -> bool {
+        if command.len() > decisions::MAX_DECIDED_BYTES {
+            return false;
+        }
+        let Ok(Command { schema, payload, .. }) = Command::decode(command.clone()) else { return false };
+        let factory = self.inner.shared.factory().clone();
+        self.inner.store.threads().run(move || factory.may_be_large(schema, &payload)).await.unwrap_or(false)
+    }
+
     /// Proposes an encoded command. Only the leader accepts it. The reply comes once the command is durable on a
     /// majority and applied on this replica.
     pub fn propose(
@@ -237,7 +250,8 @@ impl UntypedReplica {
             let bytes = command.len().saturating_sub(HEADER_BYTES);
             // Exempt a settings change from the size limit, so that even a very low limit can be raised again. A valid
             // settings change is always short.
-            if bytes > max_bytes && command_envelope::schema(&command).is_some() {
+            if bytes > max_bytes && command_envelope::schema(&command).is_some() && !self.accepts_large(&command).await
+            {
                 return Err(refused(NotHappened::TooLarge { bytes, max_bytes }));
             }
             // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's

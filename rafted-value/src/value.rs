@@ -137,6 +137,14 @@ pub trait Value: Wire + Clone + Default {
         true
     }
 
+    /// Whether this command may exceed the group's `max_command_bytes`, up to 8 MiB minus 64 KiB. Allow this only for
+    /// rare commands, such as one that restores a backup, because a large command delays all others. During an upgrade,
+    /// a command that is encoded for an earlier version has the usual limit.
+    fn may_be_large(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Decodes a command that was written with another [`Value::VERSION`]. Such commands may still be in the log. The
     /// default returns an error for every other version. A replica that finds such a command then stops, because
     /// skipping the command would make its value diverge from the other replicas.

@@ -85,6 +85,11 @@ impl KeyedValue for AgentCell {
         }
     }
 
+    /// Only a restore command may be large. It carries a whole agent, which may have grown through many small commands.
+    fn may_be_large(command: &AgentCommand) -> bool {
+        matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_))
+    }
+
     const DECIDES: bool = true;
 
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {

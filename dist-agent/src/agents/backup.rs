@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Agents, malformed, unexpected_answer};
 use crate::agent::effect::EffectKind;
-use crate::agent::message::SAVED_VERSION;
+use crate::agent::message::{MAX_SENT_BYTES, SAVED_VERSION};
 use crate::agent::message::{AgentCell, AgentCommand, AgentReply, Refusal, Restore, Restored};
 use crate::agent::module_registry::Registry;
 use crate::error::AgentError;
@@ -14,9 +14,16 @@ use crate::id::AgentId;
 /// The version of the encoded cells in a backup. Backups with any other version cannot be restored.
 pub(crate) const CELL_VERSION: u32 = SAVED_VERSION;
 
-/// The maximum size of an encoded agent that can be restored. The command that restores an agent is limited to 2 MiB,
-/// of which 2 KiB are reserved for the agent's key and the command's other fields.
-pub(crate) const MAX_RESTORED_BYTES: usize = (2 << 20) - (2 << 10);
+/// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
+pub(crate) const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
+
+/// The first version of the data formats in which all nodes accept a restore command above 2 MiB.
+const LARGE_AGENTS_FORMS: u32 = 3;
+
+/// The maximum size of a restored agent while the cluster uses data formats older than [`LARGE_AGENTS_FORMS`]. The
+/// restore command is then limited to 2 MiB, of which 2 KiB are reserved for the agent's key and the command's other
+/// fields.
+const MAX_SMALL_AGENT_BYTES: usize = (2 << 20) - (2 << 10);
 
 /// Explains why an agent of this size cannot be restored. The size is 0 if the agent was too large to be saved.
 pub(crate) fn too_large(bytes: usize) -> String {
@@ -68,8 +75,14 @@ impl Agents {
         if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
             return Err(AgentError::TooLarge { reason: too_large(cell.len()) });
         }
+        let published = self.inner.nodes.published();
+        if cell.len() > MAX_SMALL_AGENT_BYTES {
+            // `TooLarge` lets the restore continue with the other agents.
+            let released = published.check_forms(LARGE_AGENTS_FORMS, "an agent above 2 MiB");
+            released.map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
+        }
         let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
-        let (published, found) = (self.inner.nodes.published(), cell.version);
+        let found = cell.version;
         let known = published.known(id.module()).map_or(0, |known| known.newest.0);
         if known == 0 {
             return Err(self.inner.unknown_module(id));
@@ -189,7 +202,7 @@ mod tests {
             ("default/note/old", with(1, cell.state.clone()), "version 1"),
             ("default/note/new", with(4, cell.state.clone()), "version 4"),
             ("default/note/bad", with(3, Some(vec![1])), "cannot be read"),
-            ("default/note/big", with(3, Some(vec![1; 3 << 20])), "can be restored"),
+            ("default/note/big", with(3, Some(vec![1; MAX_RESTORED_BYTES])), "can be restored"),
             ("default/other/b", with(3, cell.state.clone()), "\"other\" is not known"),
         ];
         for (key, cell, expected) in rows {

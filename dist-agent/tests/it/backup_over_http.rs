@@ -108,35 +108,38 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     assert_eq!(client.get("/v1/quotas/few").json()["limit"], 7);
 }
 
-/// A restore sends an agent's state in one command, and commands have a size limit. But an agent can grow beyond that
-/// limit through many commands.
+/// A restore sends an agent's state in one command, which is far above the usual limit for commands.
 #[test]
 #[ignore = "long"]
-fn an_agent_too_large_to_restore_is_named_and_the_rest_is_restored() {
+fn an_agent_with_the_largest_state_is_restored_through_any_node() {
     let cluster = Cluster::start(1, true, &[]);
-    let client = cluster.client(0);
+    let (client, slow) = (cluster.client(0), [("X-Timeout-Ms", "25000")]);
     client.put_quota("q", "null");
-    client.command("counter/a", "{\"add\": 3}").expect(200);
-    let entry = format!("{{\"append\": \"{}\"}}", "x".repeat(1_000_000));
-    for _ in 0..5 {
-        client.command("log/large", &entry).expect(200);
+    let append = |client: &Client, bytes: usize| {
+        let command = json!({"append": "x".repeat(bytes)}).to_string();
+        client.send("POST", "/v1/agents/q/log/large/command", &slow, Some(command.as_bytes()))
+    };
+    for _ in 0..6 {
+        append(client, 1_048_000).expect(200);
     }
+    append(client, 10_000).expect_error(500, "agent_failed");
     let file = cluster.directory().join("backup");
     let path = file.to_str().unwrap();
-    let (code, answer, error) = ctl(client, &["backup", path]);
-    assert_eq!((code, &answer["saved"]["agents"]), (1, &json!(2)), "{error}");
-    assert!(error.contains("q/log/large"), "{error}");
+    assert_eq!(ctl(client, &["backup", path]).0, 0);
     for check in ["--check", "--dry-run"] {
         let (code, answer, error) = ctl(client, &["restore", check, path]);
-        assert_eq!((code, &answer["restorable"]["agents"]), (1, &json!(1)), "{error}");
-        assert!(error.contains("q/log/large"), "{error}");
+        assert_eq!((code, &answer["restorable"]["agents"]), (0, &json!(1)), "{error}");
     }
-    client.delete("/v1/agents/q?module=counter").expect(204);
-    client.delete("/v1/agents/q?module=log").expect(204);
-    let (code, answer, error) = ctl(client, &["restore", path]);
-    assert_eq!((code, &answer["restored"]["agents"]), (1, &json!(1)), "{error}");
-    assert!(error.contains("q/log/large"), "{error}");
-    assert_eq!(client.query("counter/a", "\"get\"").expect(200).json(), json!({"answer": 3}));
+    // Of four nodes, one leads the agent's shard, two follow, and one has no replica.
+    let other = Cluster::start(4, false, &[]);
+    for node in &other.nodes {
+        until(TIMEOUT, "large agents are accepted", || {
+            (ctl(&node.client, &["restore", "--dry-run", path]).0 == 0).then_some(())
+        });
+        let (code, answer, error) = ctl(&node.client, &["restore", "--replace", path]);
+        assert_eq!((code, &answer["restored"]["agents"]), (0, &json!(1)), "{error}");
+        assert_eq!(append(&node.client, 1).expect(200).json(), json!({"reply": 7}));
+    }
 }
 
 #[test]

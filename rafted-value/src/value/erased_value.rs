@@ -68,6 +68,7 @@ pub struct ValueFactory {
     hook: Option<Arc<dyn AnyHook>>,
     decider: fn() -> Option<Box<dyn AnyDecider>>,
     decides: bool,
+    may_be_large: fn(&[u8]) -> bool,
 }
 
 impl ValueFactory {
@@ -97,6 +98,9 @@ impl ValueFactory {
             environment,
             hook: None,
             decides: V::decider().is_some(),
+            may_be_large: |bytes| {
+                catch_panic(|| decode(bytes).is_ok_and(|command| V::may_be_large(&command))).unwrap_or(false)
+            },
             decider: || V::decider().map(|decider| Box::new(TypedDecider(decider)) as Box<dyn AnyDecider>),
         }
     }
@@ -157,6 +161,11 @@ impl ValueFactory {
     /// Whether the type has a decider, which computes a command's result on the leader before the command is logged.
     pub(crate) fn decides(&self) -> bool {
         self.decides
+    }
+
+    /// Whether an encoded command may exceed the group's size limit; see [`Value::may_be_large`].
+    pub(crate) fn may_be_large(&self, version: u32, bytes: &[u8]) -> bool {
+        version == self.version && (self.may_be_large)(bytes)
     }
 
     /// Makes the decider of a replica, if the type has one.

@@ -24,6 +24,7 @@ mod rolled_back;
 mod settings;
 mod sharing;
 mod site;
+mod size_exemption;
 mod sleeping;
 mod snapshots;
 mod stale;
