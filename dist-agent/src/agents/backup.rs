@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{Agents, malformed, unexpected_answer};
 use crate::agent::effect::EffectKind;
-use crate::agent::message::{MAX_SENT_BYTES, SAVED_VERSION};
 use crate::agent::message::{AgentCell, AgentCommand, AgentReply, Refusal, Restore, Restored};
+use crate::agent::message::{MAX_SENT_BYTES, SAVED_VERSION};
 use crate::agent::module_registry::Registry;
 use crate::error::AgentError;
 use crate::id::AgentId;

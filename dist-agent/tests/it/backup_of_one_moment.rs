@@ -60,7 +60,7 @@ fn settled_sum(client: &Client) -> Option<u64> {
             for agent in page["agents"].as_array().unwrap() {
                 all.insert(agent["key"].as_str().unwrap().to_owned(), agent["answer"].as_u64().unwrap());
             }
-            let Some(cursor) = page["next_cursor"].as_str() else { return all };
+            let Some(cursor) = page["next"].as_str() else { return all };
             path = format!("/v1/query_all/default/account?cursor={cursor}");
         }
     };

@@ -45,7 +45,7 @@ const ALONE: [(&str, &str); 1] = [("batched-comm", "hostile")];
 
 /// The examples that need their own executables, because tests start them as processes. All other examples are compiled
 /// as modules of test binaries. This saves time: each separate executable takes seconds to build, mostly for linking.
-const STARTED_EXAMPLES: [&str; 11] = [
+const STARTED_EXAMPLES: [&str; 12] = [
     "assistant",
     "bank",
     "chat",
