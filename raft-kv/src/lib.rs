@@ -23,7 +23,7 @@ pub use crate::error::KvError;
 pub use crate::hash::{KeyHash, fingerprint};
 pub use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next, OlderForm, OlderForms, Outcome};
 pub use crate::kv::client::Client;
-pub use crate::kv::keyspace::Keyspace;
+pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
 pub use crate::policy::{Policy, PolicyBuilder, PolicyError};
 pub use crate::shard::{Precondition, ShardId, ShardStats};
@@ -35,6 +35,7 @@ pub use {raft_fleet, rafted_value};
 /// The requests that the methods of a [`Keyspace`] return, and their replies. A request is sent when it is awaited.
 pub mod request {
     pub use crate::kv::keyspace::{CommandRequest, Page, QueryRequest, Scan, ScanCursor, Watch, WatchedKey};
+    pub use crate::kv::keyspace::{KeyChange, PrefixWatch};
     pub use crate::routing::request::Request;
     pub use crate::shard::VersionedReply;
 }
@@ -43,6 +44,7 @@ pub mod request {
 pub mod limits {
     pub use crate::error::{MAX_CLIENT_BYTES, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_REQUEST_NAME_BYTES};
     pub use crate::keyspaces::MAX_KEYSPACES;
+    pub use crate::kv::keyspace::MAX_WATCHED_KEYS;
     pub use crate::policy::MAX_SHARDS;
     pub use crate::routing::request::DEFAULT_TIMEOUT;
     pub use crate::shard::{

@@ -21,6 +21,7 @@
 
 mod activity;
 mod queries;
+mod changed_cells;
 mod pieces;
 mod checkpoints;
 mod prefix_scan;
@@ -38,6 +39,7 @@ mod idempotency;
 mod archive;
 mod schema_upgrade;
 mod message;
+mod change_clock;
 mod forwarding;
 mod ownership;
 mod step;
@@ -68,6 +70,7 @@ use crate::keyed_value::{KeyedValue, Next};
 
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
+pub use self::change_clock::ReadAt;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub use self::forwarding::Destination;
 pub use self::idempotency::{
@@ -79,6 +82,7 @@ pub use self::message::{
     PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
     ShardStats, StepTaken, Ticked, VersionedReply,
 };
+pub use self::message::{ChangedCells, ChangesSince};
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
@@ -167,6 +171,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn command_in(&mut self, context: &Context<'_>, command: Self::Command) -> Self::Reply {
+        self.cells.clock.advance(context);
         let is_tick = matches!(command, ShardCommand::Tick { .. } | ShardCommand::Timeouts { .. });
         if self.checkpoints.needs_cleaning(context.log_time()) {
             self.checkpoints.clean(context.log_time(), is_tick);

@@ -3,6 +3,7 @@
 mod at_checkpoint;
 mod many;
 mod watch;
+mod watch_prefix;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -25,6 +26,7 @@ use crate::shard::{
 };
 
 pub use self::watch::{Watch, WatchedKey};
+pub use self::watch_prefix::{KeyChange, MAX_WATCHED_KEYS, PrefixWatch, PrefixWatchError};
 
 /// A keyspace of values of type `K`. It works the same on every node and client. Clones are cheap.
 pub struct Keyspace<K> {

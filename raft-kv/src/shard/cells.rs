@@ -18,6 +18,7 @@ use itertools::Itertools;
 use rafted_value::LogTime;
 
 use super::archive::Key;
+use super::change_clock::ChangeClock;
 use super::idempotency::{KeptReply, KeyClients, Verdict, has_expired};
 use super::keys::{Keys, Record, update_index};
 use super::load::RecentLoad;
@@ -47,6 +48,7 @@ pub(crate) struct Cells<K> {
     bytes: u64,
     /// The memory for the records of named requests.
     request_bytes: u64,
+    pub(super) clock: ChangeClock,
 }
 
 /// The keys of one cell.
@@ -55,6 +57,8 @@ pub(crate) struct Cell<K> {
     pub(super) keys: Keys<K>,
     pub(super) requests: NamedRequests,
     recent_load: RecentLoad,
+    /// The log index of the last command that changed the cell or its hash range (`change_clock.rs`).
+    pub(super) changed_at: u64,
 }
 
 /// The size and load of a cell.
@@ -309,6 +313,8 @@ impl<K: KeyedValue> Cells<K> {
         self.remove_cell(lower);
         self.insert_cell(lower, below);
         self.insert_cell(at.0, above);
+        self.mark_changed(lower);
+        self.mark_changed(at.0);
     }
 
     /// Removes the cells of the range, and returns them.
@@ -416,7 +422,18 @@ impl<K: KeyedValue> Cells<K> {
         self.insert_cell(lower, cell);
     }
 
+    /// Marks the cell that covers `hash` as changed. If no cell covers it, marks all cells.
+    fn mark_changed(&mut self, hash: u32) {
+        let lower = self.cells.get_prev(&hash).map(|(lower, _)| *lower);
+        match lower.and_then(|lower| self.cells.get_mut(&lower)) {
+            Some(cell) => Arc::make_mut(cell).changed_at = self.clock.index(),
+            None => self.clock.mark_all(),
+        }
+    }
+
+    /// Prepares the addition or removal of a range: makes both its ends cell boundaries, and marks all cells as changed.
     fn cut_around(&mut self, range: HashRange) {
+        self.clock.mark_all();
         self.cut(range.lower());
         if let Some(next) = range.upper().0.checked_add(1) {
             self.cut(KeyHash(next));
@@ -458,6 +475,7 @@ impl<K: KeyedValue> Cells<K> {
         };
         let before = cell.summary();
         let result = change(cell);
+        cell.changed_at = self.clock.index();
         let after = cell.summary();
         let entries = cell.entries();
         if let Some(cell) = new {
@@ -466,6 +484,8 @@ impl<K: KeyedValue> Cells<K> {
         self.update_totals(lower, before, after);
         if entries == 0 {
             self.cells.remove(&lower);
+            // The cell before the removed one now covers its hashes.
+            self.mark_changed(lower);
         } else if entries > MAX_CELL_ENTRIES
             // A cell cannot be divided if all its keys have the same hash. Trying again at every change would waste
             // time, so try only at 1,025 entries, at 1,089 entries, and so on in steps of 64.
@@ -590,12 +610,18 @@ impl<K> Default for Cells<K> {
             keys: 0,
             bytes: 0,
             request_bytes: 0,
+            clock: ChangeClock::default(),
         }
     }
 }
 
 impl<K> Default for Cell<K> {
     fn default() -> Self {
-        Self { keys: Keys::default(), requests: NamedRequests::default(), recent_load: RecentLoad::default() }
+        Self {
+            keys: Keys::default(),
+            requests: NamedRequests::default(),
+            recent_load: RecentLoad::default(),
+            changed_at: 0,
+        }
     }
 }

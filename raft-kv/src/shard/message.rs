@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::change_clock::ReadAt;
 use super::forwarding::Destination;
 use super::step::{Cursor, Phase, Step, StepRefused};
 use crate::hash::{HashRange, KeyHash};
@@ -312,6 +313,9 @@ rafted_value::messages! {
         ScanPrefix(Box<PrefixScan>),
         /// Reads a checkpoint. The answer is [`ShardAnswer::NotFound`] if the replica does not have the checkpoint.
         AtCheckpoint(Box<CheckpointQuery>),
+        /// Returns the keys with a prefix in the cells that have changed. Only programs that can read version 3 of the
+        /// data formats support this query.
+        ChangesSince(Box<ChangesSince>),
     }
 
     /// The answer of a shard to a query.
@@ -367,6 +371,10 @@ rafted_value::messages! {
         PrefixPage(Box<PrefixPage>),
         /// For each named request, whether it had run at a checkpoint.
         Remembered(Vec<Remembered>),
+        /// The answer to [`ShardQuery::ChangesSince`] if a cell or the end of the shard has changed.
+        ChangedCells(Box<ChangedCells>),
+        /// The answer to [`ShardQuery::ChangesSince`] if nothing has changed.
+        Unchanged,
     }
 
     /// The arguments of [`ShardQuery::AtCheckpoint`].
@@ -393,6 +401,25 @@ rafted_value::messages! {
         Reply(Vec<u8>),
         /// The request has run, but its reply is gone.
         WithoutReply,
+    }
+
+    /// The arguments of [`ShardQuery::ChangesSince`].
+    pub struct ChangesSince {
+        pub(crate) prefix: String,
+        pub(crate) range: HashRange,
+        /// When the caller last read the range. With `None`, all cells count as changed.
+        pub(crate) since: Option<ReadAt>,
+    }
+
+    /// One page of the cells that have changed, in the order of their hashes.
+    pub struct ChangedCells {
+        /// The hash range of each cell, with the versions of all its keys that have the prefix.
+        pub(crate) ranges: Vec<(HashRange, Vec<(String, u64)>)>,
+        /// The hash at which the next page begins; `None` at the end of the shard or of the requested range.
+        pub(crate) next: Option<KeyHash>,
+        /// The last hash that the shard serves.
+        pub(crate) served_upper: KeyHash,
+        pub(crate) read_at: ReadAt,
     }
 
     /// The arguments of [`ShardQuery::ScanPrefix`].

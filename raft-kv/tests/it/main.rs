@@ -17,6 +17,7 @@ mod shard_model;
 mod timeouts;
 mod upgrades;
 mod watching;
+mod watching_prefixes;
 
 mod harness;
 mod values;

@@ -112,6 +112,8 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/receipts.rs",
             "shard/queries.rs",
             "shard/prefix_scan.rs",
+            "shard/changed_cells.rs",
+            "shard/change_clock.rs",
             "shard/message.rs",
             "shard/archive.rs",
             "policy.rs",

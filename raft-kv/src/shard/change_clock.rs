@@ -1,0 +1,60 @@
+//! Records when the keys of a shard last changed, so that a watch reads only the changed cells (`changed_cells.rs`).
+//! The records are in memory only, and no command depends on them.
+
+use rafted_value::Context;
+
+/// The position in the log of the last command that this replica has run.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ChangeClock {
+    /// The term of the command; `None` if the replica has run no command since it started or installed a snapshot.
+    term: Option<u64>,
+    index: u64,
+    /// A reader whose copy is older than this log index must read all cells again.
+    all_changed_at: u64,
+}
+
+rafted_value::messages! {
+    /// The point in a shard's history at which a reader has read the keys.
+    #[derive(Copy, Eq)]
+    pub struct ReadAt {
+        /// The number of the shard. Log indexes of different shards cannot be compared.
+        shard: u64,
+        term: Option<u64>,
+        index: u64,
+    }
+}
+
+impl ChangeClock {
+    /// Moves the clock to the command that is about to run.
+    pub(super) fn advance(&mut self, context: &Context<'_>) {
+        self.index = context.index();
+        // Before its first command, a replica does not know when its cells changed. A new term counts the same: after
+        // the recovery of a group that has lost its majority, the new leader may reuse log indexes.
+        if self.term.replace(context.term()) != Some(context.term()) {
+            self.mark_all();
+        }
+    }
+
+    /// Returns the log index of the current command.
+    pub(super) fn index(self) -> u64 {
+        self.index
+    }
+
+    /// Records that the current command may have changed any cell.
+    pub(super) fn mark_all(&mut self) {
+        self.all_changed_at = self.index;
+    }
+
+    /// Returns the point at which a query reads the keys.
+    pub(super) fn now(self, shard: u64, context: &Context<'_>) -> ReadAt {
+        ReadAt { shard, term: self.term, index: if self.term.is_some() { self.index } else { context.index() } }
+    }
+
+    /// Returns the log index up to which a reader knows all changes, if it has read the keys at `then`. Returns `None`
+    /// if the reader must read all cells again.
+    pub(super) fn known_index(self, then: ReadAt, now: ReadAt) -> Option<u64> {
+        let is_same_history = (then.shard, then.term) == (now.shard, now.term) && self.term.is_some();
+        let is_recorded = is_same_history && (self.all_changed_at..=self.index).contains(&then.index);
+        (then == now || is_recorded).then_some(then.index)
+    }
+}
