@@ -62,6 +62,7 @@ pub use {raft_fleet, raft_kv};
 
 /// Types for requests to agents: the requests themselves, their settings and their results.
 pub mod requests {
+    pub use crate::agents::keys::watching::KeysWatch;
     pub use crate::agents::keys::{KeyDeleteRequest, KeyPutRequest, KeyValue};
     pub use crate::agents::{
         AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, AnswerPage,
@@ -71,6 +72,7 @@ pub mod requests {
     pub use crate::config::DEFAULT_TIMEOUT;
     pub use crate::error::IdempotencyKey;
     pub use crate::quotas::client::Quota;
+    pub use raft_kv::request::KeyChange;
 }
 
 /// The encoding of an agent's types as bytes and as JSON. [`messages!`] implements the traits in this module. Use the

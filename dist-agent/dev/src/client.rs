@@ -370,6 +370,8 @@ impl Client {
         let (mut next, mut last) = (call.begin(), None::<Event>);
         // An agent may send its listeners the same message twice, and both messages count.
         let is_listener = request.path.split('?').next().is_some_and(|path| path.ends_with("/listen"));
+        // A new stream of keys begins with all keys, and its reader needs each of them.
+        let keeps_repeats = is_listener || request.path.starts_with("/v1/kv/");
         loop {
             pause(next.pause, &signals::interrupted);
             let node = &nodes[next.node];
@@ -386,7 +388,7 @@ impl Client {
                     for line in lines.map_while(io::Result::ok) {
                         has_begun = true;
                         let Some(event) = event.parse_line(&line) else { continue };
-                        let is_known = !is_listener && last.as_ref().is_some_and(|last| event.has_same_content(last));
+                        let is_known = !keeps_repeats && last.as_ref().is_some_and(|last| event.has_same_content(last));
                         let event = last.insert(event);
                         if !is_known && let ControlFlow::Break(end) = on_event(Seen::Event(event)) {
                             return Ok(end);

@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 22] = [
+pub const CTL_NAMES: [&str; 23] = [
     "command",
     "load",
     "query",
@@ -36,6 +36,7 @@ pub const CTL_NAMES: [&str; 22] = [
     "end",
     "get",
     "delete",
+    "watch-keys",
     "keyspace",
     "quota",
     "groups",
@@ -85,7 +86,7 @@ Keys and shards:
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
   agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, load, query-all, quota,
-  recover, restore, top, upgrade, wait-safe, watch, workers
+  recover, restore, top, upgrade, wait-safe, watch, watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

@@ -1,5 +1,7 @@
 //! [`Keys`]: reads and writes the keyspaces that the HTTP interface serves under `/v1/kv`.
 
+pub(crate) mod watching;
+
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -96,12 +98,15 @@ pub enum KeysError {
         version: Option<u64>,
     },
     /// The cluster refuses the write for now. This happens if a node has reached its limit for data. It also happens to
-    /// a write with an expiry while an upgrade is not released yet.
+    /// a write with an expiry, and to a watch, while an upgrade is not released yet.
     #[error(transparent)]
     Refused(AgentError),
     /// The keyspace does not exist, has another value type, or did not answer.
     #[error(transparent)]
     Keyspace(KvError),
+    /// More than 10,000 keys have the prefix of a watch. The watch has ended.
+    #[error("{0}")]
+    TooManyKeys(String),
 }
 
 impl Agents {

@@ -91,6 +91,8 @@ pub(crate) struct SharedState {
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
     /// Limits the number of open watches on agents. Each watch holds one permit.
     watches: Arc<Semaphore>,
+    /// Limits the number of open watches of keys.
+    key_watches: Arc<Semaphore>,
     listeners: agents::ListenerLimit,
     /// Whether the node is shutting down. A shutdown begins with a delay, which gives load balancers time to notice it.
     /// During that delay, the flag is already set, but the node keeps serving.
@@ -116,6 +118,7 @@ impl SharedState {
             measurements: Measurements::default(),
             time_line: Mutex::default(),
             watches,
+            key_watches: Arc::new(Semaphore::new(kv::watching::MAX_KEY_WATCHES)),
             listeners: agents::ListenerLimit::new(connections::max_listeners(max_listeners)),
             probed: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),

@@ -300,6 +300,13 @@ pub(crate) enum CtlCommand {
         #[command(flatten)]
         once: OnceArgs,
     },
+    /// Prints the keys that begin with a prefix, and then each write and removal. Runs until you interrupt it
+    WatchKeys {
+        /// The name of the keyspace
+        keyspace: String,
+        /// The beginning of the keys. By default, all keys are watched
+        prefix: Option<String>,
+    },
     /// Deletes a key and its value
     Delete {
         /// The name of the keyspace

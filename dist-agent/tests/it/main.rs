@@ -73,4 +73,6 @@ mod state_store;
 mod versions_over_http;
 mod wal_commands;
 #[cfg(unix)]
+mod watching_keys;
+#[cfg(unix)]
 mod watching_over_http;

@@ -30,6 +30,7 @@ from dist_agent import (
     Command,
     DeadLetter,
     HoldEnded,
+    KeyChange,
     LimitReached,
     Message,
     Missed,
@@ -304,6 +305,16 @@ def test_keys_support_conditional_writes_and_are_listed_in_order(nodes: Nodes) -
             orders.delete(key)
         with pytest.raises(NotFound, match="key_not_found"):
             orders.get("b")
+
+
+def test_a_watch_yields_the_keys_and_then_their_changes(nodes: Nodes) -> None:
+    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
+        orders, key = cluster.keyspace("orders"), "w &é/1"
+        etag = orders.put(key, b"new")
+        changes = orders.watch("w &é")
+        assert [next(changes), next(changes)] == [KeyChange("put", key, etag), KeyChange("ready")]
+        orders.delete(key)
+        assert next(changes) == KeyChange("removed", key)
 
 
 def test_300_successive_clients_are_never_refused(nodes: Nodes) -> None:

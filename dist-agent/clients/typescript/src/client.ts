@@ -2,10 +2,12 @@
 
 import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
 import { Budget } from "./budget.js";
-import { Call, MAX_TIMEOUT, Names } from "./core.js";
+import { checkedAddress, checkedTimeout, checkedToken } from "./checks.js";
+import { Call, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Serial, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
+import { KeyChanges, type KeyChange } from "./key-changes.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
 import type { AgentAnswer, MaxAge, Received, Request, Seen, SentLetters, Value } from "./requests.js";
@@ -584,6 +586,17 @@ export class Keyspace {
       cursor = page.next;
     } while (cursor !== undefined);
   }
+
+  /**
+   * Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
+   *
+   * If a key changes several times in quick succession, you may get only its last state. If a node fails, the watch
+   * reconnects, and yields what has changed meanwhile, including removals. At most 10,000 keys may have the prefix.
+   * `timeout` applies only to starting the watch.
+   */
+  watch(prefix = "", options: CallOptions = {}): AsyncGenerator<KeyChange, void, undefined> {
+    return this.#client.stream(requests.watchKeys(this.#path, prefix), new KeyChanges(), options);
+  }
 }
 
 /** Whether the response is a stream of server-sent events. */
@@ -676,23 +689,4 @@ async function sleep(pause: number, signal: AbortSignal | undefined): Promise<vo
 function shuffled<T>(given: readonly T[]): T[] {
   const order = given.map((one) => ({ one, place: Math.random() }));
   return order.toSorted((left, right) => left.place - right.place).map(({ one }) => one);
-}
-
-function checkedAddress(node: string): string {
-  const page = typeof location === "undefined" ? undefined : location.href;
-  const url = URL.canParse(node || "/", page) ? new URL(node || "/", page) : undefined;
-  if (url?.protocol !== "http:" && url?.protocol !== "https:") {
-    throw new TypeError(`${JSON.stringify(node)} is not a node address: use a URL such as http://127.0.0.1:8101`);
-  }
-  return node.replace(/\/+$/, "");
-}
-
-function checkedToken(token: string): string {
-  if (/^[\x20-\x7e]+$/.test(token)) return token;
-  throw new TypeError("the token is not a valid header value: check it for a line break");
-}
-
-function checkedTimeout(timeout: number): number {
-  if (timeout > 0 && timeout <= MAX_TIMEOUT) return timeout;
-  throw new TypeError(`the timeout ${timeout} must be greater than 0 and at most ${MAX_TIMEOUT} milliseconds`);
 }

@@ -323,6 +323,11 @@ export function page(path: string, prefix: string, cursor: string | undefined): 
   return { method: "GET", path: `${path}?${asked}`, read: readPage, changes: false };
 }
 
+/** Builds the request that watches keys. `KeyChanges` parses the resulting event stream. */
+export function watchKeys(path: string, prefix: string): Request<void> {
+  return { ...listen(path), path: `${page(path, prefix, undefined).path}&watch=true` };
+}
+
 interface Page {
   readonly keys: readonly string[];
   readonly next?: string;

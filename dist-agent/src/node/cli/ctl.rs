@@ -6,6 +6,7 @@ mod restore;
 mod backup;
 mod credentials;
 mod dead_letters;
+mod watch_keys;
 mod query_all;
 mod events;
 mod keys;
@@ -215,6 +216,9 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
             keys::put(client, (keyspace, key), value, *expires, once)
         }
         CtlCommand::Delete { keyspace, key, once } => keys::delete(client, keyspace, key, once),
+        CtlCommand::WatchKeys { keyspace, prefix } => {
+            match watch_keys::run(client, keyspace, prefix.as_deref().unwrap_or_default(), args.output)? {}
+        }
         CtlCommand::Keyspace(command) => keys::keyspace(client, command),
         CtlCommand::Status => status(client),
         CtlCommand::Top => top::run(client),

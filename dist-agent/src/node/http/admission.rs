@@ -98,8 +98,8 @@ const WHO_AM_I: &str = "/v1/whoami";
 /// begins.
 const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
 
-/// The routes that answer with an event stream.
-const STREAMS: [&str; 3] = [LISTEN, "/v1/agents/{quota}/{module}/{key}/watch", "/v1/events"];
+/// The routes that may answer with an event stream.
+const STREAMS: [&str; 4] = [LISTEN, "/v1/agents/{quota}/{module}/{key}/watch", "/v1/events", "/v1/kv/{keyspace}"];
 
 /// Returns the role that a request requires. If the router does not serve the path or method, the request requires only
 /// `Read`. The client then gets 404 or 405, whatever its role. If the router serves a path that is missing from

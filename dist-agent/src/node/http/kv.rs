@@ -1,12 +1,14 @@
 //! The routes that read and write the keys of a keyspace. The values are plain bytes.
 
+pub(super) mod watching;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Json, Response};
+use axum::response::{IntoResponse, Response};
 use raft_kv::{KeyedValue as _, Keyspace, KvError, Precondition, fingerprint};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::error::{ApiError, Code};
 use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor, paged};
@@ -24,22 +26,30 @@ pub(super) struct KeyListQuery {
     prefix: Option<String>,
     cursor: Option<String>,
     limit: Option<u32>,
+    #[serde(default)]
+    watch: bool,
 }
 
-/// Lists keys in byte order.
+/// Lists keys in byte order, or watches them.
 pub(super) async fn list(
     State(shared): State<Shared>,
     ApiPath(keyspace): ApiPath<String>,
     ApiQuery(listed): ApiQuery<KeyListQuery>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
+    let prefix = listed.prefix.unwrap_or_default();
+    if listed.watch {
+        if listed.cursor.is_some() || listed.limit.is_some() {
+            return Err(ApiError::invalid("a watch has no pages: omit `cursor` and `limit`, or omit `watch`"));
+        }
+        return watching::watch(&shared, &keyspace, &prefix, options.timeout()).await;
+    }
     let page = Page::new(listed.cursor, listed.limit);
     let (after, limit) = (page.after()?, page.limit()?);
     let keyspace = open(&shared, &keyspace)?;
-    let prefix = listed.prefix.unwrap_or_default();
     let found = keyspace.list(&prefix, after.as_deref(), limit).timeout(options.timeout()).await?;
     let next = found.keys.last().filter(|_| found.more).map(|last| cursor(last));
-    Ok(paged(json!({"keys": found.keys}), next))
+    Ok(paged(json!({"keys": found.keys}), next).into_response())
 }
 
 pub(super) async fn put(
@@ -266,7 +276,7 @@ impl From<KeysError> for ApiError {
     fn from(error: KeysError) -> Self {
         match error {
             KeysError::Invalid(reason) => Self::invalid(reason),
-            KeysError::TooLarge { .. } => Self::new(Code::TOO_LARGE, error.to_string()),
+            KeysError::TooLarge { .. } | KeysError::TooManyKeys(_) => Self::new(Code::TOO_LARGE, error.to_string()),
             KeysError::ConditionFailed { .. } => Self::new(Code::PRECONDITION_FAILED, error.to_string()),
             KeysError::Refused(error) => error.into(),
             KeysError::Keyspace(error) => error.into(),

@@ -21,6 +21,7 @@ from ._errors import (
     ReplyLost,
     UnknownOutcome,
 )
+from ._key_changes import KeyChange
 from ._listener import AsyncListener, Listener
 from ._requests import START, AgentAnswer, AgentWithDeadLetters, DeadLetter, Message, Missed, Seen, SentLetters, Value
 from ._sync import Agent, Client, Keyspace
@@ -44,6 +45,7 @@ __all__ = [
     "ExpiryIgnored",
     "Hold",
     "HoldEnded",
+    "KeyChange",
     "Keyspace",
     "Limit",
     "LimitReached",

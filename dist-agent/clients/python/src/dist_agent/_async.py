@@ -19,6 +19,7 @@ from ._batch import Batch, Command
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
+from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
 from ._network import AsyncTransport, AttemptTimeouts, no_cookies
 from ._requests import (
@@ -374,3 +375,12 @@ class AsyncKeyspace:
                 yield key
             if cursor is None:
                 return
+
+    def watch(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[KeyChange]:
+        """Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
+
+        If a key changes several times in quick succession, you may get only its last state. If a node fails, the watch
+        reconnects, and yields what has changed meanwhile, including removals. At most 10,000 keys may have the prefix.
+        `timeout` applies only to starting the watch.
+        """
+        return self._client._stream(watch_keys(self._path, prefix), KeyChanges(), timeout)

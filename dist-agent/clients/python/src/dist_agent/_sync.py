@@ -16,6 +16,7 @@ from ._budget import Budget
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
+from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
 from ._network import AttemptTimeouts, Transport, no_cookies
 from ._requests import (
@@ -325,3 +326,12 @@ class Keyspace:
             yield from page
             if cursor is None:
                 return
+
+    def watch(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[KeyChange]:
+        """Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
+
+        If a key changes several times in quick succession, you may get only its last state. If a node fails, the watch
+        reconnects, and yields what has changed meanwhile, including removals. At most 10,000 keys may have the prefix.
+        `timeout` applies only to starting the watch.
+        """
+        return self._client._stream(watch_keys(self._path, prefix), KeyChanges(), timeout, Stop())

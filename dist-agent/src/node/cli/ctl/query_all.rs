@@ -92,7 +92,7 @@ fn line(json: &RawValue, row: &Row<'_>, number: Option<&str>, output: Output) ->
 }
 
 /// Escapes control characters, so that the text stays in its line and column.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() { escaped.extend(character.escape_default()) } else { escaped.push(character) }

@@ -1,0 +1,56 @@
+//! The stream of changes of the keys with a prefix, as server-sent events. Events have no ids, because each stream
+//! begins with all keys.
+
+use std::time::Duration;
+
+use axum::response::{Response, sse::Event};
+use futures_util::{StreamExt as _, stream};
+use raft_kv::request::KeyChange;
+use serde_json::json;
+
+use crate::node::http::Shared;
+use crate::node::http::error::{ApiError, Code};
+use crate::node::http::sse::respond;
+use crate::node::key_headers::to_etag;
+
+/// The maximum number of open watches of keys on one node.
+pub(in crate::node::http) const MAX_KEY_WATCHES: usize = 64;
+
+/// Answers with the stream. It ends if the node stops, or after an error. The client then reconnects, perhaps to
+/// another node. If the error lasts, the client gets it as the status of the new request.
+pub(super) async fn watch(
+    shared: &Shared,
+    keyspace: &str,
+    prefix: &str,
+    timeout: Duration,
+) -> Result<Response, ApiError> {
+    let keys = shared.serving()?.agents.keys(keyspace)?.with_timeout(timeout);
+    let permit = shared.key_watches.clone().try_acquire_owned().map_err(|_| {
+        let message = format!("this node has reached its limit of {MAX_KEY_WATCHES} watches of keys: ask another node");
+        ApiError::new(Code::OVERLOADED, message)
+    })?;
+    let deadline = rafted_value::deadline_in(timeout);
+    let mut watch = keys.watch_prefix(prefix).await?;
+    // The first event comes when all shards have been read. Until then, an error can be reported as an HTTP status.
+    let first = tokio::time::timeout_at(deadline, watch.next()).await.map_err(|_| {
+        let message = format!("not all shards of {keyspace} have answered within {timeout:?}: retry");
+        ApiError::new(Code::NO_LEADER, message)
+    })??;
+    let later = stream::unfold((watch, permit), |(mut watch, permit)| async move {
+        Some((watch.next().await.ok()?, (watch, permit)))
+    });
+    let mut serving = shared.serving.clone();
+    let stopped = async move { drop(serving.wait_for(Option::is_none).await) };
+    Ok(respond(stream::iter([first]).chain(later).take_until(stopped).map(event)))
+}
+
+fn event(change: KeyChange) -> Event {
+    let (name, data) = match change {
+        KeyChange::Put { key, version } => ("put", json!({"key": key, "etag": to_etag(version)})),
+        KeyChange::Removed { key } => ("removed", json!({"key": key})),
+        KeyChange::Ready => ("ready", json!({})),
+        _ => return Event::default().comment(""),
+    };
+    // JSON escapes line breaks, so a key cannot end the `data` line.
+    Event::default().event(name).data(data.to_string())
+}
