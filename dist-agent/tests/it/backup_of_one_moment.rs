@@ -142,8 +142,10 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
     let cluster = Cluster::of(&example("bank"), 1, true, &[]);
     let (client, file) = (cluster.client(0), cluster.directory().join("backup"));
     let account = |key: &str| client.get(&format!("/v1/agents/default/account/{key}")).json();
+    let balance =
+        |key: &str| client.post(&format!("/v1/agents/default/account/{key}/query"), "null").json()["answer"].take();
     let arrives = |key: &str, cents: u64| {
-        let has_arrived = || account(key)["state"]["cents"] == cents && account("ann")["effects_waiting"] == 0;
+        let has_arrived = || balance(key) == cents && account("ann")["effects_waiting"] == 0;
         until(TIMEOUT, "the transfer arrives", || has_arrived().then_some(()));
     };
     // The full quota has no room for bob, so the transfer to him is under way during the backup.
@@ -163,6 +165,14 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
     assert_eq!(restore(), true);
     arrives("bob", 3);
     assert_eq!((restore(), &account("ann")["dead_letters"]), (Value::Null, &json!(0)));
+
+    // Now bob is in the backup, and the transfer to cleo is under way. Afterwards, bob changes.
+    client.put_quota("default", "0");
+    commands(client, [transfer("ann", "cleo", 1)].into_iter());
+    ctl(client, &["backup", text(&file)]);
+    commands(client, [("bob".to_owned(), json!({"credit": 1}))].into_iter());
+    client.delete("/v1/agents/default/account/ann").expect(204);
+    assert_eq!((restore(), &account("ann")["dead_letters"]), (json!(false), &json!(1)));
 }
 
 #[test]

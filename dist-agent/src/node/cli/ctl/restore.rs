@@ -115,9 +115,9 @@ fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, Ct
 fn exists(client: &Client, id: &AgentId) -> Result<bool, CtlError> {
     let path = format!("/v1/agents/{}/{}/{}", escaped(id.quota()), escaped(id.module()), escaped(id.key()));
     match retry_for(client.timeout, || client.send(&Method::GET, &path, None)) {
-        Ok(_) => Ok(true),
+        Ok(answered) => Ok(!answered.json()?["version"].is_null()),
         Err(CtlError::Refused { code, .. }) if code == "too_large" => Ok(true),
-        Err(CtlError::Refused { code, .. }) if code.ends_with("_not_found") || code == "unknown_module" => Ok(false),
+        Err(CtlError::Refused { code, .. }) if matches!(&*code, "quota_not_found" | "unknown_module") => Ok(false),
         Err(error) => Err(error),
     }
 }
