@@ -177,8 +177,8 @@ impl Quotas {
         self.inner.cache_terms(quota, self.entry(quota, left).await?, asked)
     }
 
-    /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. At half of that age, the
-    /// terms are fetched again in the background. So they outlast a failure of the quota group by `max_age / 2`.
+    /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. The terms are fetched
+    /// again in the background as often as usual, so that a client cannot escape a new rate limit.
     pub(crate) async fn terms_within(
         &self,
         quota: &str,
@@ -190,7 +190,7 @@ impl Quotas {
         let Some((terms, age)) = cached.filter(|(_, age)| *age < allowed) else {
             return self.terms(quota, timeout).await;
         };
-        if age >= allowed / 2 {
+        if age >= (allowed / 2).min(CACHE_LEASE) {
             self.renew_terms(quota);
         }
         Ok(terms)

@@ -239,7 +239,7 @@ impl UntypedReplica {
 /// Reads a request that was sent as a body.
 async fn read_request(mut body: Box<dyn Body>) -> io::Result<Bytes> {
     let mut request = Vec::new();
-    while let Some(chunk) = body.next().await? {
+    while let Some(chunk) = tokio::time::timeout(crate::storage::snapshot::CHUNK_TIMEOUT, body.next()).await?? {
         if request.len() + chunk.len() > MAX_REQUEST_BYTES {
             return Err(io::Error::other(format!("the request has more than {MAX_REQUEST_BYTES} bytes")));
         }

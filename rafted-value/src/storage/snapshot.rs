@@ -63,7 +63,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// limit bounds how much unchecked data a sender can make this node write.
 const MAX_SNAPSHOT_BYTES: u64 = 64 << 30;
 /// How long the receiver waits for the next chunk before it aborts the transfer.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before another attempt to write or open a snapshot. An attempt is repeated if the disk was full or the
 /// process had too many open files.
 pub(crate) const FILE_RETRY: Duration = Duration::from_secs(1);

@@ -42,13 +42,27 @@ pub(super) fn until(answer: Response, end: impl Future<Output = ()> + Send + 'st
     }
     answer.map(|body| {
         let (mut events, mut end) = (body.into_data_stream(), Box::pin(end));
-        // Events that are ready are sent first.
-        Body::from_stream(stream::poll_fn(move |context| match events.poll_next_unpin(context) {
-            Poll::Pending => end.as_mut().poll(context).map(|()| None),
-            next => next,
+        // After the end, the number of events that may still be sent.
+        let mut left: Option<u32> = None;
+        Body::from_stream(stream::poll_fn(move |context| {
+            if left.is_none() && end.as_mut().poll(context).is_ready() {
+                left = Some(MAX_EVENTS_AFTER_END);
+            }
+            match &mut left {
+                None => events.poll_next_unpin(context),
+                Some(0) => Poll::Ready(None),
+                Some(left) => {
+                    *left -= 1;
+                    Poll::Ready(if let Poll::Ready(event) = events.poll_next_unpin(context) { event } else { None })
+                }
+            }
         }))
     })
 }
+
+/// When a stream is closed, it still sends up to this many events that are ready. Without a limit, a busy stream would
+/// never close, even after its client has lost its rights.
+const MAX_EVENTS_AFTER_END: u32 = 16;
 
 /// How long a browser waits before it reconnects after a temporary error.
 const RETRY: Duration = Duration::from_secs(1);
@@ -66,5 +80,17 @@ pub(super) fn retry_on_temporary_error(response: Response) -> Response {
             respond(stream::iter([Event::default().retry(RETRY)]))
         }
         _ => response,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_that_always_has_an_event_is_closed_too() {
+        let endless = until(respond_encoded(stream::repeat(Bytes::from_static(b"x"))), async {});
+        let sent = axum::body::to_bytes(endless.into_body(), 1_000).await.unwrap();
+        assert_eq!(sent.len(), MAX_EVENTS_AFTER_END as usize);
     }
 }

@@ -9,8 +9,8 @@
 //! A *cell* is a small range of a shard's hashes. Each answer also says where the shard ends. If the shard ends before
 //! the part, the part is divided. If the shard ends after the part, the part is joined with the following ones.
 //!
-//! A request starts only when the caller has taken all earlier changes. So a caller that stops reading holds at most
-//! one answer for each part.
+//! An answer is handled only when the caller has taken all earlier changes. So a caller that stops reading holds at
+//! most one further answer for each part.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
