@@ -178,8 +178,8 @@ rafted_value::messages! {
     pub(crate) struct Restored {
         /// `false` if the agent already existed and was kept.
         pub(crate) is_written: bool,
-        /// Whether the agent now has the state that is in the backup.
-        pub(crate) is_as_saved: bool,
+        /// Whether the agent already existed, and differed from the backup.
+        pub(crate) was_changed: bool,
         /// Whether the agent waits for [`AgentCommand::Release`].
         pub(crate) is_held: bool,
     }

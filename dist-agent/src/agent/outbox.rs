@@ -179,9 +179,6 @@ impl Outbox {
     /// they may already have been carried out since the backup was taken.
     pub(crate) fn restored(mut self, context: &Context<'_>) -> Option<Box<Self>> {
         self.give_up(context, |_| true);
-        if self.held_since().is_some() {
-            self.epoch = OutboxEpoch::of(context);
-        }
         self.unless_empty()
     }
 

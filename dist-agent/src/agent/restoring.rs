@@ -27,6 +27,18 @@ impl AgentCell {
     pub(super) fn held_until(&self) -> Option<LogTime> {
         Some(self.outbox.as_ref()?.held_since()?.saturating_add(HELD_FOR))
     }
+
+    /// Whether this saved agent could send commands to other agents by itself.
+    fn must_be_held(&self) -> bool {
+        matches!(self.schedule, Schedule::Timeout { .. }) || self.outbox.iter().any(|outbox| !outbox.waiting.is_empty())
+    }
+
+    /// If the agent is held, returns the cell to put into a backup. Its restore has not decided yet whether its saved
+    /// effects may be sent, so they become dead letters.
+    pub(crate) fn without_hold(&self) -> Option<Self> {
+        let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);
+        Some(Self { outbox: self.outbox.clone()?.released(&context, false), ..self.clone() })
+    }
 }
 
 /// Restores an agent. With `holds`, the agent is held if it has a timeout or waiting effects. Without `holds`, its
@@ -41,26 +53,30 @@ pub(super) fn restore(
     if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
         return refuse(Refusal::OldIncarnation);
     }
-    let reply = |is_written, is_as_saved, cell: &AgentCell| match holds {
-        true => AgentReply::RestoredHeld(Restored { is_written, is_as_saved, is_held: cell.held_until().is_some() }),
+    let (active, cell) =
+        (current.filter(|cell| cell.activation.incarnation == incarnation), AgentCell::from_saved(&saved.cell));
+    // An agent that is not held although it should be has been running, so it may have sent its saved effects.
+    let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
+        active.state == saved.state && (active.held_until().is_some() || !saved.must_be_held())
+    };
+    let was_changed = active.is_some_and(|active| !cell.as_ref().is_ok_and(|cell| is_as_saved(active, cell)));
+    let reply = |is_written, cell: &AgentCell| match holds {
+        true => AgentReply::RestoredHeld(Restored { is_written, was_changed, is_held: cell.held_until().is_some() }),
         false => AgentReply::Restored { is_written },
     };
-    let (active, cell) = (current.filter(|cell| cell.activation.incarnation == incarnation), &saved.cell);
     if let Some(kept) = active.filter(|_| !saved.replace) {
-        let is_as_saved = holds && AgentCell::from_saved(cell).is_ok_and(|cell| cell.state == kept.state);
-        return Outcome::keep(reply(false, is_as_saved, kept));
+        return Outcome::keep(reply(false, kept));
     }
-    let mut cell = match AgentCell::from_saved(cell) {
+    let mut cell = match cell {
         Ok(cell) => cell,
         Err(error) => return refuse(Refusal::Malformed(error.to_string())),
     };
     cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
-    let has_effects = cell.outbox.as_ref().is_some_and(|outbox| !outbox.waiting.is_empty());
-    cell.outbox = match holds && (has_effects || matches!(cell.schedule, Schedule::Timeout { .. })) {
+    cell.outbox = match holds && cell.must_be_held() {
         true => Some(Outbox::held(cell.outbox, context)),
         false => cell.outbox.and_then(|outbox| outbox.restored(context)),
     };
-    let reply = reply(true, true, &cell);
+    let reply = reply(true, &cell);
     match written_version(context) >= KEEPS_LETTERS_SINCE {
         true => settling::store(context, cell, reply),
         false => Outcome::set(cell, reply),
@@ -130,6 +146,8 @@ mod tests {
         assert!(matches!(release(&at(8), Some(&sent), false, ()).next, Next::Keep), "a second release does nothing");
         let not_sent = stored(release(&at(7), Some(&held), false, ()));
         assert_eq!(effects(&not_sent), (vec![to_agent("new")], vec![to_sink(), to_agent("a")]));
+        let backed_up = held.without_hold().unwrap();
+        assert_eq!((effects(&backed_up), backed_up.held_until()), (effects(&not_sent), None));
     }
 
     #[test]
@@ -141,17 +159,20 @@ mod tests {
         for released in [stored(expired), stored(release(&at(6), Some(&held), true, ()))] {
             assert_eq!((released.deadline(), released.outbox), (Some(LogTime::from_millis(2)), None));
         }
-        let again = Restore { cell: held.to_saved().unwrap(), ..saved(Schedule::Idle, Vec::new()) };
-        assert_eq!(stored(restore(&at(7), None, &again, false)).held_until(), None);
     }
 
     #[test]
     fn an_existing_agent_is_compared_with_the_saved_one() {
         let saved = saved(Schedule::Idle, vec![to_agent("a")]);
         let held = stored(restore(&at(5), None, &saved, true));
-        for (state, is_as_saved) in [(vec![1], true), (vec![2], false)] {
-            let reply = restore(&at(6), Some(&AgentCell { state: Some(state), ..held.clone() }), &saved, true).reply;
-            assert_eq!(reply, AgentReply::RestoredHeld(Restored { is_written: false, is_as_saved, is_held: true }));
+        let other = AgentCell { state: Some(vec![2]), ..held.clone() };
+        let released = stored(release(&at(6), Some(&held), true, ()));
+        for (existing, was_changed) in [(held, false), (other, true), (released, true)] {
+            for replace in [false, true] {
+                let reply = restore(&at(7), Some(&existing), &Restore { replace, ..saved.clone() }, true).reply;
+                let is_held = replace || existing.held_until().is_some();
+                assert_eq!(reply, AgentReply::RestoredHeld(Restored { is_written: replace, was_changed, is_held }));
+            }
         }
     }
 }

@@ -149,7 +149,7 @@ impl Agents {
         let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
         let command = command(Restore { incarnation, cell, replace });
         match self.inner.keyspace.command(key, command).timeout(timeout).await? {
-            AgentReply::Restored { is_written } => Ok(Restored { is_written, is_as_saved: is_written, is_held: false }),
+            AgentReply::Restored { is_written } => Ok(Restored { is_written, was_changed: false, is_held: false }),
             AgentReply::RestoredHeld(restored) => Ok(restored),
             AgentReply::Refused(Refusal::OldIncarnation) => {
                 self.inner.quotas.forget(id.quota());

@@ -47,6 +47,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
 /// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
+/// A turn in which an effect has failed ends after this many effects. A target remembers only the latest effects of a
+/// sender, and treats older ones as done. So the failure must be stored before the target forgets it.
+const MAX_EFFECTS_WITH_FAILURE: usize = raft_kv::WINDOW / 2;
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between the attempts to store a sink's answer.
@@ -191,7 +194,8 @@ impl<'a> Sender<'a> {
         turn.report.record = (!turn.report.lane.is_to_sink()).then_some((self.epoch, self.use_by));
         let began = Instant::now();
         for effect in effects {
-            if began.elapsed() >= TURN_LENGTH {
+            let must_settle = !turn.dead.is_empty() && turn.dead.len() + turn.done.len() >= MAX_EFFECTS_WITH_FAILURE;
+            if must_settle || began.elapsed() >= TURN_LENGTH {
                 turn.report.end = TurnEnd::More;
                 break;
             }

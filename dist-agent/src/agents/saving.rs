@@ -60,7 +60,7 @@ impl Agents {
                 let is_command = |effect: &PendingEffect| matches!(effect.kind, EffectKind::Command { .. });
                 outbox.waiting.retain(|effect| !(is_command(effect) && have_run.next() == Some(true)));
             }
-            *bytes = cell.to_saved().map_err(|error| AgentError::NotHappened { reason: error.to_string() })?;
+            *bytes = encoded(&cell)?;
         }
         Ok(Some((cells, scan.next)))
     }
@@ -82,6 +82,10 @@ impl Agents {
                 }
                 _ => return Err(unexpected_answer()),
             };
+            let cell = match AgentCell::from_saved(&cell).ok().and_then(|cell| cell.without_hold()) {
+                Some(not_held) => encoded(&not_held)?,
+                None => cell,
+            };
             match self.inner.quotas.incarnation(id.quota(), timeout).await {
                 Ok(current) if current == incarnation => cells.push((key, cell)),
                 Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
@@ -90,6 +94,10 @@ impl Agents {
         }
         Ok(cells)
     }
+}
+
+fn encoded(cell: &AgentCell) -> Result<Vec<u8>, AgentError> {
+    cell.to_saved().map_err(|error| AgentError::NotHappened { reason: error.to_string() })
 }
 
 /// Returns the target of an effect, and the name under which the target remembers it. Returns `None` for a sink.

@@ -26,7 +26,7 @@ use super::message::{CheckpointQuery, CheckpointRead, Once, Refused, Remembered,
 use super::named_requests::Rules;
 use super::ownership::Owner;
 use super::{SWEPT_AT_ONCE, Shard};
-use crate::hash::KeyHash;
+use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
 /// A paused shard continues by itself after this time, for example because the node that paused it has died.
@@ -58,6 +58,8 @@ pub(super) struct Checkpoints<K> {
 #[derive(Debug, Clone)]
 struct Copied<K> {
     cells: Cells<K>,
+    /// The hash range that the shard served.
+    range: Option<HashRange>,
     at: LogTime,
 }
 
@@ -109,14 +111,14 @@ impl<K: KeyedValue> Checkpoints<K> {
 impl<K: KeyedValue> Shard<K> {
     /// Copies the keys, and makes commands wait.
     pub(super) fn pause(&mut self, context: &Context<'_>, id: u64) -> ShardReply<K::Reply> {
-        let (at, checkpoints) = (context.log_time(), &mut self.checkpoints);
+        let (at, range, checkpoints) = (context.log_time(), self.ownership.served(), &mut self.checkpoints);
         if checkpoints.kept.len() >= MAX_CHECKPOINTS {
             let oldest = checkpoints.kept[0].0.id;
             checkpoints.delete(|lease| lease.id == oldest);
         }
         let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
-        checkpoints.kept.push((lease, Some(Copied { cells: self.cells.clone(), at })));
-        ShardReply::Paused(self.ownership.served())
+        checkpoints.kept.push((lease, Some(Copied { cells: self.cells.clone(), range, at })));
+        ShardReply::Paused(range)
     }
 
     /// Ends the pause, and keeps the checkpoint for `keep_ms` from now. The value 0 deletes the checkpoint.
@@ -134,7 +136,11 @@ impl<K: KeyedValue> Shard<K> {
             return ShardAnswer::Moved { wait, to: self.redirects.find(query.from).filter(|_| !wait) };
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
-        let Some((_, Some(Copied { cells, at }))) = found else { return ShardAnswer::NotFound };
+        let Some((_, Some(Copied { cells, range, at }))) = found else { return ShardAnswer::NotFound };
+        // A neighbour's checkpoint has expired, and its keys have moved here since. This copy lacks them.
+        if *range != self.ownership.served() {
+            return ShardAnswer::NotFound;
+        }
         let copy = Self { ownership: self.ownership.clone(), cells: cells.clone(), ..Self::default() };
         match query.read {
             CheckpointRead::Scan { range, after, limit, query } => {

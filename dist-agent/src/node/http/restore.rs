@@ -62,7 +62,7 @@ pub(super) struct RestoreCounts {
     expired: u64,
     /// The items that can never be restored, each with the reason.
     failed: Vec<String>,
-    /// The number of kept agents whose state differs from the backup. Counted only with `hold`.
+    /// The number of agents that already existed, and differed from the backup. Counted only with `hold`.
     changed: u64,
     /// The agents that wait for [`release`].
     held: Vec<String>,
@@ -174,7 +174,8 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
                 }
             }
         }
-        Block::Moment { .. } | Block::End => {}
+        Block::Moment { .. } => counts.failed.extend(has_forms.err().map(|error| error.message)),
+        Block::End => {}
     }
     counts
 }
@@ -314,7 +315,7 @@ async fn restore_agent(
 
 /// The result for an item that is neither held nor compared with the backup.
 fn not_held(is_written: bool) -> Restored {
-    Restored { is_written, is_as_saved: true, is_held: false }
+    Restored { is_written, was_changed: false, is_held: false }
 }
 
 /// Runs the writes of a block concurrently.
@@ -325,9 +326,9 @@ async fn restore_each(
     let mut writes = stream::iter(writes).buffer_unordered(KEYS_AT_ONCE);
     while let Some((key, written)) = writes.next().await {
         match written {
-            Ok(Restored { is_written, is_as_saved, is_held }) => {
+            Ok(Restored { is_written, was_changed, is_held }) => {
                 *if is_written { &mut done.restored } else { &mut done.kept } += 1;
-                done.changed += u64::from(!is_as_saved);
+                done.changed += u64::from(was_changed);
                 done.held.extend(is_held.then_some(key));
             }
             // Record the failure and continue: a retry would not help, and the other items can still be restored.

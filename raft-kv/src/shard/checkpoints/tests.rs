@@ -3,7 +3,6 @@
 use rafted_value::{Value as _, decode, encode, encode_to_vec};
 
 use super::*;
-use crate::hash::HashRange;
 use crate::keyed_value::Outcome;
 use crate::shard::{Precondition, Run, ShardCommand, ShardId, Step, StepRefused, Ticked, Transfer};
 
@@ -119,6 +118,13 @@ fn keys_move_only_after_the_checkpoint_has_expired() {
     assert!(matches!(at(&mut shard, 1_901, freeze()), ShardReply::Taken(Ok(_))));
     at(&mut shard, 1_902, ShardCommand::Tick { limit: 0 });
     assert!(!shard.checkpoints.needs_cleaning(LogTime::from_millis(9_000)), "the copy is freed");
+}
+
+#[test]
+fn a_copy_does_not_answer_for_keys_that_have_moved_here_since() {
+    let mut shard = paused();
+    shard.checkpoints.kept[0].1.as_mut().unwrap().range = HashRange::new(KeyHash(0), KeyHash(9));
+    assert_eq!(saved_count(&shard, 9), None);
 }
 
 #[test]

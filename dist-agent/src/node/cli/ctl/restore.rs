@@ -1,8 +1,8 @@
 //! `ctl restore`: restores a backup file, block by block.
 //!
 //! The agents of a backup of one moment are restored in two passes. The first pass writes them, and *holds* their
-//! timers and effects. The second pass releases them. The saved effects are sent only if the cluster's agents are then
-//! as they were at the backup. Otherwise an effect may already have run, so it becomes a dead letter.
+//! timers and effects. The second pass releases them. The saved effects are sent only if the cluster had no agents
+//! that differ from the backup. Otherwise an effect may already have run, so it becomes a dead letter.
 
 pub(super) mod offline;
 
@@ -34,7 +34,7 @@ struct Totals {
     expired: u64,
     /// The items that cannot be restored, each with the reason.
     failed: Vec<String>,
-    /// The number of kept agents whose state differs from the backup.
+    /// The number of agents that already existed, and differed from the backup.
     changed: u64,
     /// The agents whose timers and effects wait for the second pass.
     held: Vec<String>,
@@ -44,15 +44,22 @@ struct Totals {
 #[derive(Debug, Default)]
 struct Survey {
     moment: Option<u64>,
-    /// The number of commands that the saved agents have yet to send to other agents.
-    effects: usize,
+    /// The agents that have yet to send commands to other agents.
+    senders: HashSet<String>,
     /// The targets of these commands.
     targets: HashSet<String>,
 }
 
+impl Survey {
+    /// Older nodes refuse the parameter `hold`, so it is sent only if it is needed.
+    fn path(&self, parameter: &str) -> String {
+        format!("/v1/restore?{parameter}{}", if self.moment.is_some() { "&hold=true" } else { "" })
+    }
+}
+
 /// Checks which parts of a backup the cluster can restore. Nothing is written.
 pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> {
-    send_all(client, file, &mut survey(file)?, "/v1/restore?check=true", "checked").map(checked)
+    send_all(client, file, &mut survey(file)?, "check=true", "checked").map(checked)
 }
 
 /// The answer of a check or a dry run.
@@ -69,14 +76,10 @@ fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals)
 /// kept, or overwritten with the same data.
 pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
     let mut survey = survey(file)?;
-    let holds = survey.moment.is_some();
-    // Older nodes refuse the parameter `hold`, so send it only if it is needed.
-    let path = format!("/v1/restore?replace={replace}{}", if holds { "&hold=true" } else { "" });
-    let totals = send_all(client, file, &mut survey, &path, "restored")?;
+    let totals = send_all(client, file, &mut survey, &format!("replace={replace}"), "restored")?;
     let is_as_saved = release(client, &totals, &survey).map_err(|error| CtlError::Unfinished(Box::new(error)))?;
     let Totals { moment, restored, kept, expired, failed, held, .. } = totals;
-    // Without a held agent, no saved effect was restored.
-    let effects_sent = (survey.effects > 0 && !held.is_empty()).then_some(is_as_saved);
+    let effects_sent = held.iter().any(|agent| survey.senders.contains(agent)).then_some(is_as_saved);
     let json = json!({
         "restored": restored, "kept": kept, "expired": expired, "failed": failed,
         "moment": moment.map(time_text), "effects_sent": effects_sent,
@@ -133,9 +136,10 @@ fn survey(file: &Path) -> Result<Survey, CtlError> {
         match block {
             Block::Moment { time } => survey.moment = Some(*time),
             Block::Agents { agents, .. } if survey.moment.is_some() => {
-                for target in agents.iter().flat_map(|(_, cell)| agents::targets_of(cell)) {
-                    survey.effects += 1;
-                    survey.targets.insert(target);
+                for (key, cell) in agents {
+                    let targets = agents::targets_of(cell);
+                    survey.senders.extend((!targets.is_empty()).then(|| key.clone()));
+                    survey.targets.extend(targets);
                 }
             }
             _ => {}
@@ -145,22 +149,24 @@ fn survey(file: &Path) -> Result<Survey, CtlError> {
     Ok(survey)
 }
 
-/// Sends each block to the HTTP endpoint `path`. Removes the agents of the backup from the targets in `survey`.
+/// Sends each block to a node, with this query parameter. Removes the agents of the backup from the targets in `survey`.
 fn send_all(
     client: &Client,
     file: &Path,
     survey: &mut Survey,
-    path: &str,
+    parameter: &str,
     done: &'static str,
 ) -> Result<Totals, CtlError> {
     let (mut totals, mut progress) = (Totals { moment: survey.moment, ..Totals::default() }, Progress::new(done));
+    let (path, mut may_hold) = (survey.path(parameter), false);
     let sent = for_each_block(file, |block, bytes| {
         if let Block::Agents { agents, .. } = block {
+            may_hold = survey.moment.is_some() && !parameter.starts_with("check");
             for (key, _) in agents {
                 survey.targets.remove(key);
             }
         }
-        let send = || client.send(&Method::POST, path, Some(("application/octet-stream", bytes)));
+        let send = || client.send(&Method::POST, &path, Some(("application/octet-stream", bytes)));
         let answer = retry_for(client.timeout, send)?.json()?;
         totals.restored.add(block, answer["restored"].as_u64());
         totals.kept.add(block, answer["kept"].as_u64());
@@ -173,7 +179,7 @@ fn send_all(
     });
     match sent {
         Ok(()) => Ok(totals),
-        Err(error) if totals.held.is_empty() => Err(error),
+        Err(error) if !may_hold => Err(error),
         Err(error) => Err(CtlError::Unfinished(Box::new(error))),
     }
 }
