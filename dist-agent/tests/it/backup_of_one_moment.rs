@@ -69,6 +69,10 @@ fn settled_sum(client: &Client) -> Option<u64> {
     (before.keys().all(is_idle) && balances() == before).then(|| before.values().sum())
 }
 
+fn write_chain(client: &Client, round: usize) {
+    (0..LINKS).for_each(|link| drop(client.put(&format!("/v1/kv/chain/{link}"), round.to_string()).expect(204)));
+}
+
 fn assert_chain_is_whole(client: &Client) {
     let read = |link| client.get(&format!("/v1/kv/chain/{link}")).expect(200).json().as_u64().unwrap();
     let rounds: Vec<u64> = (0..LINKS).map(read).collect();
@@ -94,16 +98,13 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
     let client = cluster.client(0);
     put_keyspace(client, "chain", 4);
     commands(client, (0..ACCOUNTS).map(|account| (account.to_string(), json!({ "credit": CENTS }))));
-    let write_round = |round: usize| {
-        (0..LINKS).for_each(|link| drop(client.put(&format!("/v1/kv/chain/{link}"), round.to_string()).expect(204)));
-    };
-    write_round(0);
+    write_chain(client, 0);
     let (is_over, sent) = (AtomicBool::new(false), AtomicUsize::new(0));
     let runs = || !is_over.load(Ordering::Relaxed);
     let files: Vec<_> = (0..backups).map(|number| cluster.directory().join(format!("{number}.bak"))).collect();
     thread::scope(|scope| {
         let _stop = Stop(&is_over);
-        scope.spawn(|| (1..).take_while(|_| runs()).for_each(write_round));
+        scope.spawn(|| (1..).take_while(|_| runs()).for_each(|round| write_chain(client, round)));
         for sender in 0..SENDERS {
             let (client, sent, runs) = (cluster.client(sender), &sent, &runs);
             let next = move |_| {
@@ -135,6 +136,27 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
         assert_chain_is_whole(other.client(2));
     }
     println!("{sent:?} transfers; {with_transfers} of {backups} backups had transfers under way");
+}
+
+/// Without other load, the writes follow each other so quickly that even a short gap between two shards is noticed.
+#[test]
+fn no_backup_has_a_write_without_the_write_before_it() {
+    let cluster = Cluster::of(&example("bank"), 1, true, &[]);
+    let (client, is_over) = (cluster.client(0), AtomicBool::new(false));
+    put_keyspace(client, "chain", 4);
+    write_chain(client, 0);
+    let files = ["a", "b", "c"].map(|name| cluster.directory().join(name));
+    thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        scope.spawn(|| {
+            (1..).take_while(|_| !is_over.load(Ordering::Relaxed)).for_each(|round| write_chain(client, round))
+        });
+        files.iter().for_each(|file| drop(ctl(client, &["backup", text(file)])));
+    });
+    for file in &files {
+        ctl(client, &["restore", "--replace", text(file)]);
+        assert_chain_is_whole(client);
+    }
 }
 
 #[test]
