@@ -225,8 +225,8 @@ impl UntypedReplica {
 
     /// Whether the value exempts this encoded command from the group's size limit.
     ///
-    /// Decoding a large command takes long, so it must not block a network thread. Other nodes would report this node
-    /// as silent, and retry the command. Each retry would block the thread again.
+    /// Decoding a large command takes long, so it must not block a network thread. Otherwise other nodes would report
+    /// this node as silent, and retry the command. Each retry would block the thread again.
     pub(crate) async fn accepts_large(&self, command: &Bytes) -> bool {
         if command.len() > decisions::MAX_DECIDED_BYTES {
             return false;

@@ -184,7 +184,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
     let Basis::Known { value: Some(cell), is_settled, .. } = deciding.basis else { return Decided::Later };
     let at = cell.moment(context);
     let due = match cell.schedule {
-        // The end of the wait after a restore runs no handler.
+        // The agent is held after a restore (`restoring.rs`). Ending the hold runs no handler.
         _ if cell.held_until().is_some() => return Decided::Unchanged,
         Schedule::Timeout { due } if due <= at.tick() => due,
         // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.

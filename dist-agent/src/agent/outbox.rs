@@ -35,9 +35,10 @@ const FORMER_MAX_DEAD: usize = 16;
 pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
 /// How long an agent that has ended keeps its dead letters.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// The log index in the epoch of a held outbox (`restoring.rs`). No log entry has this index.
+/// An outbox whose epoch has this log index is *held*: its effects wait until a restore ends (`restoring.rs`). No log
+/// entry has this index.
 const HELD_INDEX: u64 = u64::MAX;
-/// In a held outbox, the effects from the backup have the serial numbers up to this one. Later effects have higher ones.
+/// In a held outbox, the effects from the backup have serial numbers up to this value. Newer effects have higher ones.
 const LAST_SAVED_SERIAL: u64 = MAX_EFFECTS as u64;
 /// The reason in the dead letter of an effect from a backup.
 const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
@@ -193,7 +194,8 @@ impl Outbox {
         Box::new(held)
     }
 
-    /// Ends the hold. The effects get a new epoch, so that no target confuses them with effects before the restore.
+    /// Ends the hold. The effects get a new epoch, so that no target confuses them with effects from before the
+    /// restore.
     pub(crate) fn released(mut self, context: &Context<'_>, sends_saved: bool) -> Option<Box<Self>> {
         self.give_up(context, |effect| !sends_saved && effect.serial <= LAST_SAVED_SERIAL);
         Self { epoch: OutboxEpoch::of(context), ..self }.unless_empty()

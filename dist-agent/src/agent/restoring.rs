@@ -1,8 +1,9 @@
 //! The commands that restore an agent from a backup.
 //!
-//! A restored agent must not send a command to an agent that is not restored yet. The command would create that agent
-//! anew, and the restore would then skip its saved state. So an agent with a timeout or with waiting effects is *held*
-//! until all agents are restored. A held agent runs commands, but its timer and its effects wait.
+//! A restored agent must not send a command to an agent that is not restored yet. The command would create the target
+//! with a new state, and the restore would then skip the target's saved state. So an agent with a timeout or with
+//! waiting effects is *held* until all agents are restored. A held agent runs commands, but its timer and its effects
+//! wait.
 //!
 //! ```text
 //!   RestoreHeld --> held --- Release, or HELD_FOR has passed ---> its timer and its effects continue
@@ -23,18 +24,18 @@ use super::timers::Schedule;
 const HELD_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 impl AgentCell {
-    /// If the agent is held, returns the time at which it is released at the latest.
+    /// If the agent is held, returns the time at which the hold ends automatically.
     pub(super) fn held_until(&self) -> Option<LogTime> {
         Some(self.outbox.as_ref()?.held_since()?.saturating_add(HELD_FOR))
     }
 
-    /// Whether this saved agent could send commands to other agents by itself.
+    /// Whether this saved agent could send commands to other agents without first receiving a command.
     fn must_be_held(&self) -> bool {
         matches!(self.schedule, Schedule::Timeout { .. }) || self.outbox.iter().any(|outbox| !outbox.waiting.is_empty())
     }
 
-    /// If the agent is held, returns the cell to put into a backup. Its restore has not decided yet whether its saved
-    /// effects may be sent, so they become dead letters.
+    /// If the agent is held, returns the cell to put into a backup. The unfinished restore has not decided whether the
+    /// agent's saved effects may be sent, so the returned cell has them as dead letters.
     pub(crate) fn without_hold(&self) -> Option<Self> {
         let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);
         Some(Self { outbox: self.outbox.clone()?.released(&context, false), ..self.clone() })
@@ -55,7 +56,8 @@ pub(super) fn restore(
     }
     let (active, cell) =
         (current.filter(|cell| cell.activation.incarnation == incarnation), AgentCell::from_saved(&saved.cell));
-    // An agent that is not held although it should be has been running, so it may have sent its saved effects.
+    // If the saved agent needs a hold and the existing agent has none, the existing agent has been running. So it may
+    // have sent its saved effects.
     let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
         active.state == saved.state && (active.held_until().is_some() || !saved.must_be_held())
     };

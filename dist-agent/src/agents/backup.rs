@@ -59,7 +59,7 @@ pub(crate) fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> 
     module.check(id, state).map_err(|error| format!("its state cannot be read: {error}"))
 }
 
-/// Returns the agents to which a saved agent has yet to send commands.
+/// Returns the agents to which a saved agent must still send commands.
 pub(crate) fn targets_of(cell: &[u8]) -> Vec<String> {
     let outbox = AgentCell::from_saved(cell).ok().and_then(|cell| cell.outbox);
     let kinds = outbox.into_iter().flat_map(|outbox| outbox.waiting).map(|effect| effect.kind);

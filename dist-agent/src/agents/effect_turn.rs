@@ -47,8 +47,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
 /// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
-/// A turn in which an effect has failed ends after this many effects. A target remembers only the latest effects of a
-/// sender, and treats older ones as done. So the failure must be stored before the target forgets it.
+/// If an effect has failed, the turn ends after this many effects in total. A target remembers only the latest effects
+/// of a sender, and treats older ones as done. So the sender must store the failure before the target forgets it.
 const MAX_EFFECTS_WITH_FAILURE: usize = raft_kv::WINDOW / 2;
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,8 +1,8 @@
 //! Reads agents for a backup.
 //!
 //! An effect stays in its sender's outbox for a short while after it has run at its target. A restore must not run such
-//! an effect again. So a backup of a checkpoint (a copy of all shards at one moment) asks the targets which effects had
-//! run at the checkpoint, and leaves these effects out.
+//! an effect again. So if a backup reads a checkpoint (a copy of all shards at one moment), it asks the targets which
+//! effects had already run at that moment, and leaves these effects out.
 
 use std::time::Duration;
 

@@ -29,7 +29,7 @@ pub(crate) const MAX_BLOCK_BYTES: usize = 63 << 20;
 /// The maximum number of agents in one request that releases restored agents.
 pub(crate) const MAX_RELEASED_AT_ONCE: usize = 500;
 
-/// The end of the message of each error after which a new backup may succeed.
+/// If an error message ends with this text, a new backup may succeed.
 pub(crate) const BACK_UP_AGAIN: &str = "back up again";
 
 /// A part of a backup.

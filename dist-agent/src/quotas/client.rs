@@ -177,8 +177,9 @@ impl Quotas {
         self.inner.cache_terms(quota, self.entry(quota, left).await?, asked)
     }
 
-    /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. The terms are fetched
-    /// again in the background as often as usual, so that a client cannot escape a new rate limit.
+    /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. The cache is still refreshed
+    /// at the usual interval, in the background, so that a client cannot use a high `max_age` to avoid a new rate
+    /// limit.
     pub(crate) async fn terms_within(
         &self,
         quota: &str,

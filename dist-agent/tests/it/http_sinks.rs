@@ -342,7 +342,7 @@ fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
         let mut command = program();
         command.args(["ctl", "--http", &nodes.join(","), "listen", "q", "topic", "l"]).args(flags);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        // A thread reads the first `count` lines and then closes the pipe. The test waits for each line with a deadline.
+        // A thread reads the first `count` lines, then closes the pipe. The test waits for each line with a deadline.
         let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), std::sync::mpsc::channel());
         thread::spawn(move || output.lines().map_while(Result::ok).take(count).try_for_each(|line| sender.send(line)));
         let next = move || lines.recv_timeout(START).expect("a line from `ctl listen`");

@@ -1,12 +1,12 @@
-//! Takes a *checkpoint*: a copy of several keyspaces that belongs to one moment.
+//! Takes a *checkpoint*: a copy of several keyspaces as they were at one moment.
 //!
 //! ```text
 //!   ask each shard whether it has a leader --> pause all shards --> resume all shards --> list the keyspaces again
 //! ```
 //!
 //! Each shard copies its keys when it pauses (`shard/checkpoints.rs`). No shard resumes before all have paused. So
-//! there is a moment at which all shards stand still, and all copies belong to that moment. This does not depend on
-//! clocks.
+//! there is a moment at which all shards are paused, and all copies show the keys at that moment. This does not depend
+//! on clocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,9 +37,9 @@ const MIN_REST: Duration = Duration::from_millis(100);
 /// Identifies a checkpoint. Any node can read a checkpoint, not only the node that took it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// A random number.
+    /// A hash that distinguishes this checkpoint from others.
     pub id: u64,
-    /// The time at which the shards stood still, by the clock of the node that paused them.
+    /// The time at which all shards were paused, by the clock of the node that paused them.
     pub time: LogTime,
     /// The highest id of a keyspace at that time. A keyspace with a higher id was created later.
     pub newest_keyspace: u64,
@@ -72,7 +72,8 @@ impl Kv {
                 let taken = tokio::spawn(async move { node.pause_and_resume(&before, keep).await }).await;
                 let rest = began.elapsed() * REST_FACTOR + MIN_REST;
                 if let Ok(Some(checkpoint)) = taken {
-                    // A new keyspace may have been written before the pause, and is not part of the checkpoint.
+                    // If a keyspace was created meanwhile, try again. It may have writes from before the pause, which
+                    // the checkpoint would miss.
                     if kv.serving_shards(&without, limit).await?.iter().all(|shards| known.contains(&shards.route.id)) {
                         return Ok(Some(checkpoint));
                     }
@@ -101,13 +102,14 @@ impl Kv {
         })
     }
 
-    /// Whether the keyspace with this name has existed since before the checkpoint, according to this node's table.
+    /// Whether the keyspace with this name was created before the checkpoint, according to this node's routing table.
     #[doc(hidden)]
     pub fn is_in_checkpoint(&self, keyspace: &str, checkpoint: Checkpoint) -> bool {
         self.dispatcher.routing.get(keyspace).is_some_and(|route| route.id <= checkpoint.newest_keyspace)
     }
 
-    /// Pauses and resumes all shards. Returns `None` unless they stood still together, and had all keys between them.
+    /// Pauses and resumes all shards. Returns a checkpoint only if all shards were paused at the same time, and their
+    /// ranges covered every hash.
     async fn pause_and_resume(&self, all: &[Shards], keep: Duration) -> Option<Checkpoint> {
         let (id, limit) = (self.new_checkpoint_id(), TimeLimit::new(PAUSE_TIMEOUT));
         let paused = to_each(all, |groups, group| groups.pause(group, id, limit.left())).await;
@@ -122,7 +124,7 @@ impl Kv {
         None
     }
 
-    /// Fetches the latest table, and waits for keyspaces that are being created.
+    /// Returns the shards of each keyspace, from the latest routing table. Waits for keyspaces that are being created.
     async fn serving_shards(&self, without: &[String], limit: TimeLimit) -> Result<Vec<Shards>, KvError> {
         self.dispatcher.refresh(limit).await?;
         let mut all = Vec::new();

@@ -118,11 +118,12 @@ pub(crate) enum Reading {
     Latest,
     /// Like `Latest`, but the leader first waits for the answer to change.
     Changed(WaitForChange),
-    /// Any replica answers whose data is at most this old.
+    /// Any replica may answer if its data is at most this old.
     ///
     /// This is safe during a split or merge. A shard's log records which keys the shard owns. The new owner accepts
-    /// commands only after the old owner has committed that it stops serving the keys. So a replica that still owns a
-    /// key, and is recent enough, has missed no command that is older than allowed. Any other replica answers `Moved`.
+    /// commands only after the old owner has committed that it stops serving the keys. So if a replica is recent enough
+    /// and still owns a key, it has all commands on that key that are older than the maximum age. A replica that no
+    /// longer owns the key answers `Moved`.
     MaxAge(Duration),
 }
 

@@ -431,7 +431,7 @@ impl<K: KeyedValue> Cells<K> {
         }
     }
 
-    /// Prepares the addition or removal of a range: makes both its ends cell boundaries, and marks all cells as changed.
+    /// Prepares the addition or removal of a range: puts a cell boundary at each end, and marks all cells as changed.
     fn cut_around(&mut self, range: HashRange) {
         self.clock.mark_all();
         self.cut(range.lower());

@@ -15,7 +15,7 @@ use crate::keyed_value::KeyedValue;
 /// The maximum number of cells that one page reads. Commands on the shard wait meanwhile.
 const PAGE_CELLS: usize = 128;
 
-/// A page ends with the cell in which it reaches this number of keys.
+/// Once a page has this many keys, it ends after the current cell.
 const PAGE_KEYS: usize = 512;
 
 impl<K: KeyedValue> Shard<K> {
@@ -32,7 +32,8 @@ impl<K: KeyedValue> Shard<K> {
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
         self.fill_page(&mut page, &asked.prefix, range, asked.since);
-        // A waiting query ends when its answer differs. So this answer must not contain the current log index.
+        // A waiting query returns as soon as its answer changes. So `Unchanged` must not contain the current log index,
+        // which changes with every command.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
             return ShardAnswer::Unchanged;
         }
@@ -46,7 +47,7 @@ impl<K: KeyedValue> Shard<K> {
         if known.is_none() && cells.peek().is_none() {
             page.ranges.push((range, Vec::new()));
         }
-        // The first cell also stands for the hashes before it, which have no keys.
+        // The first cell also covers the hashes before it, which have no keys.
         let (mut lower, mut count) = (range.lower(), 0);
         while let Some((_, cell)) = cells.next() {
             let next = cells.peek().map(|(next, _)| *next);

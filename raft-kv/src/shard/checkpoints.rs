@@ -1,4 +1,4 @@
-//! The checkpoints of one shard. A *checkpoint* is a copy of all shards that belongs to one moment. `kv/checkpoint.rs`
+//! The checkpoints of one shard. A *checkpoint* is a copy of all shards at one moment. `kv/checkpoint.rs`
 //! takes it with two commands to each shard:
 //!
 //! ```text
@@ -29,7 +29,7 @@ use super::{SWEPT_AT_ONCE, Shard};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
-/// A paused shard continues by itself after this time, for example because the node that paused it has died.
+/// A paused shard resumes automatically after this time. This is needed if the node that paused it has died.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The maximum number of checkpoints per shard. A further checkpoint replaces the oldest one.
@@ -51,7 +51,7 @@ rafted_value::messages! {
 pub(super) struct Checkpoints<K> {
     /// The checkpoints, oldest first.
     kept: Vec<(Lease, Option<Copied<K>>)>,
-    /// The copies of deleted checkpoints. They are freed gradually, because freeing them at once would block commands.
+    /// The copies of deleted checkpoints. They are freed gradually, because freeing a whole copy would block commands.
     garbage: Vec<Cells<K>>,
 }
 
@@ -92,7 +92,7 @@ impl<K: KeyedValue> Checkpoints<K> {
         !self.garbage.is_empty() || self.kept.iter().any(|(lease, _)| lease.until < now.as_millis())
     }
 
-    /// Deletes the checkpoints whose time is over, and frees some memory. A tick frees more than another command,
+    /// Deletes the expired checkpoints, and frees some memory. A `Tick` command frees more than other commands do,
     /// because an idle shard gets only one tick per second.
     pub(super) fn clean(&mut self, now: LogTime, is_tick: bool) {
         self.delete(|lease| lease.until < now.as_millis());
@@ -137,7 +137,8 @@ impl<K: KeyedValue> Shard<K> {
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
         let Some((_, Some(Copied { cells, range, at }))) = found else { return ShardAnswer::NotFound };
-        // A neighbour's checkpoint has expired, and its keys have moved here since. This copy lacks them.
+        // If the range has changed, a neighbouring shard's checkpoint has expired, and that shard's keys have moved
+        // here. They are missing from this copy.
         if *range != self.ownership.served() {
             return ShardAnswer::NotFound;
         }

@@ -371,7 +371,7 @@ rafted_value::messages! {
         PrefixPage(Box<PrefixPage>),
         /// For each named request, whether it had run at a checkpoint.
         Remembered(Vec<Remembered>),
-        /// The answer to [`ShardQuery::ChangesSince`] if a cell or the end of the shard has changed.
+        /// The answer to [`ShardQuery::ChangesSince`] if a cell or the shard's last hash has changed.
         ChangedCells(Box<ChangedCells>),
         /// The answer to [`ShardQuery::ChangesSince`] if nothing has changed.
         Unchanged,

@@ -278,7 +278,7 @@ rafted_value::messages! {
             /// The reason.
             reason: String,
         },
-        /// The shard keeps its keys until it has no checkpoint any more.
+        /// The shard has a checkpoint. Its keys can move only after all its checkpoints are deleted.
         #[error("the keys cannot move while a backup reads them")]
         HasCheckpoint,
     }

@@ -64,7 +64,7 @@ async fn a_replica_that_misses_a_split_or_merge_never_answers_with_too_old_a_val
         let read = async {
             while since_change() < MAX_AGE * 3 / 2 {
                 ticks.tick().await;
-                // The reader returns when its data is too old. It keeps reading while it catches up.
+                // Reconnect the reader once its data is too old. It keeps reading while it catches up.
                 if since_change() > MAX_AGE * 9 / 8 {
                     world.heal();
                 }

@@ -24,7 +24,7 @@ fn policy(shards: u32) -> Policy {
     Policy::new().with_shards(shards..=shards).unwrap()
 }
 
-/// Applies each event to `copy`, and checks that the event is news.
+/// Applies each event to `copy`, and checks that the event changes it.
 async fn follow(mut watch: PrefixWatch<List>, copy: watch::Sender<Versions>) {
     let mut newest = Versions::new();
     loop {

@@ -273,7 +273,7 @@ mod tests {
     }
 
     /// A member that cannot receive entries as a body, and that needs three seconds to receive an ordinary request.
-    /// The field is its answer to a body.
+    /// The field is its answer to a request with a body.
     struct WithoutBodies(Result<Bytes, TransportError>);
 
     impl Transport for WithoutBodies {

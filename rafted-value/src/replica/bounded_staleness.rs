@@ -14,9 +14,9 @@
 //! Only one round is in flight at a time, and all waiting queries share it. A query that arrives after the round began
 //! may have to wait for the next round.
 //!
-//! If the latest proof is older than `max / 2`, the query also starts a round, but does not wait for it. So regular
-//! queries never wait for the leader. And if the leader is lost just after a query, the member can answer such queries
-//! for at least `max / 2`.
+//! If the latest proof is older than `max / 2`, the query also starts a round, but does not wait for it. So queries
+//! that arrive frequently never wait for the leader. And if the leader is lost just after a query, the member can
+//! answer such queries for at least `max / 2`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

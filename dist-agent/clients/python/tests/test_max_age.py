@@ -34,7 +34,7 @@ async def test_reads_that_may_be_old_stay_with_one_node_until_it_fails(kind: Any
         async with entered(kind(servers.addresses)) as client:
             orders = client.keyspace("orders")
             await done(orders.get("o-17", max_age=5))
-            # This read moves on to the second node. The next one must not follow it.
+            # This read moves on to the second node. The next read with `max_age` must stay on its own node.
             await done(orders.get("o-17"))
             await done(orders.get("o-17", max_age=5))
             with pytest.raises(NotFound):

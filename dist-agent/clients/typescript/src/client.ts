@@ -102,7 +102,7 @@ export class Client {
   readonly #timeout: number;
   readonly #names = new Names(() => requests.randomName(8));
   #preferredNode = 0;
-  /** The node that answered the latest read that may be old. Another node could answer with an older value. */
+  /** The node of the last read with `maxAge`. Such reads stay there, because another node may have older values. */
   #nodeForOldReads: number | undefined;
 
   /**

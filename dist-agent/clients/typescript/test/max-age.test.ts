@@ -27,7 +27,7 @@ test("reads that may be old stay with one node until it fails", async (context) 
   context.after(() => servers.stop());
   const [orders, old] = [new Client(servers.addresses).keyspace("orders"), { maxAge: 5_000 }];
   await orders.get("o-17", old);
-  // This read moves on to the second node. The next one must not follow it.
+  // This read moves on to the second node. The next read with `maxAge` must stay on its own node.
   await orders.get("o-17");
   await orders.get("o-17", old);
   await assert.rejects(orders.get("o-17", old), NotFound);

@@ -8,7 +8,7 @@ use super::{Keys, KeysError};
 use crate::blob::Blob;
 use crate::id::MAX_KEY_BYTES;
 
-/// The first set of data formats whose programs all know the query of a prefix watch.
+/// The first version of the data formats in which all nodes support prefix watches.
 const WATCH_FORMS: u32 = 3;
 
 /// Watches the keys with a prefix: see [`Keys::watch_prefix`]. Drop it to end the watch.
@@ -40,8 +40,8 @@ impl KeysWatch {
     /// Waits for the next event. If a key changes several times in quick succession, you may see only its last state.
     /// The events of one key are in order, but those of different keys are not. The method is cancel safe.
     ///
-    /// If a shard does not answer for 10 s, the error is [`KeysError::Keyspace`]. You can then call this method again,
-    /// and no change is lost. The watch ends if the keyspace is deleted, or with [`KeysError::TooManyKeys`].
+    /// If a shard does not answer for 10 to 40 s, the error is [`KeysError::Keyspace`]. You can then call this method
+    /// again, and no change is lost. The watch ends if the keyspace is deleted, or with [`KeysError::TooManyKeys`].
     #[allow(clippy::should_implement_trait, reason = "the method is async")]
     pub fn next(&mut self) -> impl Future<Output = Result<KeyChange, KeysError>> + Send {
         self.0.next().map(|next| {

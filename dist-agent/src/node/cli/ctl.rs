@@ -101,7 +101,7 @@ enum CtlError {
     /// The listed parts of the backup were not restored. All other parts were restored.
     #[error("not everything is restored: {0}")]
     NotRestored(String),
-    /// A restore has stopped after it may have restored some agents.
+    /// A restore has stopped early. Some agents may already be restored.
     #[error(
         "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait"
     )]

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! For a backup of one moment, the first request takes a *checkpoint*: each shard keeps a copy of its keys. The cursor
-//! names this checkpoint, and later requests read the copies. Without a checkpoint, each block is read at another time.
+//! names this checkpoint, and later requests read the copies. Without a checkpoint, each block is read at a different
+//! time.
 
 use std::time::Duration;
 
@@ -152,7 +153,7 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Whether all nodes know checkpoints. They do unless the cluster is being upgraded from an older release.
+/// Whether all nodes support checkpoints. They do unless the cluster is being upgraded from an older release.
 async fn can_take_checkpoint(serving: &Serving, options: &Options) -> bool {
     let required =
         serving.agents.nodes().require_forms(CHECKPOINT_FORMS, "a backup of one moment", options.timeout() / 2);
@@ -161,7 +162,7 @@ async fn can_take_checkpoint(serving: &Serving, options: &Options) -> bool {
 
 /// Takes a checkpoint, and returns the first block of its backup.
 async fn begin(serving: &Serving, without: &[String], options: &Options) -> Result<(Block, Option<Cursor>), ApiError> {
-    // Pause no shard for a backup that is bound to fail.
+    // Check the keyspaces first, so that no shard is paused for a backup that would fail anyway.
     for keyspace in serving.kv.keyspaces().await?.iter().filter(|keyspace| !without.contains(&keyspace.name)) {
         first_block(&keyspace.name, &keyspace.type_name)?;
     }

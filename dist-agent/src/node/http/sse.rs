@@ -42,7 +42,7 @@ pub(super) fn until(answer: Response, end: impl Future<Output = ()> + Send + 'st
     }
     answer.map(|body| {
         let (mut events, mut end) = (body.into_data_stream(), Box::pin(end));
-        // After the end, the number of events that may still be sent.
+        // The number of events that may still be sent; `None` until `end` has completed.
         let mut left: Option<u32> = None;
         Body::from_stream(stream::poll_fn(move |context| {
             if left.is_none() && end.as_mut().poll(context).is_ready() {

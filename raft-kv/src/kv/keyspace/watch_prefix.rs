@@ -1,16 +1,16 @@
-//! Watches all keys with a prefix. The watch keeps a copy of their versions, and divides the hashes into *parts*, one
-//! for each shard. For each part, it repeats these steps:
+//! Watches all keys with a prefix. The watch keeps a copy of their versions, and divides the hash space into *parts*,
+//! one for each shard. For each part, it repeats these steps:
 //!
 //! ```text
 //!   ask for the changed cells --> some have changed --> compare them with the copy, page by page --> pause
 //!                             --> none has changed ---> wait at the shard's leader until one changes
 //! ```
 //!
-//! A *cell* is a small range of a shard's hashes. Each answer also says where the shard ends. If the shard ends before
-//! the part, the part is divided. If the shard ends after the part, the part is joined with the following ones.
+//! A *cell* is a small range of a shard's hashes. Each answer also has the shard's last hash. If that hash is below the
+//! part's last hash, the part is divided. If it is above, the part is joined with the following ones.
 //!
-//! An answer is handled only when the caller has taken all earlier changes. So a caller that stops reading holds at
-//! most one further answer for each part.
+//! An answer is handled only when the caller has taken all earlier changes. So if the caller stops reading, the watch
+//! buffers at most one further answer for each part.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -53,8 +53,8 @@ pub struct PrefixWatch<K> {
     /// The first hashes of the parts that have not been read completely yet.
     unread: BTreeSet<KeyHash>,
     is_ready: bool,
-    /// Requests run as tasks, because they share a lock with the other requests of this process. A future that its
-    /// caller no longer polls would keep that lock.
+    /// Requests run as tasks, because they share a lock with the other requests of this process. If a request were a
+    /// plain future and the caller stopped polling it, the request would keep that lock.
     requests: JoinSet<(Part, Result<Answer, KvError>)>,
 }
 
@@ -120,7 +120,8 @@ type Answer = (Option<Box<ChangedCells>>, u64);
 
 impl<K: KeyedValue> Keyspace<K> {
     /// Watches the keys that begin with `prefix`. [`PrefixWatch::next`] first returns each existing key, sorted
-    /// bytewise, then [`KeyChange::Ready`], and then each change. At most [`MAX_WATCHED_KEYS`] keys may have the prefix.
+    /// bytewise, then [`KeyChange::Ready`], and then each change. At most [`MAX_WATCHED_KEYS`] keys may have the
+    /// prefix.
     ///
     /// The watch continues if shards are split, are merged, or elect new leaders. It fails if a shard's leader runs a
     /// program that cannot read version 3 of the data formats.
@@ -203,7 +204,8 @@ impl<K: KeyedValue> PrefixWatch<K> {
         let (page, fingerprint) = match answer {
             Ok(answer) => answer,
             Err(error) => {
-                // The wait may have used up the time limit, and left no time for a retry.
+                // If a waiting request fails, retry without reporting the error. The wait may have used up the time
+                // limit, and left no time for the usual retries.
                 let was_waiting = matches!(part.step, Step::Wait { .. });
                 self.start(Part { step: Step::Ask { pause: PAUSE }, ..part });
                 return if was_waiting { Ok(()) } else { Err(error) };

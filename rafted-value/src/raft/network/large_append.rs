@@ -24,7 +24,8 @@ impl RaftClient {
     /// Sends the encoded `request` as a body that follows `head`, which is the same request without entries.
     ///
     /// Returns `None` if the caller must send an ordinary request instead. That is necessary if the other node runs an
-    /// older program, or if snapshots occupy all its transfers. A request that arrives twice does no harm.
+    /// older program, or if snapshots use up its limit of concurrent transfers. A request that arrives twice does no
+    /// harm.
     pub(super) async fn send_as_body(&self, head: Append, request: Bytes, timeout: Duration) -> Option<Bytes> {
         let (head, body) = (self.request(RequestBody::Append(head)), Box::new(Chunks(request)));
         let answer = self.network.transport.call_with_body(&self.node, head, body, timeout).await.ok()?;

@@ -177,7 +177,8 @@ class Cluster(Generic[H]):
             self._tls.load_cert_chain(*certificate)
         self._timeout = _checked(timeout)
         self._preferred_node = 0
-        # The node that answered the latest read that may be old. Another node could answer with an older value.
+        # The node that answered the last read with `max_age`. The next such read goes there too, because another node
+        # could return an older value.
         self._node_for_old_reads: int | None = None
         self._latest = ProcessState(self._connect())
 

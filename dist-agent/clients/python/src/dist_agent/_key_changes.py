@@ -36,7 +36,7 @@ class KeyChanges(Events[KeyChange]):
         super().__init__()
 
     def connect(self) -> None:
-        """Resets the parser for a new stream, which must confirm each known key."""
+        """Resets the parser for a new stream. A known key counts as removed unless it is sent again before `ready`."""
         super().connect()
         self._unconfirmed = set(self._etags)
 

@@ -23,7 +23,7 @@ use crate::node::timestamp::rfc3339;
 /// How long a backup retries one block after errors, for instance while a node restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a backup to a file begins, if shards keep losing their copies.
+/// The maximum number of attempts at a backup to a file. A new attempt is needed if a shard loses its checkpoint.
 const MAX_BEGINNINGS: u32 = 3;
 
 /// The pause before each retry.

@@ -39,7 +39,7 @@ use crate::node::settings::{LoadArgs, Unsure};
 /// The pause after a request in which no line got an outcome.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The timeout of the first request. It is short, so that the load soon leaves a node that hangs.
+/// The timeout of the first request. It is short, so that the load soon switches to another node if one hangs.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The longest timeout of a request. It must be shorter than [`KEEP_MARGIN`], so that the idempotency keys outlast the
@@ -168,8 +168,9 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Doubles the timeout of requests if a request was slow and finished no line. Otherwise, a cluster that needs
-    /// longer for each answer could never finish a line. Halves the timeout again if a request needed under 25 % of it.
+    /// Doubles the timeout of requests if a request was slow and finished no line. Without this, a cluster whose
+    /// answers all take longer than the timeout could never finish a line. Halves the timeout again if a request needed
+    /// under 25 % of it.
     fn adapt_timeout(&mut self, took: Duration, has_advanced: bool) {
         let timeout = match self.request_timeout {
             timeout if !has_advanced && took > timeout / 2 => timeout * 2,

@@ -44,14 +44,14 @@ struct Totals {
 #[derive(Debug, Default)]
 struct Survey {
     moment: Option<u64>,
-    /// The agents that have yet to send commands to other agents.
+    /// The saved agents that must still send commands to other agents.
     senders: HashSet<String>,
-    /// The targets of these commands.
+    /// The agents to which the `senders` must still send commands.
     targets: HashSet<String>,
 }
 
 impl Survey {
-    /// Older nodes refuse the parameter `hold`, so it is sent only if it is needed.
+    /// Returns the path of a restore request. Older nodes refuse the parameter `hold`, so it is added only if needed.
     fn path(&self, parameter: &str) -> String {
         format!("/v1/restore?{parameter}{}", if self.moment.is_some() { "&hold=true" } else { "" })
     }
@@ -92,15 +92,15 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
         None => "",
         Some(true) => "commands between agents that were under way at the backup now continue\n",
         Some(false) => {
-            "the cluster's agents differ from the backup, so commands that restored agents had yet to send are now dead \
-             letters: see `ctl dead-letters QUOTA`\n"
+            "the cluster's agents differ from the backup, so commands that restored agents had yet to send are now \
+             dead letters: see `ctl dead-letters QUOTA`\n"
         }
     };
     let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
     Ok(Answer { json, text, failure })
 }
 
-/// The second pass. Returns whether the saved effects are sent.
+/// Releases the held agents (the second pass). Returns whether the saved effects are sent.
 fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
     let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
     // These targets are not in the backup. If one exists, the saved effect may have created it.
@@ -149,7 +149,7 @@ fn survey(file: &Path) -> Result<Survey, CtlError> {
     Ok(survey)
 }
 
-/// Sends each block to a node, with this query parameter. Removes the agents of the backup from the targets in `survey`.
+/// Sends each block to a node, with this query parameter. Removes the backup's agents from `survey.targets`.
 fn send_all(
     client: &Client,
     file: &Path,

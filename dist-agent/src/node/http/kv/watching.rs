@@ -17,7 +17,7 @@ use crate::node::key_headers::to_etag;
 pub(in crate::node::http) const MAX_KEY_WATCHES: usize = 64;
 
 /// Answers with the stream. It ends if the node stops, or after an error. The client then reconnects, perhaps to
-/// another node. If the error lasts, the client gets it as the status of the new request.
+/// another node. If the error persists, the client gets it as the status of the new request.
 pub(super) async fn watch(
     shared: &Shared,
     keyspace: &str,
