@@ -25,6 +25,8 @@ pub(crate) mod active_agents;
 pub(crate) mod shard_concurrency;
 pub(crate) mod fair_queue;
 mod effect_delivery;
+#[cfg(feature = "node")]
+mod saving;
 mod effect_turn;
 mod effect_schedule;
 mod sink_functions;
@@ -35,8 +37,6 @@ mod dead_letters;
 mod query_all;
 #[cfg(feature = "node")]
 mod backup;
-#[cfg(feature = "node")]
-mod saving;
 mod ending;
 pub(crate) mod keys;
 mod querying;

@@ -231,18 +231,18 @@ fn a_backup_writes_through_links_and_pipes() {
 }
 
 #[test]
-fn an_interrupted_backup_leaves_the_one_before_and_nothing_else() {
+fn overlapping_backups_share_no_file_and_interrupted_ones_leave_only_the_backup_before() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, partial) = (folder.path().join("backup"), folder.path().join("backup.partial"));
+    let (file, files) = (folder.path().join("backup"), || fs::read_dir(folder.path()).unwrap().count());
     fs::write(&file, "before").unwrap();
     // This listener accepts connections, and never answers.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
-    for (name, number) in [("INT", 2), ("TERM", 15)] {
-        let mut process = Process::spawn(program().args(["ctl", "--http", &url, "backup"]).arg(&file));
-        until(TIMEOUT, "the backup has begun", || partial.exists().then_some(()));
+    let backups = [(); 2].map(|()| Process::spawn(program().args(["ctl", "--http", &url, "backup"]).arg(&file)));
+    until(TIMEOUT, "each backup has its own temporary file", || (files() == 3).then_some(()));
+    for (mut process, (name, number)) in backups.into_iter().zip([("INT", 2), ("TERM", 15)]) {
         process.signal(name);
         assert_eq!(process.wait(TIMEOUT).signal(), Some(number));
-        assert!(!partial.exists() && fs::read(&file).unwrap() == b"before");
     }
+    assert!(files() == 1 && fs::read(&file).unwrap() == b"before");
 }

@@ -208,8 +208,8 @@ async fn block(
     options: &Options,
 ) -> Result<(Block, Option<NextBlock>), ApiError> {
     let lost = || {
-        let reason =
-            "a shard has lost its copy for this backup, because a node has restarted or the backup has stalled";
+        let reason = "a shard has lost its copy for this backup, because a node has restarted, the backup has stalled, or \
+             too many other backups have begun";
         give_up(serving, checkpoint, reason)
     };
     match position {

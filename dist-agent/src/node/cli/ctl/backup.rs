@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -138,7 +139,8 @@ fn resolve_links(file: &Path) -> PathBuf {
 /// Writes the backup to a temporary file, and then renames it to `file`. So `file` never contains a partial backup.
 fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, CtlError> {
     let mut partial = OsString::from(file);
-    partial.push(".partial");
+    // Two backups to the same file must not share the temporary file. In containers, they may have the same process id.
+    partial.push(format!(".{:08x}.partial", RandomState::new().hash_one(()) as u32));
     let partial = PathBuf::from(partial);
     let failed = |error: io::Error| file_error(&partial, &error);
     let unfinished = partial.clone();

@@ -12,6 +12,7 @@ use std::io::{self, BufReader, Read as _};
 use std::path::Path;
 
 use dist_agent_dev::client::escaped;
+use dist_agent_dev::signals;
 use serde_json::json;
 use ureq::http::Method;
 
@@ -76,6 +77,8 @@ fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals)
 /// kept, or overwritten with the same data.
 pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
     let mut survey = survey(file)?;
+    let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
+    signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
     let totals = send_all(client, file, &mut survey, &format!("replace={replace}"), "restored")?;
     let is_as_saved = release(client, &totals, &survey).map_err(|error| CtlError::Unfinished(Box::new(error)))?;
     let Totals { moment, restored, kept, expired, failed, held, .. } = totals;
@@ -88,14 +91,19 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
     if kept != Counts::default() {
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
-    text += match effects_sent {
-        None => "",
-        Some(true) => "commands between agents that were under way at the backup now continue\n",
-        Some(false) => {
-            "the cluster's agents differ from the backup, so commands that restored agents had yet to send are now \
-             dead letters: see `ctl dead-letters QUOTA`\n"
-        }
+    let not_sent_because = match effects_sent {
+        Some(false) if !failed.is_empty() => Some("not everything is restored"),
+        Some(false) => Some("the cluster had agents that differ from the backup"),
+        None if moment.is_none() && !survey.senders.is_empty() => Some("the backup does not belong to one moment"),
+        _ => None,
     };
+    if let Some(reason) = not_sent_because {
+        text += &format!(
+            "{reason}, so the pending commands of restored agents are now dead letters: see `ctl dead-letters QUOTA`\n"
+        );
+    } else if effects_sent.is_some() {
+        text += "commands between agents that were under way at the backup now continue\n";
+    }
     let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
     Ok(Answer { json, text, failure })
 }
@@ -131,11 +139,14 @@ fn expired_text(keys: u64) -> String {
 
 /// Validates the whole file.
 fn survey(file: &Path) -> Result<Survey, CtlError> {
+    if file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+        return Err(file_error(file, &"it is a pipe or device, but a restore reads twice: save it in a regular file"));
+    }
     let mut survey = Survey::default();
     for_each_block(file, |block, _| {
         match block {
             Block::Moment { time } => survey.moment = Some(*time),
-            Block::Agents { agents, .. } if survey.moment.is_some() => {
+            Block::Agents { agents, .. } => {
                 for (key, cell) in agents {
                     let targets = agents::targets_of(cell);
                     survey.senders.extend((!targets.is_empty()).then(|| key.clone()));

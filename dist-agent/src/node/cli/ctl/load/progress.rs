@@ -55,7 +55,10 @@ impl Progress {
                 path.display()
             )
         } else if saved.quota != quota {
-            format!("its load began in the quota {:?}: to load it into {quota:?}, add --progress FILE", saved.quota)
+            format!(
+                "its load began in the quota {:?}: to load it into {quota:?}, name a new file with --progress",
+                saved.quota
+            )
         } else {
             return Ok(saved);
         };
