@@ -157,10 +157,6 @@ impl<A> From<ShardAnswer<A>> for Moved {
 
 /// The pause between attempts: much shorter than an election, and much longer than a round trip.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// A shard that asks a request to wait is usually ready again within a few tens of milliseconds. So the first
-/// `QUICK_RETRIES` retries have this shorter pause.
-const QUICK_RETRY_PAUSE: Duration = Duration::from_millis(5);
-const QUICK_RETRIES: u32 = 8;
 /// While a key moves, the table is requested once per this many attempts. Changes of the table are also announced to
 /// the process, but an announcement may be lost.
 const RETRIES_PER_REFRESH: u32 = 10;
@@ -493,8 +489,7 @@ impl<'a> Attempts<'a> {
         self.is_redirected = false;
         let wait = moved.is_none_or(|moved| moved.wait);
         if wait {
-            let is_quick = moved.is_some() && self.moved <= QUICK_RETRIES;
-            self.limit.pause(if is_quick { QUICK_RETRY_PAUSE } else { RETRY_PAUSE }).await;
+            self.limit.pause(RETRY_PAUSE).await;
         }
         if moved.is_some_and(|moved| moved.wait)
             && !self.moved.is_multiple_of(RETRIES_PER_REFRESH)
