@@ -27,6 +27,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of attempts at a backup to a file. A new attempt is needed if a shard loses its checkpoint.
 const MAX_BEGINNINGS: u32 = 3;
 
+/// The file is synced after this many bytes. One large sync at the end would delay the log of a node on the same disk.
+const MAX_UNSYNCED_BYTES: usize = 2 << 20;
+
 /// The pause before each retry.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -178,6 +181,7 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
         Some(answered) => answered?,
         None => get(&first_path)?,
     };
+    let mut unsynced_bytes = 0;
     loop {
         let Answered { headers, body, .. } = answered;
         let block = Block::from_bytes(&body).map_err(|error| file_error(Path::new("a node's answer"), &error))?;
@@ -191,6 +195,11 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
         saved.counts.add(&block, None);
         progress.print_if_due(&saved.counts);
         out.write_all(&body).map_err(failed)?;
+        unsynced_bytes += body.len();
+        if unsynced_bytes >= MAX_UNSYNCED_BYTES {
+            sync(out.get_ref()).map_err(failed)?;
+            unsynced_bytes = 0;
+        }
         if block == Block::End {
             break;
         }
@@ -200,10 +209,15 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
         answered = get(&format!("{first_path}{separator}cursor={next}"))?;
     }
     let file = out.into_inner().map_err(|error| failed(error.into_error()))?;
+    sync(&file).map_err(failed)?;
+    Ok(saved)
+}
+
+fn sync(file: &File) -> io::Result<()> {
     match file.sync_all() {
         // A pipe has nothing to sync.
-        Err(error) if error.kind() != io::ErrorKind::InvalidInput => Err(failed(error)),
-        _ => Ok(saved),
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        synced => synced,
     }
 }
 

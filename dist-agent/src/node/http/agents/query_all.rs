@@ -1,5 +1,7 @@
 //! The route that sends one query to all agents of a module (agent type) in a quota (tenant).
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
@@ -12,6 +14,11 @@ use crate::node::http::Shared;
 use crate::node::http::error::{ApiError, Code};
 use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
 use crate::node::json::codec::Codec;
+
+/// Converting answers to JSON blocks a thread that commands need, too. So the node rests after this many rows.
+const ROWS_PER_STEP: usize = 48;
+/// The timer extends this time to its next full millisecond.
+const REST: Duration = Duration::from_micros(100);
 
 /// Answers with one page.
 pub(in crate::node::http) async fn query_all(
@@ -34,7 +41,13 @@ pub(in crate::node::http) async fn query_all(
     let request =
         PageRequest { quota: &quota, module: &module, query: &query, cursor: after.as_deref(), limit, timeout };
     let found = agents.answer_page(registered, request).await?;
-    let rows: Vec<String> = found.rows.into_iter().map(|found| row(&*codec, found)).collect();
+    let mut rows = Vec::with_capacity(found.rows.len());
+    for found in found.rows {
+        rows.push(row(&*codec, found));
+        if rows.len().is_multiple_of(ROWS_PER_STEP) {
+            tokio::time::sleep(REST).await;
+        }
+    }
     let next = found.next.map(|next| format!(",\"next\":\"{}\"", cursor(&next))).unwrap_or_default();
     let text = format!("{{\"agents\":[{}]{next}}}", rows.join(","));
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
