@@ -191,7 +191,8 @@ fn a_backup_writes_through_links_and_pipes() {
     let folder = cluster.directory().join("backups");
     fs::create_dir_all(folder.join("old")).unwrap();
     let at = |name: &str| folder.join(name);
-    let save = |name: &str| ctl(client, &["backup", at(name).to_str().unwrap()]);
+    // Without a pause, a backup contains no time, so all backups have the same bytes.
+    let save = |name: &str| ctl(client, &["backup", "--no-pause", at(name).to_str().unwrap()]);
     assert_eq!(save("whole").0, 0);
     let whole = fs::read(at("whole")).unwrap();
 
@@ -216,7 +217,12 @@ fn a_backup_writes_through_links_and_pipes() {
     symlink("/proc/self/fd/1", at("output")).unwrap();
     let url = format!("http://{}", client.address);
     let output = |to: Stdio| {
-        let output = program().args(["ctl", "--http", &url, "backup"]).arg(at("output")).stdout(to).output().unwrap();
+        let output = program()
+            .args(["ctl", "--http", &url, "backup", "--no-pause"])
+            .arg(at("output"))
+            .stdout(to)
+            .output()
+            .unwrap();
         assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("2 quotas"), "{output:?}");
         output.stdout
     };
