@@ -51,6 +51,7 @@ pub(crate) const TELLS_SINCE: u32 = 4;
 pub(crate) const OUTGOING_FORMS: u32 = 3;
 
 /// The first version of the cluster's data formats that supports backups of one moment, and restoring them.
+#[cfg(feature = "node")]
 pub(crate) const CHECKPOINT_FORMS: u32 = 3;
 
 /// The version of `SavedCell`, the format in which the first two releases of dist-agent stored an agent. Backups also

@@ -36,6 +36,7 @@ impl AgentCell {
 
     /// If the agent is held, returns the cell to put into a backup. The unfinished restore has not decided whether the
     /// agent's saved effects may be sent, so the returned cell has them as dead letters.
+    #[cfg(any(test, feature = "node"))]
     pub(crate) fn without_hold(&self) -> Option<Self> {
         let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);
         Some(Self { outbox: self.outbox.clone()?.released(&context, false), ..self.clone() })
