@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::child::{Peer, Round, foreign_share, number};
-use super::cluster::{data_folder, start_nodes};
+use super::cluster::{check_lag, data_folder, start_nodes};
 use super::load::Work;
 use super::machine::{busy_time, cpu_time_of, memory_of};
 use super::profile;
@@ -60,6 +60,13 @@ impl AgentNodes {
         first.json()?;
         nodes.divide_among_nodes("counters", 0..AGENTS)?;
         Ok(nodes)
+    }
+
+    /// Divides the agents into this number of shards, and keeps that number.
+    pub fn set_shards(&mut self, shards: u32) -> Result<()> {
+        let first = self.nodes.first_mut().context("no node")?;
+        first.send_command(&format!("shards {shards}"))?;
+        first.json().map(drop)
     }
 
     /// Divides the range `agents` into one part per node, and sends each node `command` together with its part. The
@@ -156,23 +163,18 @@ impl AgentNodes {
         }
         sampling.draw()?;
         ensure!(operations > 0.0, "the clients completed nothing; a longer round may help (--seconds)");
-        self.check(&before, operations)?;
+        self.check(&before)?;
         let own = cpu_end - cpu;
         let foreign_share = foreign_share(busy, busy_end, time, own);
         Ok(Round { per_second, cpu_us: own * 1e6 / operations, p50_us, p99_us, foreign_share })
     }
 
-    /// Returns an error if a node has exited or lags behind, because the round is then invalid. Each node has a replica
-    /// of every shard, so each node must have logged at least 90 % of the round's commands.
-    fn check(&mut self, before: &[f64], operations: f64) -> Result<()> {
+    /// Returns an error if a node has exited or lags behind, because the round is then invalid.
+    fn check(&mut self, before: &[f64]) -> Result<()> {
         for node in &mut self.nodes {
             node.process.check_running()?;
         }
-        for (before, after) in before.iter().zip(self.entries()?) {
-            let written = after - before;
-            ensure!(written >= operations * 0.9, "a node wrote {written} of {operations} commands: it is behind");
-        }
-        Ok(())
+        check_lag(before, &self.entries()?)
     }
 }
 

@@ -2,10 +2,11 @@
 //! handle is dropped. A *side* is one of the systems that a benchmark compares, and a *round* is one timed run of a
 //! side.
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,24 @@ use super::load::{Kind, Work};
 use super::machine::busy_time;
 use super::profile;
 use super::protocols::{Protocol, Role};
+
+thread_local! {
+    /// The program that replaces the current executable during [`with_program`].
+    static OTHER_PROGRAM: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+}
+
+/// Calls `start`. The servers and clients that it starts run `program` instead of the current executable.
+pub fn with_program<T>(program: &Path, start: impl FnOnce() -> Result<T>) -> Result<T> {
+    OTHER_PROGRAM.set(Some(std::path::absolute(program)?));
+    let started = start();
+    OTHER_PROGRAM.set(None);
+    started.with_context(|| format!("cannot run {} as a benchmark program", program.display()))
+}
+
+/// Returns the program that servers and clients run.
+pub fn program() -> Result<PathBuf> {
+    Ok(OTHER_PROGRAM.with_borrow(Clone::clone).map_or_else(std::env::current_exe, Ok)?)
+}
 
 /// A process that is killed when this is dropped.
 pub struct Killed(pub Child);
@@ -101,7 +120,7 @@ impl Peer {
     /// line, which may end with the current time in microseconds since the Unix epoch. Also returns that time, or NaN
     /// if the line has no time.
     pub fn spawn(protocol: Protocol, role: Role, arguments: &[OsString]) -> Result<(Peer, f64)> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(program()?);
         command.args(["peer", &value_name(protocol), &value_name(role)]).args(arguments);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let (input, output) = (child.stdin.take(), child.stdout.take());

@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
-use super::child::{Peer, Round, foreign_share, free_address, number};
+use super::child::{Peer, Round, foreign_share, free_address, number, program};
 use super::databases;
 use super::load::{Kind, Work};
 use super::machine::{busy_time, children_of, cpu_time_of, cpu_time_with_children};
@@ -168,7 +168,7 @@ impl Cluster {
         let (operations, seconds) = (number(&client, "operations")?, number(&client, "seconds")?);
         ensure!(operations > 0.0, "the client completed nothing");
         let own = cpu_end.0 - cpu.0 + cpu_end.1 - cpu.1;
-        self.check(&applied, operations, work.kind)?;
+        self.check(&applied, work.kind)?;
         let round = Round {
             per_second: operations / seconds,
             cpu_us: own * 1e6 / operations,
@@ -180,7 +180,7 @@ impl Cluster {
     }
 
     /// Returns an error if a node has exited or lags behind, because the round is then invalid.
-    fn check(&mut self, before: &[f64], operations: f64, kind: Kind) -> Result<()> {
+    fn check(&mut self, before: &[f64], kind: Kind) -> Result<()> {
         for node in &mut self.nodes {
             match node {
                 Node::Ours(peer) => peer.process.check_running()?,
@@ -190,12 +190,7 @@ impl Cluster {
                 }
             }
         }
-        let after = self.applied()?;
-        for (before, after) in before.iter().zip(&after).filter(|_| kind == Kind::Write) {
-            let applied = after - before;
-            ensure!(applied >= operations * 0.9, "a node applied {applied} of {operations} commands: it is behind");
-        }
-        Ok(())
+        if kind == Kind::Write { check_lag(before, &self.applied()?) } else { Ok(()) }
     }
 
     /// Returns the number of entries that each of our nodes has applied.
@@ -252,6 +247,17 @@ impl Cluster {
         ids.pop();
         ids
     }
+}
+
+/// Returns an error if a node has got less than 90 % of the log entries that another node has got during a round.
+/// `before` and `after` have each node's number of entries. Each node must have a replica of every group.
+pub fn check_lag(before: &[f64], after: &[f64]) -> Result<()> {
+    let added = || before.iter().zip(after).map(|(before, after)| after - before);
+    let most = added().fold(0.0, f64::max);
+    for added in added() {
+        ensure!(added > 0.0 && added >= most * 0.9, "a node has got {added} of {most} log entries: it is behind");
+    }
+    Ok(())
 }
 
 /// Creates a folder for the nodes' data. The folder is deleted when its handle is dropped.
@@ -328,7 +334,7 @@ fn http(protocol: Protocol, tls: &Path, data: Option<&Path>) -> Result<(Peer, Ve
         for (_, seed, _) in &members {
             arguments.extend(["--seed".into(), seed.to_string().into()]);
         }
-        nodes.push(watch(std::env::current_exe()?.as_os_str(), &arguments, *http, "KILL")?);
+        nodes.push(watch(program()?.as_os_str(), &arguments, *http, "KILL")?);
         client.extend(["--member".into(), format!("{name}={http}").into()]);
     }
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, nodes))

@@ -9,6 +9,7 @@
 //!      |                                                       '--> protocols/{ours, streams, grpc, tcp}
 //!      '---> rafted_value (rows) --> cluster, one per side --> child, as `peer PROTOCOL ...`, or etcd
 //!      |---> dist_agent (rows) --> agent_nodes, as `peer agents ...`; cluster, as `node ...`, a group or a database
+//!      |---> commands (rows) --> agent_nodes or cluster, of this program and of an earlier one
 //!      |---> quota (rows), in this process
 //!      |---> raft_fleet (rows) --> nodes of fleets, as `peer fleet server`
 //!      |---> workers (rows) --> nodes with live workers, as `peer workers server`
@@ -20,6 +21,7 @@
 //! With `--profile`, the module `profile` samples the processes of each round, and draws flame graphs. The result table
 //! is then not printed.
 
+mod commands;
 mod dist_agent;
 mod quota;
 mod batched_comm;
@@ -141,6 +143,9 @@ fn measure(options: &Options) -> Result<ExitCode> {
     }
     if matches!(options.layer, None | Some(Layer::DistAgent)) {
         rows.extend(dist_agent::measure(options)?);
+    }
+    if matches!(options.layer, None | Some(Layer::Commands)) {
+        rows.extend(commands::measure(options)?);
     }
     if let (true, Some(only)) = (rows.is_empty(), &options.only) {
         eprintln!("no row is named {only:?}; a trailing `*` matches any suffix, as in \"idle-*\"");

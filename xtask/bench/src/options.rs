@@ -21,6 +21,9 @@ pub struct Options {
     /// any suffix
     #[arg(long, value_name = "NAME")]
     pub only: Option<String>,
+    /// Compares the rows of the layer `commands` with this file, which is the benchmark program of an earlier commit
+    #[arg(long, value_name = "FILE", conflicts_with = "profile")]
+    pub earlier: Option<PathBuf>,
     /// Writes flame graphs instead of rows, to `target/profile`. Needs Linux's `perf`, and makes a separate build with
     /// frame pointers. The first such build takes as long as the first normal build of the benchmarks, and uses a
     /// gigabyte of disk space
@@ -55,6 +58,7 @@ pub enum Layer {
     RaftKv,
     Quota,
     DistAgent,
+    Commands,
 }
 
 impl Options {
@@ -63,6 +67,15 @@ impl Options {
         let seconds = self.seconds;
         if !(0.1..=600.0).contains(&seconds) {
             return Some(format!("--seconds {seconds}: must be between 0.1 and 600"));
+        }
+        if let Some(earlier) = &self.earlier {
+            let given = earlier.display();
+            if self.layer != Some(Layer::Commands) {
+                return Some(format!("--earlier {given}: only the layer `commands` uses this flag; name that layer"));
+            }
+            if !earlier.is_file() {
+                return Some(format!("--earlier {given}: no such file; pass a copy of `target/release/bench`"));
+            }
         }
         if self.profile { refusal_of_perf() } else { None }
     }

@@ -3,6 +3,7 @@
 //! ```text
 //!   "quota"                     --> {}: creates a quota without a limit
 //!   "count"                     --> {"entries", "cpu_us"}: the node's log entries and CPU time
+//!   "shards COUNT"              --> {"seconds"}: divides the agents into COUNT shards
 //!   "counters FROM TO"          --> {"seconds"}: adds 1 to each counter in the range
 //!   "timers TICKS FROM TO"      --> {"seconds"}: sets a timeout of TICKS ticks on each timer agent in the range
 //!   "fired FROM TO"             --> {"fired"}: how many timeouts have run on the timer agents in the range
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use dist_agent::budget::Budget;
 use dist_agent::modules::{After, Counter, CounterCommand, Timer, TimerCommand, TimerQuery};
-use dist_agent::{Agents, AgentsConfig, Registry};
+use dist_agent::{AGENTS_KEYSPACE, Agents, AgentsConfig, Registry};
 use futures_util::{StreamExt, TryStreamExt};
 use raft_fleet::Fleet;
 use raft_fleet::batched_comm::Identity;
@@ -30,6 +31,7 @@ use raft_kv::{KeyedTypes, Kv};
 use serde_json::{Value as Json, json};
 
 use super::budget_load::Tally;
+use super::keyspace::resize;
 use super::shard::scattered;
 use super::{Client, PeerOptions, Protocol, do_work, input, now_us, parse};
 use crate::machine::own_cpu_time;
@@ -87,9 +89,8 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     fleet.ready().await?;
     let kv = Kv::start(fleet.clone(), types);
     kv.ready().await;
-    let agents = Agents::start(kv, registry, config).await;
-    let node =
-        Node { name: options.name.as_str().into(), fleet, agents, next: Arc::default(), tally: Tally::default() };
+    let agents = Agents::start(kv.clone(), registry, config).await;
+    let node = Node { name: options.name.as_str().into(), kv, agents, next: Arc::default(), tally: Tally::default() };
     let mut input = input();
     while let Some(line) = input.recv().await {
         node.handle_command(&line).await.with_context(|| format!("command {line:?} failed"))?;
@@ -100,7 +101,7 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
 #[derive(Clone)]
 struct Node {
     name: Arc<str>,
-    fleet: Fleet,
+    kv: Kv,
     agents: Agents,
     next: Arc<AtomicU64>,
     tally: Tally,
@@ -120,8 +121,11 @@ impl Node {
                 json!({})
             }
             ["count"] => {
-                let entries = self.fleet.store().log_stats().entries;
+                let entries = self.kv.fleet().store().log_stats().entries;
                 json!({ "entries": entries, "cpu_us": own_cpu_time().as_secs_f64() * 1e6 })
+            }
+            ["shards", count] => {
+                json!({ "seconds": resize(&self.kv, AGENTS_KEYSPACE, count.parse()?).await?.as_secs_f64() })
             }
             ["counters", from, to] => {
                 each(from.parse()?..to.parse()?, |agent| async move { self.add(&key(agent)).await.map(drop) }).await?

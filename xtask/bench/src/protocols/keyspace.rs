@@ -58,7 +58,7 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
                 let log = kv.fleet().store().log_stats();
                 json!({ "applied": log.entries, "entries": log.entries, "batches": log.batches })
             }
-            ["resize", shards] => json!({ "seconds": resize(&kv, shards.parse()?).await?.as_secs_f64() }),
+            ["resize", shards] => json!({ "seconds": resize(&kv, NAME, shards.parse()?).await?.as_secs_f64() }),
             _ => bail!("unknown node command {line:?}"),
         };
         println!("{answer}");
@@ -66,11 +66,12 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     Ok(())
 }
 
-async fn resize(kv: &Kv, shards: u32) -> Result<Duration> {
+/// Splits or merges the shards of `keyspace` until it has this number of shards. Returns how long that took.
+pub async fn resize(kv: &Kv, keyspace: &str, shards: u32) -> Result<Duration> {
     let start = Instant::now();
-    kv.set_policy(NAME, policy(shards)?).await?;
+    kv.set_policy(keyspace, policy(shards)?).await?;
     loop {
-        let info = kv.keyspace_info(NAME).await?;
+        let info = kv.keyspace_info(keyspace).await?;
         if u64::from(shards) == info.shards as u64 && info.moves == 0 {
             return Ok(start.elapsed());
         }
