@@ -29,8 +29,8 @@ pub(crate) struct Batcher {
     /// The offset of the last batch in `buffer`. While `open` is true, new frames are added to this batch.
     last_start: usize,
     last_messages: u32,
-    /// The number of deliveries in the last batch. The batch is full when this number reaches `max_batch_messages`. A
-    /// frame that is addressed to a list of `n` mailboxes counts as `1 + n` deliveries. Any other frame counts as one.
+    /// The count that is compared with `max_batch_messages` to decide whether the last batch is full. A frame that is
+    /// addressed to a list of `n` mailboxes adds `1 + n` to this count. Any other frame adds one.
     last_deliveries: u32,
     open: bool,
     messages: u64,
@@ -143,7 +143,7 @@ impl Batcher {
 }
 
 impl Batches {
-    /// The ids of the calls in these batches.
+    /// The ids of the calls (requests that wait for an answer) in these batches.
     pub(crate) fn calls(&self) -> Vec<u64> {
         let mut calls = Vec::new();
         let mut rest = &self.buffer[..];

@@ -30,9 +30,10 @@
 //!
 //! # Wire format
 //!
-//! **Other versions read this format, so it must not change.** Transfers use a separate connection, which is opened on
-//! demand. If transfers shared the connection that carries messages, the median latency of a call (a request and its
-//! answer) would rise from microseconds to tens of milliseconds. Each transfer is one bidirectional QUIC stream:
+//! **Other versions read this format, so it must not change.** Transfers do not use the connection that carries
+//! messages, but a separate one, which is opened on demand. On a shared connection, the median latency of a call (a
+//! request and its answer) would rise from microseconds to tens of milliseconds. Each transfer is one bidirectional
+//! QUIC stream:
 //!
 //! ```text
 //! request: version u8 | mailbox_bytes u8 | 0 u16 | header_bytes u32, mailbox, header, the bytes, FIN
@@ -98,8 +99,8 @@ enum TransferStatus {
 pub struct BulkSender {
     transport: SenderTransport,
     mailbox: MailboxName,
-    /// True during a write. It stays true if the write is cancelled or fails, because then it is unknown how much of
-    /// the chunk was sent.
+    /// True during a write. If the write is cancelled or fails, an unknown part of the chunk was sent. The flag then
+    /// stays true, so that the transfer cannot continue.
     writing: bool,
     /// The receiver's reply, if it arrived before the end of the transfer.
     early_reply: Option<Bytes>,
@@ -182,8 +183,8 @@ impl BulkSender {
                 }
                 SenderTransport::Local { chunks, reply } => {
                     if let Some(chunks) = chunks {
-                        // Ignore an error here. It means that the receiver was dropped, and `reply` shows whether it
-                        // replied first.
+                        // An error here means that the receiver was dropped. Ignore the error, because `reply` shows
+                        // whether the receiver replied before it was dropped.
                         let _ = chunks.send(LocalChunk::End).await;
                     }
                     reply.await.map_err(|_| BulkError::Aborted)

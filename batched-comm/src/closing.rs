@@ -52,8 +52,7 @@ pub(crate) enum ClosingEvent {
     Overdue,
 }
 
-/// An event that is impossible in this state. It indicates a bug on this node, in the task that manages the connection
-/// to the peer.
+/// An event that is impossible in this state. It indicates a bug in this node's task that manages the connection.
 #[derive(Debug, PartialEq, Eq, Error)]
 #[error("{event:?} is not possible while a lane is {state:?}")]
 pub(crate) struct IllegalClosing {

@@ -6,9 +6,9 @@
 //!
 //! # Memory
 //! A [`Packer`] has a table of 16 KiB for LZ4, or a context of about 600 KiB for zstd at level 1. An [`Unpacker`] has
-//! one buffer, which is never longer than the largest batch. For zstd, it also has a context of about 200 KiB. zstd
-//! needs no separate buffer for its window of recent output, because each zstd frame is decompressed in one call. All
-//! this memory is allocated on first use.
+//! one buffer, which is never longer than the largest batch. For zstd, it also has a context of about 200 KiB. A
+//! streaming zstd decoder would also need a buffer for its recent output. This module avoids that buffer by
+//! decompressing each zstd frame in one call. All this memory is allocated on first use.
 
 use lz4_flex::block::{self, CompressTable};
 use rkyv::util::AlignedVec;
@@ -71,7 +71,8 @@ impl Packer {
         let room = match compression {
             Compression::None => return None,
             Compression::Lz4 => block::get_maximum_output_size(raw.len()),
-            // Unlike LZ4, zstd needs no room for its worst case: it returns an error if the result does not fit.
+            // LZ4 needs a buffer for the largest possible result. zstd can use a smaller buffer, because it returns an
+            // error if the result does not fit.
             Compression::Zstd => raw.len(),
         };
         out.resize(start + room, 0);

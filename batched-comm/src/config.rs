@@ -161,8 +161,9 @@ impl Default for EndpointConfig {
     fn default() -> Self {
         EndpointConfig {
             batching: Batching::default(),
-            // A larger queue would only add delay, because two more buffers lie between the queue and the network. The
-            // batches that are being written can take another `max_queued_bytes`, and quinn can buffer 2 MiB.
+            // A larger queue would only add delay, because two more buffers already keep the network busy. One holds
+            // the batches that are being written, up to another `max_queued_bytes`. The other is the 2 MiB send buffer
+            // of quinn, the QUIC library.
             max_queued_bytes: 1024 * 1024,
             max_message_bytes: MAX_MESSAGE_BYTES,
             hello_timeout: Duration::from_secs(2),

@@ -17,9 +17,9 @@
 //! before the server has checked the client's certificate.
 //!
 //! A connection that goes down soon after it was established counts as a failed attempt, so the backoff grows. This
-//! matters if two nodes have the same name by mistake. A third node keeps only one connection per name. So whenever one
-//! of the two nodes connects to the third node, the other one loses its connection and reconnects. Without a growing
-//! backoff, the two would replace each other's connections many times per second.
+//! matters if two nodes, A and B, have the same name by mistake. Their peers keep only one connection per name. So when
+//! A connects to a peer, B loses its connection to that peer. B then reconnects, and A loses its connection in turn.
+//! Without a growing backoff, this would repeat many times per second.
 
 use std::time::{Duration, Instant};
 
@@ -72,8 +72,7 @@ pub(crate) enum Event {
     Down { retry_at: Option<Instant>, lasted: bool },
 }
 
-/// An event that is impossible in this state. It indicates a bug on this node, in the task that manages the connection
-/// to the peer.
+/// An event that is impossible in this state. It indicates a bug in this node's task that manages the connection.
 #[derive(Debug, PartialEq, Eq, Error)]
 #[error("{event:?} is not possible while a connection is {state:?}")]
 pub(crate) struct Illegal {

@@ -180,9 +180,9 @@ impl Endpoint {
     }
 
     /// Sets the cluster to which this node belongs. A node without a cluster can connect to nodes of any cluster. Nodes
-    /// of different clusters refuse each other, and so do nodes of different generations of one cluster. A cluster's
-    /// *generation* is a number that increases with each disaster recovery, and each time the cluster is restored from
-    /// a backup.
+    /// of different clusters refuse each other. A cluster also has a *generation*, a number that increases with each
+    /// disaster recovery and each restore from a backup. Nodes of the same cluster refuse each other if their
+    /// generations differ.
     #[doc(hidden)]
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.shared().connector.set_cluster(cluster);
@@ -415,12 +415,12 @@ impl Endpoint {
     /// Shuts down the endpoint and all its clones, without losing messages that it has accepted for sending.
     ///
     /// From now on, the endpoint accepts no new messages for sending. Your code has half a second to answer the calls
-    /// that have already arrived. Then the endpoint sends the queued messages. Each peer responds by sending the
-    /// messages that it has queued for this node, and the endpoint waits for them. So two nodes that shut down at the
-    /// same time lose no messages. If a peer does not answer, the shutdown takes about two seconds. In the worst case,
-    /// every step of the shutdown times out, and the shutdown takes three seconds. After the shutdown, each mailbox
-    /// still returns its queued messages, and then `None`. But calls that are still in a mailbox are dropped, because
-    /// they can no longer be answered.
+    /// (requests) that have already arrived. Then the endpoint sends the queued messages. Each peer then sends the
+    /// messages that it has queued for this node, and the endpoint waits until these have arrived. So two nodes that
+    /// shut down at the same time lose no messages. If a peer does not answer, the shutdown takes about two seconds. In
+    /// the worst case, every step of the shutdown times out, and the shutdown takes three seconds. After the shutdown,
+    /// each mailbox still returns its queued messages, and then `None`. But calls that are still in a mailbox are
+    /// dropped, because they can no longer be answered.
     pub fn shutdown(&self) -> impl Future<Output = ()> + Send {
         async move {
             let shared = self.shared();

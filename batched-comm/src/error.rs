@@ -134,8 +134,8 @@ pub struct ConfigError {
     pub allowed: String,
 }
 
-/// The reason why a connection was refused. The same error text is shown on the node that refuses and on the node that
-/// is refused. So the texts avoid the words "this node", which would be ambiguous.
+/// The reason why a connection was refused. Both nodes show the same error text. So the texts avoid the words "this
+/// node", which would be ambiguous.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The two nodes have different protocol versions.

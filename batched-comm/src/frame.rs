@@ -19,8 +19,8 @@
 //!
 //! All numbers are little-endian. "zeros to 16" means padding with zeros to a multiple of 16 bytes. Every batch, frame
 //! and body begins at a multiple of 16 bytes, counted from the first batch. So a receiver with an aligned buffer can
-//! read rkyv archives in place. A frame's header has 24 bytes, and would be padded to 32. So a mailbox name of up to 8
-//! bytes takes no extra space.
+//! read rkyv archives in place. A frame's header has 24 bytes, which leaves 8 bytes until the next multiple of 16. So a
+//! mailbox name of up to 8 bytes takes no extra space.
 
 use rkyv::util::AlignedVec;
 
@@ -61,9 +61,9 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
-    /// A message that needs no answer.
+    /// A *cast*: a message that needs no answer.
     Cast = 1,
-    /// A message that needs an answer. The answer has the same call id.
+    /// A *call*: a message that needs an answer. The answer has the same call id.
     Call = 2,
     /// The answer to a call.
     Reply = 3,

@@ -1,6 +1,7 @@
 //! Establishes authenticated QUIC connections. The two sides verify each other with mutual TLS, check the names in the
-//! certificates, and exchange a *hello* and its answer, in which they identify themselves. A connection carries either
-//! *bulk transfers*, which are streams for large content, or a *lane*, which is the stream for messages.
+//! certificates, and exchange a *hello* and its answer, in which they identify themselves. There are two kinds of
+//! connection. One carries the *lane*, which is the stream for messages. The other carries *bulk transfers*, which are
+//! streams for large content.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -42,14 +43,14 @@ const SEND_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6_500;
 /// The initial congestion window: ten datagrams of the maximum size, by analogy with the ten segments that RFC 6928
 /// allows for TCP. quinn's default window holds only about two datagrams of the maximum size. That default is too
-/// small, because MTU discovery could fill it with its probes alone. Then QUIC could not even send the packet that
-/// closes the connection.
+/// small: the large probe packets of MTU discovery could fill the whole window. QUIC could then send nothing else, not
+/// even the packet that closes the connection.
 const INITIAL_WINDOW_BYTES: u64 = 10 * MAX_DATAGRAM_BYTES as u64;
-/// A node sends an acknowledgement immediately when more than this number of received packets are unacknowledged.
-/// Otherwise, the acknowledgement goes out with the node's next message, or after 25 ms. Delaying the acknowledgement
-/// saves work, because a separate acknowledgement costs as much as a small batch of messages. But the threshold must
-/// stay low. After packet loss, a sender's congestion window may hold only a few packets. With a high threshold, these
-/// few packets would not trigger an immediate acknowledgement, and the sender would stall.
+/// The number of received packets whose acknowledgement a node may delay. If more packets arrive, the node acknowledges
+/// them immediately. A delayed acknowledgement goes out with the node's next message, or after 25 ms. Delaying the
+/// acknowledgement saves work, because a separate acknowledgement costs as much as a small batch of messages. But the
+/// threshold must stay low. After packet loss, a sender's congestion window may hold only a few packets. With a high
+/// threshold, these few packets would not trigger an immediate acknowledgement, and the sender would stall.
 const MAX_UNACKNOWLEDGED: u32 = 3;
 /// After refusing a connection, this node waits up to this long for the other node to read the reason. Then it closes
 /// the connection.
@@ -362,7 +363,8 @@ impl Connector {
 }
 
 /// The QUIC settings of connections that other nodes dial. Until its hello is accepted, the other node gets only one
-/// stream and a small receive window. A lane never needs a second stream, because it reuses the stream of the hello.
+/// stream and a small receive window. A connection for messages never needs a second stream, because the messages
+/// follow the hello on the first one.
 pub(crate) fn dialled_by_peer(config: &EndpointConfig) -> Arc<TransportConfig> {
     let mut transport = transport(config);
     transport.max_concurrent_bidi_streams(VarInt::from_u32(1)).receive_window(VarInt::from_u32(HELLO_WINDOW_BYTES));
@@ -472,9 +474,9 @@ fn check_answer(own: &Introduction, peer: &Introduction, certified: &[NodeName])
 /// Checks whether this node may accept a connection that the peer has dialled.
 fn check(own: &Introduction, peer: &Introduction, certified: &[NodeName]) -> Result<(), Refusal> {
     check_name(peer, certified)?;
-    // Refuse another process that has this node's name. A different `instance` shows that it is another process. But a
-    // client (an endpoint that only dials) may use this node's certificate, and must still be able to connect. So
-    // compare the names from `known_as`, which gives each client a unique name.
+    // Refuse a peer that has this node's name but is another process, as its different `instance` shows. Clients
+    // (endpoints that only dial) are exempt, because they may share this node's certificate. `known_as` gives each
+    // client a unique name, so this check never refuses a client.
     if peer.known_as() == own.known_as() && peer.instance != own.instance {
         return Err(Refusal::OwnName { name: own.name.clone() });
     }

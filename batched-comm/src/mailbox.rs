@@ -58,9 +58,9 @@ impl Mailbox {
 
     /// Waits until a message is available, and then appends up to `limit` queued messages to `buffer`. Messages that
     /// arrive while `buffer` is being filled stay in the queue. So even with a very large `limit`, the mailbox's
-    /// capacity bounds the number of appended messages. Returns the number of appended messages, which is zero if the
-    /// endpoint is shut down or `limit` is zero. This method is cancel safe: no message is lost if the future is
-    /// dropped.
+    /// capacity bounds the number of appended messages. Returns the number of appended messages. It is zero if `limit`
+    /// is zero, and also once the endpoint is shut down and the mailbox is empty. This method is cancel safe: no
+    /// message is lost if the future is dropped.
     pub async fn recv_many(&mut self, buffer: &mut Vec<Incoming>, limit: usize) -> usize {
         if limit == 0 {
             return 0;
@@ -71,10 +71,9 @@ impl Mailbox {
         let mut count = 1;
         while count < limit {
             let next = match self.next_taken() {
-                // The receiver moves all messages from the queue to `self.taken` in one step, and then returns them
-                // from there. So far, this method has only drained the messages that an earlier receive left in
-                // `self.taken`, so the queue may hold more. Refill `self.taken`, but only once. With unlimited refills,
-                // fast senders could keep this loop running forever.
+                // `self.taken` is a local buffer that is refilled from the shared queue. So far, this call has only
+                // used the messages that an earlier call left in that buffer. The queue may hold more, so refill the
+                // buffer, but only once. With unlimited refills, fast senders could keep this loop running forever.
                 None if may_refill => {
                     may_refill = false;
                     self.try_recv()

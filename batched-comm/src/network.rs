@@ -1,6 +1,6 @@
-//! One task runs all the work between an endpoint's socket and its mailboxes. This work consists of quinn's drivers
-//! (the futures that run the QUIC protocol), and of the futures that read and write lanes. A *lane* is a QUIC stream
-//! that carries messages. This file calls the task a *network*, and each future that runs in it a *part*.
+//! One task runs all the work between an endpoint's socket and its mailboxes. In this file, that task is the *network*,
+//! and each future that runs in it is a *part*. Some parts are *drivers*: the futures with which the library quinn runs
+//! the QUIC protocol. The other parts read and write *lanes*, the QUIC streams that carry messages.
 //!
 //! ```text
 //!   socket --> endpoint's driver --> connection's driver --> lane's reader --> mailboxes, callers
@@ -10,8 +10,8 @@
 //! A datagram passes through all of these parts in one go. If each part were a separate tokio task, it would have to
 //! wake the next part's task. On a runtime with several threads, this would also wake idle threads that then find
 //! nothing to do. In a measurement, these wake-ups took 50 % of the CPU time of a node that answered calls (requests
-//! from other nodes). Here, the parts wake each other within one task. Outside of that task, they wake only the tasks
-//! that use the endpoint, such as the receivers of messages.
+//! from other nodes). With a single task, a part can wake the next part without waking a thread. The only other tasks
+//! that a part wakes are the users of the endpoint, such as the receivers of messages.
 //!
 //! By default, the network task has a thread of its own, on which user code never runs. So if a node's handlers block
 //! all threads of the runtime, the node still answers pings, and receives messages until its queues are full. The price
@@ -20,9 +20,10 @@
 //! sockets, the task always runs on the user's runtime, because the simulation uses that runtime's clock.
 //!
 //! *Bulk transfers*, which send large amounts of data, use separate connections. The driver of such a connection
-//! encrypts or decrypts hundreds of kilobytes at a time. That would delay ordinary calls at each step of the diagram
-//! above, so these drivers run in a second network task. But the purpose of a connection is known only after its driver
-//! has started. So every driver starts in the first task, and the drivers of bulk connections move later.
+//! encrypts or decrypts hundreds of kilobytes at a time. In a shared task, an ordinary call could have to wait for this
+//! work at each step of the diagram above. So these drivers run in a second network task. But the purpose of a
+//! connection is known only after its driver has started. So every driver starts in the first task, and the drivers of
+//! bulk connections move later.
 
 use std::any::Any;
 use std::cell::Cell;

@@ -87,8 +87,8 @@ pub(crate) enum MessageClass {
     /// An answer to a call that arrived over `lane`. Answers have a limit of their own.
     Answer { lane: u64 },
     /// The refusal of a call that arrived over `lane`. This class has its own limit, so its messages are accepted even
-    /// if there is no room for answers. The class is also used for the message that tells the peer that this node has
-    /// joined a cluster.
+    /// if there is no room for answers. When this node joins a cluster, its announcement to the peer uses this class,
+    /// too.
     Refusal { lane: u64 },
 }
 
@@ -113,8 +113,8 @@ pub(crate) enum Next {
 
 /// The reason why a message was refused.
 pub(crate) enum PushError {
-    /// There is no lane. An ordinary message also gets this error while the lane is closing. An answer also gets it if
-    /// its call arrived over an earlier lane.
+    /// There is no lane that can carry the message. For an ordinary message, a lane that is closing does not count. For
+    /// an answer, only the lane over which its call arrived counts.
     NoLane,
     /// The limit is reached. There may be room later.
     Full,

@@ -205,9 +205,8 @@ pub(crate) struct Offer {
 }
 
 /// Prevents the endpoint from evicting a peer. The endpoint may *evict* (remove) a peer that has no connection and no
-/// address. Each incoming connection holds a guard while the connection waits to be accepted. Two kinds of connection
-/// keep their guards until the connection is closed: connections for bulk transfers, and connections from *clients*
-/// (endpoints that only dial).
+/// address. Each incoming connection holds a guard while it waits to be accepted. A connection for bulk transfers keeps
+/// its guard until it is closed. So does a connection from a *client* (an endpoint that only dials).
 pub(crate) struct PeerGuard(#[expect(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 /// The state of one peer. It is shared between the peer's driver and the tasks that send to the peer.

@@ -218,9 +218,9 @@ impl TestNet {
     /// table.
     ///
     /// Both nodes receive a *stateless reset*, the QUIC packet with which a restarted peer reports that it does not
-    /// know a connection. The node that dialled accepts the reset immediately, and dials again. The other node ignores
-    /// the reset, because it lacks the token that is needed to verify the reset. That node keeps the old connection
-    /// until the new connection arrives, or until the old one has been silent for too long.
+    /// know a connection. The node that dialled accepts the reset immediately, and dials again. The node that was
+    /// dialled ignores the reset, because it has no token with which to verify it. It keeps the old connection until
+    /// the new connection arrives, or until the old one has been silent for too long.
     pub fn drop_connections(&self, a: SocketAddr, b: SocketAddr) {
         let now = clock::now();
         let mut state = self.state();

@@ -12,8 +12,8 @@
 //!
 //! Files are written atomically (if the file system supports hard links), and no key is ever replaced. So any number of
 //! processes can start in an empty directory at the same time: they end up with one CA. Two processes may both create a
-//! certificate for the CA. But they use the same key, and the CA's name is derived from that key, so the two
-//! certificates are interchangeable.
+//! certificate for the CA. This is harmless, because the two certificates are interchangeable: both have the same key,
+//! and the same CA name, which is derived from that key.
 
 mod rotation;
 mod over_tcp;
@@ -204,8 +204,9 @@ impl Identity {
 
     /// The settings with which quinn creates connection ids and the tokens for stateless resets. The ids and tokens are
     /// signed with keys that are derived from the node's private key, so they stay valid across restarts. A restarted
-    /// node may still get packets of its former connections. It can answer them with stateless resets that its peers
-    /// accept. The peers then know immediately that those connections are gone.
+    /// node may still get packets of its former connections. It answers each with a *stateless reset*, the QUIC packet
+    /// that means "unknown connection". The peers accept these resets, because the tokens in them are still valid. The
+    /// peers then know immediately that those connections are gone.
     pub(crate) fn quic_config(&self, rng: &Arc<RandomSource>, max_datagram_bytes: u16) -> quinn::EndpointConfig {
         let id_key = self.key_for(b"connection ids");
         let mut config = quinn::EndpointConfig::new(Arc::new(self.reset_key()));

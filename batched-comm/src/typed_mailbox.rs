@@ -37,7 +37,8 @@ impl<M: Message> TypedMailbox<M> {
     }
 
     /// Waits for the next message. Returns its sender, the message, and the handle to answer it. Returns `None` once
-    /// the endpoint is shut down. This method is cancel safe: no message is lost if the future is dropped.
+    /// the endpoint is shut down and the mailbox is empty. This method is cancel safe: no message is lost if the future
+    /// is dropped.
     pub async fn recv(&mut self) -> Option<(NodeName, M, Reply<M>)> {
         loop {
             let incoming = self.mailbox.recv().await?;

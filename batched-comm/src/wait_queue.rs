@@ -9,9 +9,9 @@
 //! is *overdue*. Overdue waiters have priority: as long as there are any, no other sender may take room. The overdue
 //! waiters are ordered by the time at which they became overdue, and only the first [`WINDOW`] of them may take room.
 //!
-//! An overdue waiter whose future is no longer polled would block all other senders. So an overdue waiter loses that
-//! status if it is woken and its future is not polled soon afterwards. The waiter becomes overdue again if it is polled
-//! later and finds no room.
+//! An overdue waiter whose future is no longer polled would block all other senders. So after an overdue waiter is
+//! woken, its future must be polled soon. Otherwise, the waiter stops being overdue. The waiter becomes overdue again
+//! if it is polled later and finds no room.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Waker;

@@ -16,11 +16,10 @@
 //! requires reports from a majority. The other is the previous stamp plus the time elapsed since that stamp.
 //!
 //! Suppose that a command grants a lease. With these rules, the lease lasts as long as intended, even if the machines'
-//! clocks are corrected in the meantime. The lease also keeps its length during a rolling restart, even if the clock of
-//! each restarted machine differs from the cluster's time. This requires at least three nodes, so that the nodes that
-//! keep running are a majority and determine the median. After all nodes have been stopped at once, no node knows how
-//! much time has passed, so the nodes use their machines' clocks: after a day without power, the cluster's time is a
-//! day later.
+//! clocks are corrected in the meantime. In a cluster of at least three nodes, the lease also keeps its length during a
+//! rolling restart. A restarted machine's clock may differ from the cluster's time, but the nodes that keep running are
+//! a majority, so they determine the median. After all nodes have been stopped at once, no node knows how much time has
+//! passed, so the nodes use their machines' clocks: after a day without power, the cluster's time is a day later.
 //!
 //! These rules affect only how new commands are stamped. When a command is applied, it gets its time from its stamp,
 //! and never from the node's clock. So a group can include nodes that run an older version of this crate, both as
@@ -99,8 +98,8 @@ fn since_boot() -> Duration {
 /// To approach its machine's clock, a node's time runs faster or slower by at most `1 / SLEW_DIVISOR`, which is 0.1 %.
 /// So correcting one second takes 17 minutes, and correcting one minute takes 17 hours.
 const SLEW_DIVISOR: u32 = 1_000;
-/// If a node's time differs by more than this from the median of a majority's times, the node adopts the median.
-/// Differences that come only from network delay stay below this limit.
+/// How far a node's time may differ from the median of the times that a majority of the nodes report. Beyond this
+/// limit, the node adopts the median. Differences that come only from network delay stay below this limit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
 /// If a machine's clock differs from the node's time by more than this, a warning is logged.
 const CLOCK_WARNING_OFFSET: Duration = Duration::from_secs(10);
@@ -128,13 +127,13 @@ impl SteadyClock {
         Self { clock, state: Mutex::new(state) }
     }
 
-    /// Whether the node has adopted the median of a majority's times since it started.
+    /// Whether `join` has set the node's time since the node started.
     pub(crate) fn has_joined(&self) -> bool {
         self.updated().has_joined
     }
 
-    /// Sets the node's time to `time`, the median of a majority's times. After the first call, the time is set only if
-    /// it differs from `time` by more than [`MAX_CLOCK_SKEW`].
+    /// Sets the node's time to `time`, the median of the times that a majority of the nodes report. After the first
+    /// call, the time is set only if it differs from `time` by more than [`MAX_CLOCK_SKEW`].
     pub(crate) fn join(&self, time: LogTime) {
         let mut state = self.updated();
         let time = since_epoch(time);
@@ -157,9 +156,9 @@ impl SteadyClock {
         let mut state = self.state.lock();
         let (clock, at) = (since_epoch(self.clock.wall()), self.clock.monotonic());
         let passed = at.saturating_sub(state.at);
-        // `clock` equals `expected` unless the machine's clock was set since the last update. If it was set, the moment
-        // is unknown, so assume that it was set just now. This update therefore does not yet slew the node's time
-        // toward the clock's new value.
+        // `clock` equals `expected` unless the machine's clock was set since the last update. There is no way to know
+        // when the clock was set, so assume that it happened just now. The node's time therefore begins to approach the
+        // clock's new value only with the next update.
         let expected = state.clock.saturating_add(passed);
         let time = state.time.saturating_add(passed);
         let slewed = time.clamp(expected.min(clock), expected.max(clock));

@@ -111,8 +111,8 @@ impl GroupConfig {
     ///
     /// A snapshot is taken earlier if the total size of the new entries reaches
     /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes. Each
-    /// replica scales this size threshold and the maximum number of entries by its own random factor of 75 to 100 %, so
-    /// that the replicas take their snapshots at different times.
+    /// replica multiplies both thresholds, the size and the number of entries, by its own random factor of 75 to 100 %.
+    /// So the replicas take their snapshots at different times.
     pub fn with_snapshot_after_entries(mut self, entries: u64) -> Result<Self, ConfigError> {
         self.snapshot_after_entries = entries;
         self.checked()

@@ -1,4 +1,4 @@
-//! The error types. Each error of a request says whether the request was carried out.
+//! The error types. If a request fails, its error says whether the request may have been carried out anyway.
 //!
 //! After [`NotHappened`], the request was not carried out, and will not be: it is safe to send it again. After
 //! [`UnknownOutcome`], the request may have been carried out, or may still be carried out later.
@@ -83,9 +83,9 @@ pub enum NotHappened {
         /// The group.
         group: String,
     },
-    /// The group does not accept commands of this version yet. A command's *version* identifies its encoding. Either
-    /// some member's program cannot read this version, or the upgrade that introduces the version has not been
-    /// *released* (finalized) yet. Until its release, an upgrade can be rolled back ([`Forms`]).
+    /// The group does not accept commands of this version yet. A command's *version* identifies its encoding. There are
+    /// two possible causes. A member may run a program that cannot read this version. Or the upgrade that introduces
+    /// the version is not *released* (finalized) yet, and can still be rolled back ([`Forms`]).
     ///
     /// [`Forms`]: crate::Forms
     #[error(
@@ -109,8 +109,8 @@ pub enum NotHappened {
         lagging: Vec<String>,
     },
     /// The command's expiry time is too far ahead. The sender gives each command an expiry time, and the group
-    /// remembers the command until then, to detect retries. This expiry time is hours ahead of the group's own clock,
-    /// which means that some clock is wrong.
+    /// remembers the command until then, to detect retries. This command's expiry time is hours ahead of the group's
+    /// own clock, which means that some clock is wrong.
     #[error(
         "the command is valid until {not_after}, which is hours ahead of the time of group {group} ({log_time}): \
          correct the sender's clock, or the clocks of the group's nodes"
@@ -123,8 +123,8 @@ pub enum NotHappened {
         /// The time until which the group would have to remember the command.
         not_after: LogTime,
     },
-    /// The query set a maximum age for its answer. Before the timeout, the member could not confirm that its value is
-    /// recent enough.
+    /// The query set a maximum age for its answer. The query timed out before the member could confirm that its value
+    /// is recent enough.
     #[error(
         "this member of group {group} could not confirm within {waited:?} that its data is at most {max:?} \
          old; retry, or accept older data"
@@ -324,9 +324,8 @@ pub enum MembersError {
     /// The change is outdated: the group has already applied another change, which was planned more recently.
     #[error("the change was planned at index {given}, but a newer change from index {taken} was made; plan again")]
     Outdated {
-        /// The log index at which this change was planned. Membership changes are planned by another Raft group, and
-        /// the index refers to that group's log. In `raft-fleet`, the planning group is the one that manages the
-        /// cluster.
+        /// The log index at which this change was planned. The index refers to the log of another Raft group, which
+        /// plans this group's membership changes. In `raft-fleet`, that is the group that manages the cluster.
         given: u64,
         /// The log index at which the most recently applied change was planned. It refers to the same log as `given`.
         taken: u64,

@@ -1,4 +1,4 @@
-//! Controls which data formats a cluster may write. All nodes share a cluster-wide version number, called *forms*,
+//! Controls which data formats a cluster may write. All nodes share a cluster-wide version number, the *forms number*,
 //! which selects these formats. An upgrade has two steps: first the nodes get the newer program, and later the upgrade
 //! is *released*, which means finalized. Only the release raises the number. Until the release, the nodes can be
 //! downgraded to the older program, because that program can still read all data.
@@ -9,9 +9,9 @@
 //!   older program                                              such command, its snapshots use the newer format too
 //! ```
 //!
-//! [`Value::version_in`](crate::Value::version_in) maps each forms number to the version of the value's encoding that
-//! may be written. Once a program has been published, later programs must keep its mapping: they may only add new forms
-//! numbers.
+//! [`Value::version_in`](crate::Value::version_in) takes a forms number, and returns the version in which a replicated
+//! value may then be encoded. Once a program has been published, later programs must keep its mapping: they may only
+//! add new forms numbers.
 //!
 //! Some values cannot be written in the older format. As long as the upgrade is not released, a group with such a value
 //! takes no snapshots, and keeps its log instead. After a downgrade, the older program can rebuild the value from that
@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// The default size limit for a node's write-ahead log, which all groups on the node share. The limit applies while
-/// groups skip snapshots to keep a downgrade possible.
+/// The default size limit for a node's write-ahead log, which all groups on the node share. The limit applies only
+/// while some groups skip their snapshots and keep their log entries, so that a downgrade stays possible.
 const MAX_KEPT_LOG_BYTES: u64 = 10 << 30;
 /// The maximum number of log entries that a node keeps to allow a downgrade, summed over all its groups. Each entry
 /// takes some memory, and is applied again when the node starts.
@@ -84,9 +84,9 @@ impl RollbackData {
 impl Forms {
     /// The forms number of the first published version of this crate.
     pub const FIRST: u32 = 1;
-    /// The highest forms number that this program supports. All data formats that are added between two published
-    /// versions of this crate share one number. So when you add a format, increment this number only if its current
-    /// value has already been published.
+    /// The highest forms number that this program supports. Each published version of this crate raises the number by
+    /// at most one, however many formats it adds. So when you add a format, check whether a published version already
+    /// has the current number. Increment the number only in that case.
     pub const NEWEST: u32 = 3;
 
     /// Allows the formats of the forms number `number` and of all lower numbers.

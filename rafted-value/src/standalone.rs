@@ -48,8 +48,8 @@ use crate::value::hook::{self, AnyHook, LeaderHook};
 /// How long a command or query may take by default.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// On its first start, a joining node asks the members for the group's *incarnation*, which counts how often the group
-/// was recovered after losing its majority. This is the timeout for the members' answers.
+/// How long a joining node waits, on its first start, for the members to report the group's *incarnation*. The
+/// incarnation counts how often the group was recovered after losing its majority.
 const JOINING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout that a node uses instead of `JOINING_TIMEOUT` if the node is one of the group's initial members, or
 /// waits to be added. This timeout is short, because the other members may be new, too, and may not be running yet.
@@ -181,8 +181,8 @@ impl Inner {
         let wall = self.clock.wall();
         let (log_time, stamp) = (self.member.replica.log_time(), self.member.replica.stamp_at(wall));
         // An id has an expiry time, which refers to the group's clock (the log time). The caller keeps this id, so its
-        // expiry time cannot be corrected later. The log time may be ahead of this node's clock, and the session may
-        // not know that yet. So compute the expiry time from the log time that the local replica knows.
+        // expiry time cannot be corrected later. This node's clock may be behind the log time, and would then give an
+        // expiry time that is too early. So compute the expiry time from the log time that the local replica knows.
         let (corrected_for, now, earliest) =
             if stamp > wall { (None, stamp, stamp) } else { (Some(&*self.group), wall, log_time) };
         let opening = self.session.open_by(corrected_for, now, earliest, timeout);

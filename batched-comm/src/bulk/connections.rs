@@ -170,8 +170,9 @@ impl BulkLink {
     }
 
     /// Closes the outgoing connection, and the incoming connections from the peer's process `instance`. Transfers on
-    /// these connections fail. This method is called when the connection that carries ordinary messages has ended. It
-    /// is not called if the peer has merely replaced that connection with a new one, without restarting.
+    /// these connections fail. This method is called when the connection that carries ordinary messages has ended. The
+    /// exception is a peer that has replaced that connection with a new one without restarting: its bulk connections
+    /// stay open.
     pub(crate) fn close(&self, instance: u64, why: Close) {
         let mut connections = self.connections.lock();
         let incoming = &mut connections.incoming;

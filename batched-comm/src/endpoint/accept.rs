@@ -16,9 +16,9 @@ use crate::peer::{Offer, Peer, PeerGuard, PeerState};
 
 /// The number of *slots* for concurrent handshakes. A new connection occupies a slot until its hello has arrived.
 const MAX_HANDSHAKES: usize = 256;
-/// While more than this number of handshakes are in progress, a new connection must first pass a QUIC retry. The retry
-/// proves that the dialling side receives packets at its address. So packets with spoofed source addresses cannot
-/// occupy the remaining handshake slots.
+/// If the number of handshakes in progress exceeds this limit, a new connection must first pass a QUIC *retry*. In a
+/// retry, the dialling side echoes a token, which proves that it receives packets at its source address. So packets
+/// with spoofed source addresses cannot occupy the remaining handshake slots.
 const MAX_UNVALIDATED: usize = MAX_HANDSHAKES / 2;
 /// New connections are refused while at least `peers * CONNECTIONS_PER_PEER + MAX_NON_PEER_CONNECTIONS` connections are
 /// open. `MAX_HANDSHAKES` alone would not bound the memory: an aborted connection frees its slot immediately, but keeps
@@ -128,9 +128,9 @@ async fn serve_bulk(shared: &Shared, mut link: PeerConnection) {
     }
     drop(guard);
     if peer.name.is_client() {
-        // The peer is a *client*, an endpoint that only dials. Remove it if it is idle. Usually, `offer` removes a
-        // client when the client's connection for messages ends. But a client that uses only bulk transfers may never
-        // open such a connection, so it must be removed here.
+        // The peer is a *client*, an endpoint that only dials. Remove it if it is idle. A client normally has a second
+        // connection for messages, and `offer` removes the client when that connection ends. But a client that uses
+        // only bulk transfers may never open the second connection, so it must be removed here.
         shared.remove_if_idle(&peer.name);
     }
 }

@@ -58,8 +58,8 @@ pub(super) struct Shared {
     /// All tasks; `None` once the endpoint is shut down.
     tasks: Mutex<Option<JoinSet<()>>>,
     closed: AtomicBool,
-    /// Counts the dropped casts that were addressed to this node itself or to an unknown node. A *cast* is a message
-    /// that needs no answer. Other dropped casts are counted in the statistics for their destination peer.
+    /// A *cast* is a message that needs no answer. A dropped cast is normally counted in the statistics of its
+    /// destination peer. It is counted here instead if its destination is this node itself or an unknown node.
     pub(super) dropped_casts: Drops,
     /// The runtime on which the peers' tasks run. It is stored because peers can be added from threads outside of any
     /// runtime.
@@ -78,9 +78,8 @@ struct Peers {
 }
 
 impl Peers {
-    /// Removes a peer, and reports the removal to `watches`, which publishes the peers' states. The caller holds the
-    /// lock on `Peers` meanwhile. So if a new peer with the same name is added, its state is always published after the
-    /// removal.
+    /// Removes a peer, and publishes the removal through `watches`. Both steps happen while the caller holds the lock
+    /// on `Peers`. So watchers always see the removal before they see a new peer with the same name.
     fn remove(&mut self, name: &NodeName, watches: &Watches<PeerState>) {
         let Some(peer) = self.by_name.remove(name) else { return };
         // Drop the entries whose drivers have ended. A running driver holds an `Arc` of its peer, so a strong count of

@@ -58,8 +58,7 @@ impl Arrived {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Room {
     messages: usize,
-    /// The number of free bytes. As long as it is not zero, one more message fits, even if that message is larger than
-    /// this number.
+    /// The number of free bytes. While at least one byte is free, the queue accepts one more message of any size.
     bytes: usize,
 }
 
@@ -239,8 +238,8 @@ impl Queue {
         self.taken_bytes.store(bytes, Relaxed);
     }
 
-    /// Returns the free space that would be left after adding the gathered messages. Returns an error if no space would
-    /// be left, or if the queue is closed.
+    /// Returns the free space that remains once the gathered messages are added. Returns an error if they would fill
+    /// the queue, or if the queue is closed.
     fn room(&self, gathered: &Messages) -> Result<Room, Refused> {
         let state = self.state.lock();
         if state.closed {

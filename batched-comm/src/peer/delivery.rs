@@ -18,9 +18,9 @@ use crate::mailbox::{Answer, Arrived, GatheredMessages, Mailboxes, Registry, Rep
 use crate::message::Body;
 use crate::stats::DropReason;
 
-/// A *lane* is the QUIC stream from a peer. The task that reads a lane (its *reader*) yields to other tasks after it
-/// has decompressed this many bytes. Without this limit, a small input that decompresses to a huge output could block
-/// the thread for a long time.
+/// The number of bytes that the *reader* may decompress before it yields to other tasks. The reader is the task that
+/// reads a *lane*, the QUIC stream from a peer. Without this limit, a small input that decompresses to a huge output
+/// could block the thread for a long time.
 const TURN_BYTES: usize = 1024 * 1024;
 /// After this many deliveries, the lane's reader finishes the current batch and then yields to other tasks. A message
 /// normally counts as one delivery; see `MAX_BATCH_DELIVERIES` for the exception.

@@ -5,9 +5,8 @@
 //! max command bytes u64 | max queued commands u64 | snapshot after entries u64
 //! ```
 //!
-//! The version of this encoding is stored beside the settings. Every command in the log has a version field. An
-//! ordinary command stores the version of the value type there, and a settings change stores the version of this
-//! encoding.
+//! The version of this encoding is stored beside the settings. In the log, it is in the version field that every
+//! command has. (An ordinary command uses that field for the version of the replicated value's type.)
 
 use bytes::Bytes;
 

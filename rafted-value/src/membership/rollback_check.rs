@@ -9,22 +9,24 @@
 //!   generates a new id and sends it to all members;
 //! - how many entries the replica has acknowledged. Only a current or former leader knows this.
 //!
-//! If the directory is missing that start or some of those entries, it was rolled back. But no single report can prove
-//! that it was not rolled back. So the replica waits for reports from a majority of the voters. If the replica is a
-//! voter, it counts towards that majority. It then participates, unless a report shows a rollback. Waiting for these
-//! reports costs nothing, because the group can do nothing without a majority.
+//! If the directory is missing that start or some of those entries, it was rolled back. But a single report cannot
+//! prove that the directory is intact, because the reporting member may have outdated knowledge. So the replica waits
+//! for reports from a majority of the voters. If the replica is a voter, it counts towards that majority. It then
+//! participates, unless a report shows a rollback. Waiting for these reports costs nothing, because the group can do
+//! nothing without a majority.
 //!
 //! A rollback is not detected in these cases:
 //!
 //! - The copy is missing a start, but all members that remember that start are down.
-//! - The copy is missing only votes, and the node did not restart between the making of the copy and these votes.
+//! - The copy is missing only votes: the node cast them after the copy was made, without a restart in between.
 //! - The copy is from a time when the group had no other member.
-//! - The group has since removed all members that the copy lists. They were down at that time, so they do not know of
-//!   their removal. They now restart together with this replica, and no current member has contacted them yet.
+//! - The group has since removed all members that the copy lists. These members were down, and never learned of their
+//!   removal. They now restart together with this replica, and answer it before any current member has contacted them.
 //!
 //! Suppose that the replica is missing entries that it has acknowledged to the leader of term T. This proves a rollback
-//! only if the replica's latest vote is of term T or earlier. A leader of a later term may legitimately remove such
-//! entries, but in that case the replica has first stored its vote for that leader.
+//! only if the replica's latest vote is of term T or earlier. With a later vote, the entries may be missing for a valid
+//! reason: the leader of a later term may have removed them. Before a leader can do so, the replica always stores a
+//! vote for that leader.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +68,7 @@ pub(crate) struct StoredState {
     pub(crate) members: [Members; 2],
 }
 
-/// If the replica does not know any membership yet, it needs reports from these nodes.
+/// The nodes from which the replica needs reports if it does not know any membership yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InitialPeers {
     /// The other nodes that create the group together with this node.
@@ -100,15 +102,15 @@ pub(crate) fn decide(stored: &StoredState, initial_peers: &InitialPeers, reports
         return RejoinDecision::RolledBack(evidence);
     }
     let me = stored.replica;
-    // Use the newest of the memberships in this replica's log and in the reports. The log alone is not enough, because
-    // it may list members that have since been removed. Ignore a reported membership that does not include this
+    // Both this replica's log and the reports contain memberships. Use the newest one. The log alone is not enough,
+    // because it may list members that have since been removed. Ignore a reported membership that does not include this
     // replica.
     let reported = reports.iter().map(|report| &report.members).filter(|members| members.replicas.contains_key(&me));
     let known = reported.chain(&stored.members).filter(|members| members.position.is_some());
     let newest = known.clone().max_by_key(|members| members.position);
-    // Reports from a majority of the newest committed membership are also enough. The reason is that a failed leader
-    // may have left an uncommitted membership change that only this replica has received. In that case, the group still
-    // uses the previous membership.
+    // The newest membership may be uncommitted, and a failed leader may have sent it only to this replica. In that
+    // case, the group still uses the previous membership. So it is also enough if a majority of the newest *committed*
+    // membership has reported.
     let committed = known.filter(|members| members.committed).max_by_key(|members| members.position);
     let is_enough = match newest {
         Some(newest) => {

@@ -69,9 +69,8 @@ pub struct RecoveryPlan {
     /// The replicas that sent a report but are left out of the recovered group. Either they are not members, or they
     /// belong to an older incarnation.
     pub strangers: BTreeSet<ReplicaId>,
-    /// The number of entries that the recovery will commit although no survivor knew them to be committed. The callers
-    /// that sent the commands in these entries were told that the outcome is unknown, or have not received an answer
-    /// yet.
+    /// The number of entries that the recovery will commit although no survivor knew them to be committed. The senders
+    /// of these entries' commands got an unknown outcome, or are still waiting for an answer.
     pub uncertain_entries: u64,
     /// Whether acknowledged commands may be lost, because the lost voters may have formed a majority on their own.
     pub may_lose_acknowledged: bool,
@@ -112,7 +111,7 @@ pub enum PlanError {
         /// The node of the replica.
         node: String,
     },
-    /// Each survivor's own log says that this survivor is not a member of the group.
+    /// According to their own logs, none of the survivors is a member of the group.
     #[error("no report comes from a member of group {group}, so the group cannot be recovered")]
     NoMember {
         /// The group.

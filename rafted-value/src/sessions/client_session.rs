@@ -1,7 +1,7 @@
 //! The client's half of exactly-once commands (Raft dissertation, section 6.3). It gives each command a sequence
 //! number, called its *serial*. A serial is *open* while its command may still be retried, and *closed* afterwards.
 //! Each command carries a *low-water mark*, which tells the group that all serials up to the mark are closed. It also
-//! carries its expiry time, `not_after`. The replicated half is `session_table.rs`.
+//! carries its expiry time, `not_after`. The group's half is in `session_table.rs`.
 //!
 //! The expiry time refers to the group's own clock, the *log time*. Log time may differ by hours from this process's
 //! clock. For example, a machine clock that is ahead moves log time forward, and log time does not go back when that
@@ -17,8 +17,9 @@
 //! retry of a lost attempt    too far ahead, or expired       the command may have run, so it keeps its serial
 //! ```
 //!
-//! A caller may keep a command's id, which contains the serial, and send the command with this id in several calls. If
-//! an earlier call may have run the command, the refusal of a later call is reported as an unknown outcome.
+//! A caller may keep a command's id, which contains the serial, and send the command with this id in several calls.
+//! Suppose that one call ends with an unknown outcome, and the group refuses a later call. The first call may still
+//! have run the command, so the later call reports an unknown outcome, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,9 +57,9 @@ const MAX_CORRECTIONS: usize = 4_096;
 /// time jumps meanwhile.
 const MAX_SERIALS_PER_COMMAND: u32 = 4;
 
-/// The pause before a refusal is reported as an unknown outcome. A refusal is reported this way if an earlier call may
-/// have run the command. Callers retry a command whose outcome is unknown, and a refusal may come immediately. So
-/// without the pause, they would retry in a busy loop.
+/// The pause before a refused call returns, if an earlier call may have run the same command. Such a call reports an
+/// unknown outcome, so its caller retries. The group may refuse each retry immediately, so without the pause the caller
+/// would retry in a busy loop.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(40);
 
 /// A special key in `Open::ahead`. Its entry holds the most recently learned clock offset, regardless of the group.
@@ -88,8 +89,8 @@ impl std::panic::RefUnwindSafe for SessionState {}
 struct Open {
     last: u64,
     serials: BTreeSet<u64>,
-    /// For each open serial, the number of calls that may have run its command. A serial is tracked only if the caller
-    /// keeps its id for several calls.
+    /// For each open serial, the number of calls that may have run its command. Only ids that a caller has opened
+    /// itself, to use them in several calls, are tracked here.
     calls: BTreeMap<u64, u32>,
     /// Whether a call is waiting for the oldest serial to be closed.
     is_awaited: bool,
@@ -296,8 +297,8 @@ impl RequestId {
     }
 
     /// Whether a group refused the command only because of its expiry time. The command then did not run, and may be
-    /// resent with a new serial. You can rely on the result only in two cases: this was the first attempt with this
-    /// serial, or you know that no earlier attempt ran.
+    /// resent with a new serial. The result describes only the attempt that returned `error`. So rely on it only if
+    /// that was the first attempt with this serial, or if you know that no earlier attempt ran.
     pub fn is_mistimed(&self, error: &CommandError) -> bool {
         match error {
             CommandError::NotHappened(NotHappened::TooFarAhead { .. }) => true,

@@ -119,7 +119,8 @@ impl Host for QueryRequests<'_> {
     }
 }
 
-/// The `Host` for a query that runs only to check whether its answer has changed.
+/// A query may be run again only to check whether its answer has changed. This `Host` lets the query's `Context` report
+/// that this is such a run.
 pub(crate) struct ChangeCheck;
 
 impl Host for ChangeCheck {

@@ -74,8 +74,8 @@ pub async fn send_in_forms<V: Value, F: Future<Output = Result<Bytes, CommandErr
             return Err(refusal.into());
         };
         // If the value is a container for another type, its version has two parts: one for the container and one for
-        // the content (see `VersionParts`). Take the minimum of each part, because `readable` may be older than
-        // `version` in one part but newer in the other.
+        // the content (see `VersionParts`). `readable` may be older than `version` in one part but newer in the other.
+        // So take the minimum of each part.
         let older = VersionParts { inner_bits: V::INNER_VERSION_BITS }.older(*readable, version);
         // Each iteration sends an older version, so the loop ends.
         if older == version {

@@ -1,6 +1,6 @@
-//! The replicated half of exactly-once commands (Raft dissertation, section 6.3). For each client session, the table
-//! records which serials (sequence numbers) ran, and their replies. It does no I/O. Its maps are persistent data
-//! structures, so a clone for a snapshot is cheap, however large the table is.
+//! The replicated table with which a group runs each command exactly once (Raft dissertation, section 6.3). For each
+//! client session, the table records which serials (sequence numbers) ran, and their replies. It does no I/O. Its maps
+//! are persistent data structures, so a clone for a snapshot is cheap, however large the table is.
 //!
 //! Each command carries its expiry time, `not_after`, and its session's *low-water mark*. The client never resends a
 //! serial at or below that mark. Expiry is measured on the group's own clock, the *log time*.
@@ -18,15 +18,15 @@
 //!
 //! With these rules, no command runs twice. A record is removed only when its session's low-water mark reaches its
 //! serial, or when log time passes its `not_after`. A retry that arrives after the removal is refused, either because
-//! of the mark or because of its `not_after`. The mark itself is kept until log time has passed the `not_after` of
-//! every command that ran in the session. These commands stay expired, because log time never goes back.
+//! of the mark or because of its `not_after`. The mark itself is kept until every command that ran in the session has
+//! expired. After that, the mark is not needed: an expired command stays expired, because log time never goes back.
 //!
 //! The client numbers its attempts to send a command. The replicated value can refuse an attempt, by reporting that it
 //! has not run the command (`Value::ran`). The record then stores the number of that attempt, and only a later attempt
 //! may run.
 //!
-//! The value may be a map, and another group may take over some of its keys. The records of the commands on these keys
-//! then move to that group (`transfer.rs`).
+//! The replicated value may be a map, and another group may take over some of the map's keys. The records of the
+//! commands on these keys then move to that group (`transfer.rs`).
 //!
 //! Most records are short-lived: once the caller has the outcome, the session's next commands raise the low-water mark,
 //! which removes the record. So the latest few thousand records are kept in an ordinary `BTreeMap` instead of a
@@ -95,8 +95,8 @@ pub(crate) struct Sessions {
     nothing_before: LogTime,
     /// The size of the replies in all records.
     reply_bytes: usize,
-    /// Each command is encoded in some version of the value's format. This is the newest version among all applied
-    /// commands. Every member is expected to read this version. A member that cannot read it runs an outdated program.
+    /// The newest version of the value's format in which any applied command was encoded. Every member should be able
+    /// to read this version. A member that cannot read it runs an outdated program.
     version_in_use: Option<u32>,
 }
 
@@ -156,7 +156,8 @@ impl Sessions {
         if self.remembered() >= MAX_REMEMBERED { SessionDecision::Crowded } else { SessionDecision::Run }
     }
 
-    /// Returns the record of a command that must not run again.
+    /// Returns the command's record if it forbids this attempt to run. A record of a refused attempt does not forbid
+    /// later attempts.
     fn ran(&self, id: &CommandId) -> Option<&CommandRecord> {
         let has_ran = |record: &&CommandRecord| record.refused_attempt.is_none_or(|attempt| id.attempt <= attempt);
         self.found(id.session, id.serial).filter(has_ran)
@@ -326,7 +327,8 @@ impl Sessions {
                 _ => drop(self.sessions.remove(&id)),
             }
         }
-        // If a new record expires before `now`, adding it lowers `nothing_before` again.
+        // The expiry queue is empty. If a record with an earlier expiry time is added later, `nothing_before` is
+        // lowered again.
         self.nothing_before = now;
     }
 
@@ -389,7 +391,7 @@ impl Sessions {
     }
 }
 
-/// The functions of a [`Context`](crate::Context) that queries can use.
+/// Gives queries read-only access to the table, through their [`Context`](crate::Context).
 impl Host for Sessions {
     fn export_sessions(&self, range: RangeInclusive<u32>, after: Option<(u128, u64)>) -> SessionRecords {
         self.export_part(range, after)

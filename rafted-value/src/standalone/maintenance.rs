@@ -12,10 +12,10 @@
 //! ```
 //!
 //! If a group has lost its majority, an operator can *recover* it with the surviving members. A replica that was left
-//! out of a recovery stops. In all other cases, this task stops the replica only if the leader reports that the replica
-//! is not a member. Before it answers, the leader confirms with a majority that it still leads. As a second condition
-//! for stopping, the replica must have been a member before. Without this condition, a replica that is still being
-//! admitted would be mistaken for a removed one.
+//! out of a recovery stops. In all other cases, this task stops the replica only under two conditions. First, the
+//! leader must report that the replica is not a member. (Before it answers, the leader confirms with a majority that it
+//! still leads.) Second, the replica must have been a member before. Without the second condition, a replica that is
+//! still being admitted would be mistaken for a removed one.
 
 use std::time::Duration;
 
@@ -134,9 +134,9 @@ impl LocalMember {
     }
 
     /// Sends this member's address to members that are silent. A silent member may have restarted. A restarted member
-    /// may vote and accept entries only after other members have answered its requests. But it knows only the members
-    /// that its own log lists. Each of these may have been removed since, or may have moved to a new address. So the
-    /// current members contact it, with exponential backoff.
+    /// may vote and accept entries only after other members have answered its requests. But it can ask only the members
+    /// that its own log lists, and all of these may have been removed or changed their addresses. So the current
+    /// members contact the silent member, with exponential backoff.
     async fn announce_address(&self, status: &Status, state: &mut CheckState) {
         let silent: Vec<ReplicaId> = match status.role {
             Role::Leader | Role::Isolated => status.unresponsive.keys().copied().collect(),

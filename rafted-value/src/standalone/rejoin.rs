@@ -152,10 +152,11 @@ impl RollbackCheck {
 
     /// Reports the current start to `node`, and returns the node's report, or `None` if the request fails.
     ///
-    /// `node` stores the latest start of this directory that it knows of. `node` replaces the stored start with the
-    /// current one only if the request's field `after` equals the stored start. The directory keeps a *history* of its
-    /// own starts, and this replica sets `after` only to a start from that history. So `node` never overwrites a start
-    /// that is evidence of a rollback. If an answer is lost, `node` can send the evidence again.
+    /// The other node stores one start of this directory: the latest one that it knows of. The request is a
+    /// compare-and-swap: it replaces the stored start only if that start equals the request's field `after`. This
+    /// replica sets `after` only to a start from the directory's *history*, the list of its own starts. A start that is
+    /// evidence of a rollback is missing from that history, so it is never overwritten. If an answer is lost, the other
+    /// node can therefore send the evidence again.
     ///
     /// The request is repeated until `node` returns either the current start or a start that is missing from the
     /// history.

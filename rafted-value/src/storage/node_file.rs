@@ -34,7 +34,8 @@ const MAX_GROWTH: u64 = 16 << 10;
 const RESERVE_STEP: u64 = 4 << 10;
 const MAGIC: [u8; 8] = *b"rfnode\0\x03";
 /// The offset of the format version in [`MAGIC`]. In every format version, the file ends with the same kind of
-/// checksum. So this program can tell an intact file of another version from a damaged file.
+/// checksum. So this program can verify a file even if it does not know the file's version, and does not mistake such a
+/// file for a damaged one.
 const FORMAT_AT: usize = 7;
 /// The maximum size of a node file that is accepted for reading. Real node files are far smaller.
 const MAX_BYTES: u64 = 16 << 20;

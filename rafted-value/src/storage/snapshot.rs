@@ -267,9 +267,9 @@ impl SnapshotBody {
         Box::new(SnapshotChunks { threads: self.0.threads.clone(), source: self.0.source.clone(), offset })
     }
 
-    /// Returns the id of this snapshot and two versions: that of the snapshot format, and that of the value's type. A
-    /// program must know both versions to read the snapshot. Two snapshots have different ids even if they contain the
-    /// same state.
+    /// Returns the id of this snapshot, the version of the snapshot format, and the version of the value's type. A
+    /// program must support both versions to read the snapshot. Two snapshots have different ids even if they contain
+    /// the same state.
     pub(crate) async fn identity(&self) -> io::Result<(SnapshotId, SnapshotForm)> {
         let source = self.0.source.clone();
         let read = move || {
@@ -423,8 +423,9 @@ impl SnapshotStore {
         };
         let file = match &*current {
             // Use the cached handle only if the log still points to its file. The pointer can change without this
-            // store's knowledge. Suppose that the replica is restarted within the running process during a snapshot
-            // build. Its previous instance may then finish that build, and make the log point to the new snapshot.
+            // store's knowledge. Suppose that the replica is restarted during a snapshot build, while the process keeps
+            // running. The replica's previous instance may still finish that build, and make the log point to the new
+            // snapshot.
             Some(file) if file.name() == pointer.file => file.clone(),
             _ => {
                 let found = SnapshotFile::find(files, &self.threads, &pointer.file);
@@ -458,9 +459,9 @@ impl SnapshotStore {
                 written => break written,
             }
         };
-        // `content` holds a copy of the value. Drop it now, while the caller still holds its build permit, so that the
-        // permits also limit the number of such copies. The copy may be large, so drop it on a thread where it delays
-        // no other work.
+        // `content` holds a copy of the value. Drop it now, while the caller still holds its build permit. This way,
+        // the node never has more such copies than permits. The copy may be large, so drop it on a thread where it
+        // delays no other work.
         if let Err(error) = self.run_build(move || drop(content)).await {
             tracing::debug!(%error, "failed to drop the snapshot's copy of the value");
         }
@@ -487,8 +488,8 @@ impl SnapshotStore {
         SnapshotBody::new(&self.threads, Source::Inline(bytes::Bytes::new()), None)
     }
 
-    /// Checks whether this program can read a snapshot with the versions in `form`: that of the snapshot format, and
-    /// that of the value's type. Returns `None` if it can, and otherwise the reason.
+    /// Returns the reason why this program cannot read a snapshot, or `None` if it can. `form` contains the version of
+    /// the snapshot's format and the version of the value's type.
     pub(crate) fn cannot_read(form: SnapshotForm, factory: &ValueFactory) -> Option<String> {
         let (known, own) = (format::format(), factory.version());
         if form.format != known {

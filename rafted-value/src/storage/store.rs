@@ -60,8 +60,8 @@ struct StoreState {
     /// The recorded starts of this directory. Each opening of the directory is one start, so the list does not change
     /// while the store is open.
     starts: Starts,
-    /// Whether the directory was restored from an older copy. This is detected when another member of a group remembers
-    /// a start that the directory has not recorded.
+    /// Whether the directory was restored from an older copy. This is detected when another node remembers a start of
+    /// this directory that is missing from `starts`.
     rolled_back: watch::Sender<bool>,
     /// The latest known start of each other node. This is a copy of `node.seen` that can be read without waiting for
     /// the disk.
@@ -447,9 +447,10 @@ impl Store {
         self.inner.wal.record(replica.get()).is_some_and(|record| record.detail == ADMITTED)
     }
 
-    /// Each replica stores the incarnation number of its group. This function raises that number to `incarnation`,
-    /// provided that the replica has no data yet. The change is durable when this returns. Returns `false`, and changes
-    /// nothing, if the replica has data or if the stored number is already at least `incarnation`.
+    /// Each replica stores its group's *incarnation*, a number that rises with each recovery from a lost majority. This
+    /// function raises the stored number to `incarnation`, provided that the replica has no data yet. The change is
+    /// durable when this returns. Returns `false`, and changes nothing, if the replica has data or if the stored number
+    /// is already at least `incarnation`.
     pub(crate) async fn raise_incarnation(&self, replica: ReplicaId, incarnation: u64) -> Result<bool, StoreError> {
         self.amend(replica, |record, held| {
             let holds_nothing = held.last.is_none() && held.snapshot.is_none() && held.vote.is_none();

@@ -61,8 +61,8 @@ pub struct Candidate<C> {
     pub id: u128,
     /// The command, as its caller sent it.
     pub command: C,
-    /// Set if the command was decided before, but that decision did not take effect. The number identifies the round of
-    /// that decision.
+    /// If an earlier decision on this command did not take effect, this is the number of the round that made that
+    /// decision.
     pub rejected_in: Option<u64>,
 }
 
@@ -151,8 +151,8 @@ impl<V: Value> Round<'_, V> {
         self.basis.progress.monotonic()
     }
 
-    /// Returns a context with the value's environment, a term and a log time. This round's commands will get that term
-    /// and that log time, unless the leader changes.
+    /// Returns a context for this round's commands. It has the value's environment, and the term and log time that the
+    /// commands will get, unless the leader changes.
     pub fn context(&self) -> Context<'_> {
         let RoundBasis { source, term, log_time, .. } = self.basis;
         Context::new(*log_time, 0, source.environment()).with_term(*term).with_version(V::VERSION)

@@ -1,8 +1,8 @@
 //! A type-erased [`Value`]. Replicas run the value's commands, queries and snapshot code through this module, under
 //! `catch_unwind`.
 //!
-//! Replicas do not compare digests of their values. A panic in the middle of a command has the same effect on every
-//! replica, so replicas can differ only because of impure code or faulty memory. There would be two ways to detect such
+//! Replicas do not check that their values are equal. Only impure code or faulty memory can make the values differ.
+//! Even a panic in the middle of a command has the same effect on every replica. There would be two ways to detect such
 //! a difference automatically, but both cost too much. Each replica could read its whole value at the same log index,
 //! which blocks commands. Or every value could update a digest with each change, which burdens users' code.
 //!
@@ -189,10 +189,10 @@ impl ValueFactory {
     /// Checks a new command before it is logged. This program must be able to decode `payload` as a command of
     /// `version`, which may differ from the program's own version.
     ///
-    /// The check keeps invalid bytes out of the log. Each command is labeled with a version. Invalid bytes are harmless
-    /// as long as all replicas run that version, because the command then fails in the same way everywhere. But a
-    /// replica with a later version cannot tell whether the bytes are invalid or merely in a format that it can no
-    /// longer read. So that replica would stop when it replays the command.
+    /// The check keeps invalid bytes out of the log. Invalid bytes are harmless as long as every replica's program has
+    /// the same version as the command, because the command then fails in the same way everywhere. But a replica with a
+    /// later version cannot tell whether the bytes are invalid or merely in a format that it can no longer read. So
+    /// that replica would stop when it replays the command.
     pub(crate) fn check(&self, version: u32, payload: &[u8]) -> Result<(), UpgradeError> {
         if version == self.version { (self.check)(payload) } else { self.can_read(version, payload) }
     }
@@ -224,9 +224,9 @@ impl std::fmt::Debug for ValueFactory {
 }
 
 /// Decodes a command of any version. If the code that reads another version panics, this returns an `UpgradeError`. For
-/// a logged command, that error stops the replica. The panic must not count as an ordinary failure of the command,
-/// because other replicas may run the command normally. They need no conversion if their program has the command's
-/// version. If the command failed only here, this replica would diverge from them.
+/// a logged command, that error stops the replica. The panic must not count as an ordinary failure of the command.
+/// Other replicas may have a program of the command's own version, which needs no conversion and runs the command
+/// normally. If the command failed only here, this replica would diverge from them.
 fn decode_command<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Command, UpgradeError> {
     if version == V::VERSION {
         return read_command::<V>(version, bytes);

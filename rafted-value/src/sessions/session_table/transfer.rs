@@ -1,7 +1,7 @@
 //! A group keeps a record of each command that it has run, to detect retries. This module moves these records to
-//! another group when that group takes over some of the keys. A command may run in the old group, and be retried in the
-//! new group after its key has moved. Without these records, the command would then run twice. The records move in
-//! several *parts*, each in this format:
+//! another group when that group takes over some of the keys. Suppose that a command runs in the old group, then its
+//! key moves, and then the command is retried in the new group. Without these records, the command would run twice. The
+//! records move in several *parts*, each in this format:
 //!
 //! ```text
 //! | format | session | low water | until | count | records .. | session ..

@@ -28,8 +28,8 @@ use crate::rpc::SnapshotId;
 use crate::runtime;
 
 /// The maximum number of snapshots that a node receives concurrently. Further senders are refused and must try again
-/// later. Concurrent sends are limited, too: a sender needs a permit from its own node. A refused sender releases that
-/// permit, so nodes that send to each other cannot deadlock.
+/// later. A sender also needs a permit from its own node, which limits concurrent sends. The two limits cannot cause a
+/// deadlock between nodes that send to each other, because a refused sender releases its permit.
 pub(crate) const MAX_RECEIVES: usize = 2;
 /// The maximum number of parts that a node keeps. A replica has at most one part. When the node has too many parts, the
 /// oldest one is evicted.

@@ -11,8 +11,8 @@ const BURST: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone)]
 pub(super) struct Rate {
     bytes_per_second: u64,
-    /// The time on a monotonic clock at which all counted bytes will have been transferred, assuming the configured
-    /// rate.
+    /// The time at which a transfer at the configured rate would finish all bytes counted so far. It refers to a
+    /// monotonic clock.
     free_at: Duration,
 }
 

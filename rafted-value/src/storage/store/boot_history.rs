@@ -33,10 +33,10 @@ impl Store {
     }
 
     /// Records `start` as the latest start of the node `node_id`, but only if the currently recorded start equals
-    /// `after` (compare-and-swap). With `after`, the other node confirms that this earlier start is in its directory's
-    /// history. If the recorded start differs from `after`, the recorded start is kept, because it may be the only
-    /// proof that the other node's directory was restored from an older copy. Returns the start that is recorded after
-    /// this call. The record is durable when this returns.
+    /// `after` (compare-and-swap). The other node sends `after`, and chooses it from the starts that its own directory
+    /// has recorded. Any other recorded start must be kept: it may be the only proof that the other node's directory
+    /// was restored from an older copy. Returns the start that is recorded after this call. The record is durable when
+    /// this returns.
     pub(crate) async fn note_start(
         &self,
         node_id: u64,

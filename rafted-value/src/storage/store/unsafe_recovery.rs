@@ -135,8 +135,8 @@ impl Store {
             let batch = AtomicBatch { record, vote, follows, entry: payload.map(|payload| (position, payload)) };
             self.write_log(|done| self.inner.wal.write_atomically(replica.get(), batch, done)).await?;
             // Clear the replica's `removed` mark, because the plan makes it a member again. The replica may have set
-            // the mark by mistake. This happens if it runs after another node has applied the plan, but before this
-            // node has. The replica then concludes that the group was recovered without it.
+            // the mark by mistake. Suppose that another node applied the plan first, while this replica was running.
+            // This replica then concluded that the group was recovered without it.
             self.forget_removed(replica).await?;
             drop(claim);
             Ok(Recovered::Done)
