@@ -20,7 +20,7 @@
 //! A node stores and syncs each state before it reports the state to another node. Three rules prevent a second
 //! cluster. First, the initiator reaches `Decided` only with the promises of `expect - 1` other nodes. Second, a
 //! promise is bound to one cluster id. Third, a node that is `Decided` or `Promised` never switches to another cluster
-//! id. The same holds for a `Collecting` node once it has received another node's promise.
+//! id. A `Collecting` node may switch only until it receives another node's promise.
 
 use std::collections::BTreeMap;
 

@@ -22,8 +22,8 @@
 //! `Found` (from "to found") records these replicas. Only the recorded replicas may be initialized as the group's first
 //! Raft members. Before `Found`, the group has only empty replicas, so `Reform` can choose other founders. After
 //! `Found`, `Reform` is allowed only if all founders have lost their data, because then nothing is left of the group. A
-//! new group waits in `Forming` until enough nodes are available as founders. Their number must be more than half the
-//! number of assigned nodes. For example, a group with five assigned nodes needs three founders.
+//! new group waits in `Forming` until it has enough founders: more than half as many as it has assigned nodes. For
+//! example, a group with five assigned nodes needs three founders.
 //!
 //! A group's *value* is the state that it replicates. A client can add a group with an initial value. The cluster group
 //! stores this value, because the client may crash before the new replicas have received it. The cluster group drops
@@ -51,9 +51,10 @@ use crate::cluster::replica_report::Recovery;
 /// The name of the cluster group. No other group can have this name. As for any other group, the name determines on
 /// which nodes the voters are placed.
 pub(crate) const CLUSTER_GROUP: &str = "cluster";
-/// The incarnation number of the cluster group, which never changes. A recovery of the whole cluster may leave some
-/// replicas of this group unused. The recovery *sets them aside* by giving them a different incarnation number. For
-/// that number, it uses the cluster's new *generation*, a counter that each such recovery increases.
+/// The incarnation number of the cluster group, which never changes. A recovery of the whole cluster may *set aside*
+/// some replicas of this group: they stay on disk, but are not used. To mark such a replica, the recovery sets the
+/// replica's incarnation number to the cluster's new *generation*. The generation is a counter that increases with each
+/// such recovery.
 pub(crate) const CLUSTER_INCARNATION: u64 = 0;
 
 /// Whether a recovery of the whole cluster has set this replica of the cluster group aside. Such a replica stays on
@@ -68,8 +69,8 @@ messages! {
     pub(crate) struct Cluster {
         /// The log index of the last command that changed anything.
         pub(crate) changed_at: u64,
-        /// The field `forgotten` lists recent removals of nodes and groups. To limit its length, the removals up to
-        /// this log index have been dropped from it.
+        /// The log index up to which removals of nodes and groups have been dropped from the list `forgotten`, to keep
+        /// that list short.
         horizon: u64,
         nodes: BTreeMap<String, Arc<NodeRecord>>,
         groups: BTreeMap<String, Arc<GroupRecord>>,
@@ -89,9 +90,9 @@ messages! {
     pub(crate) struct NodeRecord {
         pub(crate) node_id: u64,
         pub(crate) boot: u64,
-        /// Each start of a node gets a random number, which the node records in its data directory. This is the number
-        /// of the latest start that the node has registered. If it is missing from the directory, the directory was
-        /// *rolled back*: it was replaced by an older copy.
+        /// Each start of a node gets a random number, which the node records in its data directory. This field holds
+        /// the number of the latest start that the node has registered. If the directory has no record of this number,
+        /// the directory was *rolled back*: it was replaced by an older copy.
         pub(crate) number: u64,
         /// The random id of the node's process. The process sends this id on its connections.
         pub(crate) start: u64,
@@ -427,9 +428,9 @@ impl Cluster {
         self.nodes().filter(|(_, node)| node.phase == NodePhase::Active)
     }
 
-    /// Returns an upper bound for the log index of the last change to any node. The bound is not always exact, because
-    /// it is never below `horizon`. `horizon` is the index of some removal, and that removal may have concerned a group
-    /// instead of a node. Copies of the same state return the same index.
+    /// Returns an upper bound for the log index of the last change to any node. The result is at least `horizon`, the
+    /// index of the last removal that was dropped from `forgotten`. That removal may have concerned a group instead of
+    /// a node, so the result can be too high. Copies of the same state return the same index.
     pub(crate) fn nodes_changed_at(&self) -> u64 {
         let removed = self.forgotten.iter().rev().find(|(_, forgotten)| matches!(forgotten, Forgotten::Node(_)));
         let nodes = self.nodes.values().map(|node| node.changed_at);
@@ -527,9 +528,9 @@ impl Cluster {
             >= self.founders_needed(name, group.replicas)
     }
 
-    /// Whether a founder of a forming group is draining, dead or removed. If so, the group needs a new incarnation.
-    /// Without one, the founder could not delete its empty replica, because it may only delete replicas of outdated
-    /// incarnations.
+    /// Whether a founder of a forming group is draining, dead or removed. If so, the group needs a new incarnation, so
+    /// that the founder can delete its empty replica. A node may delete such a replica only after the replica's
+    /// incarnation has been replaced.
     pub(crate) fn has_leaving_founder(&self, group: &GroupRecord) -> bool {
         let GroupPhase::Forming { founders } = &group.phase else { return false };
         founders.iter().any(|founder| self.node(founder).is_none_or(|node| node.phase != NodePhase::Active))

@@ -67,9 +67,9 @@ impl Default for FleetConfig {
             request_timeout: Duration::from_secs(5),
             // Longer than the pause that most clients make between two commands.
             sleep_after: Some(Duration::from_secs(5)),
-            // An upgrade becomes irreversible after this time. Bugs in the new program should show within a day.
-            // Exactly 24 hours makes the period end at the same time of day at which the upgrade was installed.
-            // Operators are probably at work then.
+            // An upgrade becomes irreversible after this time. Bugs in the new program should show within a day. With
+            // exactly 24 hours, the period ends at the time of day at which the upgrade was installed, when operators
+            // are probably at work.
             release_after: Duration::from_secs(24 * 3_600),
             // Less than the free space on the disk of a small node.
             max_kept_log_bytes: 10 << 30,

@@ -470,8 +470,8 @@ pub enum UpgradeRefused {
         /// The names of these nodes.
         nodes: Vec<String>,
     },
-    /// A concurrent request has reversed this request's change: it lifted the hold that this request had set, or it set
-    /// a hold after this request had lifted one.
+    /// A concurrent request has reversed this request's change. For example, this request set a hold, and the other
+    /// request lifted it, or the other way round.
     #[error("another request changed the upgrade at the same time; check its state and try again")]
     Overtaken,
     /// While this request ran, other nodes were trying to release the upgrade. They have not reported the outcome. So

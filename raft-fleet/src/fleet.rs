@@ -191,8 +191,8 @@ impl Fleet {
         self.node().failed().boxed()
     }
 
-    /// Whether [`Fleet::failed`] has returned because the node was drained. In that case, nothing went wrong: the node
-    /// was asked to leave the cluster.
+    /// Whether the node has stopped because it was drained. [`Fleet::failed`] returns in that case, too, but nothing
+    /// went wrong: the node was asked to leave the cluster.
     pub fn was_drained(&self) -> bool {
         self.node().lifecycle.was_drained.load(Ordering::Relaxed)
     }

@@ -161,8 +161,8 @@ async fn wake(node: &Node, wake_up: WakeUp) {
     }
 }
 
-/// Whether the group has a leader whose node answers. It is not enough that the replica knows a leader: that leader may
-/// have failed while its last heartbeat was still in flight.
+/// Whether the group has a leader whose node answers. The node must be checked, because the replica may still follow a
+/// leader that has failed. The leader's last heartbeat can arrive after the failure.
 fn is_led(node: &Node, hosted: &Hosted) -> bool {
     let is_there = |leader: String| !is_unreachable(node, &leader);
     hosted.replica.leads() || (!hosted.replica.misses_leader() && hosted.replica.leader_node().is_some_and(is_there))
@@ -252,8 +252,8 @@ fn sleeping(replicas: &Replicas) -> impl Iterator<Item = Hosted> {
 }
 
 /// Handles the message that the node `from` no longer leads a group. Sleeping members on this node that still follow
-/// `from` are queued for an election. `term` is the latest term that `from` knows, so it may be later than the term in
-/// which `from` led.
+/// `from` are queued for an election. `term` is the latest term known to `from`. That node may have led the group in an
+/// earlier term.
 pub(crate) fn lost_leader(node: &Node, from: &str, group: &str, incarnation: u64, term: u64) {
     for hosted in node.replicas.all_of_group(group) {
         let is_meant = hosted.incarnation() == incarnation && hosted.replica.is_asleep() && !hosted.replica.leads();

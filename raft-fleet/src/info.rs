@@ -170,7 +170,8 @@ pub struct UpgradeInfo {
     /// The data formats that each node's program can read. Dead nodes are omitted.
     pub nodes: Vec<NodeUpgrade>,
     /// The groups on this node that keep their whole log instead of taking snapshots. Their state cannot be written in
-    /// the older program's format. If a snapshot replaced the log, a downgrade would therefore be impossible.
+    /// the older program's format, so that program could not read a snapshot. Keeping the log keeps a downgrade
+    /// possible.
     pub keeping_log: Vec<String>,
     /// All groups on this node write to one shared log. This is the size of that log in bytes. It is reported as 0 if
     /// `keeping_log` is empty.

@@ -132,8 +132,8 @@ messages! {
         pub(crate) incarnation: u64,
         pub(crate) type_name: String,
         /// The log position of the group's current membership, or `None` if the replica is one of the group's first
-        /// members. A node creates at most one replica for each such position. The replica joins the group only if the
-        /// membership that directly follows this position includes it.
+        /// members. A node creates at most one replica for each such position. Only the first membership change after
+        /// this position can add the replica to the group.
         pub(crate) after: Option<LogEnd>,
         /// Before the receiver answers, its copy of the cluster's state must have reached this log index.
         pub(crate) known_at: u64,

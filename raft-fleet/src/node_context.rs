@@ -304,8 +304,8 @@ impl Node {
     }
 
     /// Whether this node's data directory was replaced by an older copy. The directory records every start of the
-    /// node's process, and `seen` is a start that another node remembers. The result is `true` if `seen` has this
-    /// directory's `node_id`, but the directory has no record of that start.
+    /// node's process, and `seen` is a start that another node remembers. The directory is an older copy if it has no
+    /// record of that start, although the start has this directory's `node_id`.
     pub(crate) fn is_rolled_back(&self, seen: NodeStart) -> bool {
         seen.node_id == self.start.node_id
             && self.store.starts().lack(DirectoryStart { boot: seen.boot, number: seen.number })

@@ -20,9 +20,9 @@ messages! {
         /// The nodes that are registered in the cluster, by name. Until this node has received that list, the map holds
         /// the nodes that were contacted during the bootstrap.
         pub(crate) known: BTreeMap<String, KnownNode>,
-        /// Why the cluster has permanently refused this data directory. If this is set, the node does not start. If the
-        /// node did start, the cluster would normally refuse it again. But the other nodes may have forgotten why they
-        /// refused the directory, and would then accept it by mistake.
+        /// Why the cluster has permanently refused this data directory. If this is set, the node does not start. The
+        /// node remembers the refusal itself, because the other nodes may forget it, and would then accept the
+        /// directory by mistake.
         pub(crate) refused: Option<Refused>,
     }
 

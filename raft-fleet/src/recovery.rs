@@ -21,17 +21,17 @@
 //! The cluster group assigns the incarnations, so that a single committed entry defines which replicas continue and
 //! which are abandoned. The order in which nodes learn of this entry does not matter. If a survivor's node is
 //! unreachable during the recovery, the survivor joins later, provided that its log still matches the plan. The plan
-//! records where each survivor's log ends. So the log no longer matches if the survivor has meanwhile followed a leader
-//! of the old incarnation. Such a survivor is replaced, because it has applied entries that the recovered group does
-//! not have.
+//! records where each survivor's log ends. If the survivor has meanwhile followed a leader of the old incarnation, its
+//! log ends elsewhere. Such a survivor is replaced, because it has applied entries that the recovered group does not
+//! have.
 //!
-//! If the nodes of a lost majority return, their entries are not merged into the recovered group, because the group has
-//! moved on, and conflicts could not be resolved automatically. The replicas on these nodes are deleted. Keeping them
-//! would cause two problems. First, all groups on a node share one log, and these replicas would prevent the node from
-//! deleting old segments of that log. Second, the node could never be drained (emptied of replicas). An operator would
-//! therefore have to remove the replicas by hand on each node. The printed plan warns of the deletion, and advises
-//! copying the data directory to keep the data. Only replicas of the cluster group are not deleted: they are set aside
-//! (kept, but not used). They are few and small, and an operator recovers that group by hand anyway
+//! The nodes of a lost majority may return later. Their entries are not merged into the recovered group: that group has
+//! new entries by then, and conflicts could not be resolved automatically. The replicas on these nodes are deleted.
+//! Keeping them would cause two problems. First, all groups on a node share one log, and these replicas would prevent
+//! the node from deleting old segments of that log. Second, the node could never be drained (emptied of replicas). An
+//! operator would therefore have to remove the replicas by hand on each node. The printed plan warns of the deletion,
+//! and advises copying the data directory to keep the data. Replicas of the cluster group are the exception: they are
+//! set aside (kept, but not used). They are few and small, and an operator recovers that group by hand anyway
 //! (`cluster_recovery.rs`).
 
 pub(crate) mod executor;
@@ -133,8 +133,8 @@ pub struct LeaderlessGroup {
     /// The members, according to the most up-to-date replica that answers. Each item has the name of the member's node.
     /// If the member does not answer, the item also has the reason. The list is empty if no replica answers.
     pub members: Vec<(String, Option<AbsenceReason>)>,
-    /// Whether the group would lack a majority even if all unreachable nodes returned. If so, the group cannot elect a
-    /// leader without a recovery.
+    /// Whether the group has lost its majority permanently, even counting the unreachable nodes that may return. If so,
+    /// the group needs a recovery before it can elect a leader.
     pub is_majority_lost: bool,
 }
 

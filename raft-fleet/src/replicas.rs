@@ -80,7 +80,7 @@ impl Hosted {
 pub(crate) struct ReplicaError(String);
 
 /// The total number of permits of the semaphore `Replicas::changing`. Each starting replica takes one permit. The total
-/// is larger than the number of replicas that ever start concurrently, so it does not limit them.
+/// is so large that starting replicas never use up all permits.
 const ALL_PERMITS: u32 = 1_024;
 /// The number of locks in `Replicas::starting`.
 const START_LOCKS: usize = 64;

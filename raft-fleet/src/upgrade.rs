@@ -22,8 +22,8 @@
 //!
 //! The cluster agrees on a single format number, which stands for a whole set of data formats. Each command in a
 //! group's log has a version. The format number determines the highest version that a new command may have
-//! (`Value::version_in`). A group writes its snapshots in the highest version among the commands that it has run. So
-//! the format number controls the formats of both commands and snapshots.
+//! (`Value::version_in`). A group's snapshots have a version, too: the highest version of any command that the group
+//! has run. So the format number controls the formats of both commands and snapshots.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -5,15 +5,16 @@
 //! has recorded these replicas. The number of founders must be a majority of the group's intended number of replicas.
 //! Otherwise, acknowledged commands would be on fewer disks than users expect. A node can be a founder only if its
 //! program has registered the group's type. If there are too few founders, the group waits, and `Fleet::groups` shows
-//! which nodes lack the type. A draining node is never chosen as a founder, even if too few other nodes are left. As a
-//! founder, it would hold an empty replica, which would keep it from leaving the cluster.
+//! which nodes lack the type. A *draining* node (one that moves its replicas away in order to leave) is never chosen as
+//! a founder, even if too few other nodes are left. A founder holds an empty replica, and that replica would keep the
+//! node from leaving.
 //!
 //! When a group has elected its first leader, it reports this to the cluster group. But the new group may acknowledge
 //! commands before that report. So a founded group is assumed to have data, even if it has never reported a leader. If
 //! such a group has no leader, it is listed as leaderless, and an operator must recover it from the remaining replicas.
 //! The cluster chooses new founders automatically only if the group's data is permanently lost. That is the case when
-//! every founder has been removed from the cluster, or has registered with another data directory. It is not enough
-//! that a founder was declared dead, because a dead node may return with its data.
+//! every founder has been removed from the cluster, or has registered with another data directory. A founder that was
+//! only declared dead may still return with its data, so its data does not count as lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

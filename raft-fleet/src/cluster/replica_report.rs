@@ -170,10 +170,10 @@ impl Recovery {
     /// survivor's log. This end must not have changed since the plan was made.
     ///
     /// If the survivor's log ends in the same term as the chosen log, it is a prefix of the chosen log. If it ends in
-    /// an earlier term, it may have entries that the chosen log lacks. In that case, `term` must not exceed the highest
-    /// term in the reports on which the plan is based. If `term` is higher, a new leader may have committed those extra
-    /// entries. Such a commit can happen without any change to the survivor's log, so the check of `last` would not
-    /// detect it.
+    /// an earlier term, it may have entries that the chosen log lacks. The plan is then safe only if no leader has
+    /// committed these extra entries since the reports were made. A commit leaves the end of the survivor's log
+    /// unchanged, so `last` cannot reveal it. But a new leader has a higher term. So `term` must be at most the highest
+    /// term in the reports.
     pub(crate) fn is_as_planned(&self, replica: u64, term: u64, last: Option<LogEnd>) -> bool {
         let planned = self.survivors.iter().find(|survivor| survivor.member.replica == replica);
         if planned.is_none_or(|planned| planned.last != last) {

@@ -30,9 +30,9 @@ fn electors(members: &Members, places: &[&str], can_elect: impl Fn(&str) -> bool
     able
 }
 
-/// Whether the node `name` is unreachable. Normally, the answer depends on the state of this node's connection to
-/// `name`. If this node has neither connected to `name` nor noticed its absence yet, the answer depends on whether the
-/// cluster's state marks `name` as unreachable.
+/// Whether the node `name` is unreachable. Normally, this node's own connection to `name` decides. But this node may
+/// know nothing about that connection yet. The function then returns whether the cluster's state marks `name` as
+/// unreachable.
 pub(crate) fn is_unreachable(node: &Node, name: &str) -> bool {
     let is_marked = |record: &cluster::NodeRecord| record.unreachable_since.is_some();
     let is_missing = || !node.peers.was_met(name) && node.view.get().node(name).is_some_and(is_marked);

@@ -39,8 +39,8 @@ const CHECKS: usize = CHECKS_PER_TURN * 3;
 /// The members of a group take turns to ask for votes, and each turn lasts this many checks. One candidate is not
 /// enough, because a candidate loses the election if its log is behind.
 const CHECKS_PER_TURN: usize = 6;
-/// How many times a member asks for votes in its turn. A previous candidate may have raised the voters' term. They then
-/// refuse the member's first request, so the member must be able to ask again.
+/// How many times a member asks for votes in its turn. One request may not be enough: if a previous candidate has
+/// raised the voters' term, the voters refuse the member's first request.
 const TRIES: usize = 2;
 const PAUSE: Duration = Duration::from_millis(50);
 /// The timeout for a request to another node, and for an election.
@@ -131,8 +131,8 @@ fn is_election_due(check: usize, rank: usize) -> bool {
 }
 
 /// Whether the group is awake, was led by the node `failed`, and has had no leader since. After a failed election, the
-/// replica no longer knows its former leader. The function then relies on `orphans`, which lists the replicas for which
-/// it returned `true` in the previous check.
+/// replica no longer knows its former leader. The function then looks the replica up in `orphans`, which lists the
+/// replicas that were orphans in the previous check.
 fn is_orphan(hosted: &Hosted, failed: &str, orphans: &HashMap<ReplicaId, usize>) -> bool {
     let is_led_by_it = match hosted.replica.leader_node() {
         Some(leader) => leader == failed,

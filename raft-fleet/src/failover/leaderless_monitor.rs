@@ -46,8 +46,8 @@ pub(crate) async fn report_leaderless_groups(node: Arc<Node>) {
 /// Deletes the cached leaders of removed groups. A removed group is missing from this node's copy of the cluster's
 /// state. But the copy may lag, so a new group may be missing there, too. The cached leader of a new group must be
 /// kept. To tell a new group from a removed one, the function uses the group's *incarnation*, the log index at which
-/// the group was created or last recovered. For a new group, that index is higher than the index of the last change in
-/// the copy.
+/// the group was created or last recovered. A group is new if its incarnation is higher than the log index of the
+/// copy's last change.
 fn forget_removed(node: &Node) {
     let view = node.view.get();
     let is_there = |group: &str, incarnation: u64| {

@@ -402,9 +402,9 @@ impl FleetBuilder {
 
     /// Decides from the settings alone whether this node may create a cluster.
     fn role(&self, listen: SocketAddr, advertise: SocketAddr) -> BootstrapRole {
-        // A node that expects no other nodes creates a cluster without asking anyone. If it wrongly assumed that the
-        // first seed is its own address, it would create a second cluster. So for such a node, the first seed must
-        // exactly match the node's listen address or advertised address.
+        // A node that expects no other nodes creates a cluster without asking anyone. Such a node would create a second
+        // cluster if it mistook the first seed for its own address. So it counts as the first seed only if that seed
+        // exactly matches its listen address or its advertised address.
         let needs_others = self.bootstrap_expect.is_some_and(|expect| expect > 1);
         let is_first = match (&self.bootstrap_node, self.seeds.first()) {
             (Some(initiator), _) => *initiator == self.name,

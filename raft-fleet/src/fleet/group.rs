@@ -84,7 +84,7 @@ impl<'a, V: Value> GroupCommand<'a, V> {
     }
 
     /// Sets the hash of the key that the command affects. A group keeps a record of the command to detect retries. If
-    /// the key moves to another group, the hash lets this record move with it.
+    /// the key moves to another group, the hash shows that the record must move, too.
     pub fn key_hash(self, key_hash: u32) -> Self {
         Self { key_hash, ..self }
     }

@@ -106,8 +106,8 @@ impl Fleet {
     /// *generation* number, and connections from older generations are refused. A node that was left out still has the
     /// old generation, so it cannot have connected to this process. The nodes that took part in the recovery have
     /// restarted and connected. After a recovery, this function therefore treats a node as left out if it has never
-    /// connected to this process. That is wrong in one case: the node took part, but has been unreachable ever since
-    /// this process started.
+    /// connected to this process. The result is wrong in one case: the node took part in the recovery, but has been
+    /// unreachable ever since this process started.
     fn is_left_out(&self, node: &str) -> bool {
         let was_recovered = self.node().replicas.cluster().is_some_and(|cluster| cluster.generation > 0);
         was_recovered && !self.node().is_here(node) && !self.node().peers.was_connected(node)

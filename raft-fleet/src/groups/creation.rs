@@ -108,7 +108,8 @@ pub(crate) async fn found_groups(node: Arc<Node>) {
                         CreationOutcome::Failed => retries.failed(name, now, jitter),
                     }
                 }
-                // Founding should not panic. If it does, the name of the group is unknown, so check all groups again.
+                // The task has panicked, which should never happen. The error does not name the task's group, so check
+                // all groups again.
                 Err(_) => busy.clear(),
             },
             Ok(()) = view.changed() => {}

@@ -25,8 +25,8 @@ use rafted_value::ReplicaId;
 pub(crate) struct Place {
     /// The name of the node.
     pub(crate) node: String,
-    /// The id of the node's data directory. If a replica on this node has a different `node_id`, the replica was stored
-    /// in a former data directory, and is lost.
+    /// The id of the node's data directory. The group may list a replica on this node under a different `node_id`. Such
+    /// a replica was stored in a former data directory, and is lost.
     pub(crate) node_id: u64,
     /// Whether the node answers, and its program has registered the type of the group's value. Both are required to
     /// create a replica there.

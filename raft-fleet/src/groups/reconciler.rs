@@ -164,8 +164,8 @@ impl ReconcilerState {
         }
         for id in led {
             let preferred = self.preferred_leader(id);
-            // Each call of `pause` assumes that the leadership has just come back to this node, and may increase the
-            // backoff. So call it only when this node has just become the leader.
+            // Call `pause` only if this node has just become the leader, that is, if the group is not in the schedule
+            // yet. Each call counts as a return of the leadership to this node, and may increase the backoff.
             let pause = if self.schedule.contains(id) {
                 Duration::ZERO
             } else {

@@ -6,7 +6,8 @@
 //! number that changes when the group is created anew or recovered.
 //!
 //! The second proof is a committed membership of the replica's group. Each replica records the membership that was
-//! current at its creation. The proof must be newer than this recorded membership, and must not include the replica.
+//! current at its creation. A membership is a proof if it is newer than the recorded one, and does not include the
+//! replica.
 //!
 //! The second proof is safe because such a replica can never be added later. Only the first change after the recorded
 //! membership can add the replica. If the group's members never change, there is no newer membership to serve as proof.
@@ -71,8 +72,8 @@ async fn clean_removed(node: &Node) -> bool {
     for (name, removed) in cluster.removed().filter(|(_, removed)| removed.pending.contains(node.name.as_str())) {
         let mut old = node.replicas.stored();
         old.retain(|stored| stored.group == *name && stored.incarnation <= removed.incarnation);
-        // The recovery of a group can keep some replicas of the old incarnation, but the removal of a group keeps none.
-        // So `has_ended` need not check the individual replicas: pass `None`, and delete them all if it returns `true`.
+        // Pass `None` instead of a replica, because the answer is the same for all replicas of a removed group. Only a
+        // recovery can spare individual replicas of an old incarnation.
         if old.is_empty() || (has_ended(node, name, removed.incarnation, None).await && remove_all(node, &old).await) {
             cleaned.push((name.clone(), removed.incarnation));
         } else {
@@ -158,8 +159,8 @@ fn is_doubtful(node: &Node, hosted: &Hosted) -> bool {
     if !is_listed || node.replicas.all_of_group(hosted.group()).len() > 1 {
         return true;
     }
-    // Skip `is_member` for a sleeping replica. Its leader confirmed its membership when it fell asleep, so it is still
-    // a member.
+    // Skip `is_member` for a sleeping replica. Such a replica is still a member, because the leader confirmed the
+    // membership when the replica fell asleep.
     let is_member = || {
         let status = hosted.replica.status();
         status.leader.is_some() && status.members.replicas.contains_key(&status.replica)

@@ -59,10 +59,11 @@ impl NodeLiveness {
         NodeChange::Lost { node: node.to_owned(), restarted: false }
     }
 
-    /// Records that a silent node answers again. `start` is the number of its process, if it is connected now. If
-    /// `connected` has already reported a restart, this method reports the restart again, because the first report may
-    /// have had no effect. The local leaders react to a report by contacting the restarted node, but they skip silent
-    /// nodes. At the time of the first report, `node` may still have counted as silent.
+    /// Records that a silent node answers again. `start` is the number of its process, if it is connected now.
+    ///
+    /// If the method `connected` has already reported a restart, this method reports the restart again. The leaders on
+    /// this node react to such a report by contacting the restarted node, unless that node counts as silent. So the
+    /// first report had no effect if `node` still counted as silent then.
     pub(super) fn answered(&mut self, node: &str, start: Option<u64>) -> Vec<NodeChange> {
         let changes = start.map(|start| self.connected(node, start)).unwrap_or_default();
         let seen = self.of(node);

@@ -134,8 +134,9 @@ pub(crate) fn follow_to_sleep(node: &Node, requests: &[SleepRequest]) -> Vec<boo
         let (to, leader) = (ReplicaId::new(sleep_request.to)?, ReplicaId::new(sleep_request.leader)?);
         let hosted = node.replicas.get(to).filter(|_| sleeps)?;
         let asleep = hosted.replica.follow_to_sleep(leader, sleep_request.term, sleep_request.last.into());
-        // Check the leader's node. When that node fails, the task `wake_groups` wakes only the replicas that are asleep
-        // at that moment. If the node failed just before this replica fell asleep, that task will not wake the replica.
+        // Check that the leader's node still answers. If that node failed just before this replica fell asleep, the
+        // task `wake_groups` has missed the replica: it wakes only the replicas that are asleep at the moment of the
+        // failure.
         let is_led = hosted.replica.leader_node().is_some_and(|leader| !is_unreachable(node, &leader));
         if asleep && !is_led {
             queue_election(node, &hosted, None);

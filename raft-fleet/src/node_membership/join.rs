@@ -160,9 +160,9 @@ async fn start_cluster_replica(node: &Node) -> Result<Hosted, NodeFailure> {
     let id = get_cluster_replica(&node.replicas).await?;
     let hosted = node.replicas.start(id).await.map_err(NodeFailure::storage)?;
     if !is_initialized(&hosted) {
-        // The gate normally blocks the replica's messages until the node knows that its data directory was not replaced
-        // by an older copy. Such a copy could be missing votes or log entries. But this replica has never taken part in
-        // the group, so it has no votes or entries to lose. Open the gate immediately.
+        // A gate (`replicas/rollback_gate.rs`) normally blocks the replica's messages until the node knows that its
+        // data directory was not replaced by an older copy. Such a copy could be missing votes or log entries. But this
+        // replica has never taken part in the group, so it has no votes or entries to lose. Open the gate immediately.
         node.cluster_role.gate.open();
     }
     Ok(hosted)
@@ -178,9 +178,8 @@ async fn initialize(node: &Node, members: Vec<FirstMember>) -> Result<(), NodeFa
     let count = voter_count(members.len(), node.config.cluster_voters()) as usize;
     let others = members.iter().filter(|promise| !node.is_here(&promise.node));
     let others = others.map(|promise| (promise.node.as_str(), promise.zone.as_str()));
-    // This node is always among the voters, because only a member can write the first entry. The placement rules may
-    // assign this node's replica to another node. In that case, the reconciler (`groups/reconciler.rs`) moves the
-    // replica later.
+    // This node is always among the voters, because only a member can write the first entry. If the placement rules
+    // prefer another node, the reconciler (`groups/reconciler.rs`) later moves this node's replica there.
     let mut voters = placement::place(CLUSTER_GROUP, others, count.saturating_sub(1));
     voters.push(node.name.as_str());
     let first = members.iter().filter(|promise| voters.contains(&promise.node.as_str()));

@@ -80,8 +80,8 @@ impl Observations {
     }
 }
 
-/// Returns the time until the next check. This is normally `CHECK_INTERVAL`. If a node's silence will reach `ASK_AFTER`
-/// before then, the check runs at that moment, so that the other voters are asked on time.
+/// Returns the time until the next check. This is normally `CHECK_INTERVAL`. But the check runs earlier if a node will
+/// have been silent for `ASK_AFTER` by then, so that the other voters are asked on time.
 fn until_next_check(peers: &Peers, seen: &Observations) -> Duration {
     let silent = seen.silent_since.keys().filter(|name| seen.may_ask_for(name));
     let left = silent.filter_map(|name| ASK_AFTER.checked_sub(peers.silent_for(name)?));

@@ -98,8 +98,8 @@ async fn ask_last_start(node: &Node, voters: impl Iterator<Item = &String>) -> R
     let mut answered = BTreeSet::from([node.name.to_string()]);
     for (voter, answer) in others.into_iter().zip(answers) {
         let Ok(answer) = answer else { continue };
-        // The voter may remember a start under this node's name, but with a different data directory. `is_rolled_back`
-        // ignores such a start. The cluster group handles that case when this node registers.
+        // The voter may remember a start of another node that had the same name and a different data directory.
+        // `is_rolled_back` ignores such a start. The cluster group handles that case when this node registers.
         if let Some(known) = answer.known.filter(|known| node.is_rolled_back(*known)) {
             return Err(NodeFailure::RolledBack { given: node.start.boot, registered: known.boot });
         }

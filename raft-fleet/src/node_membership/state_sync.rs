@@ -245,9 +245,9 @@ async fn store_known_nodes(node: &Node, cluster: &Cluster) {
     }
 }
 
-/// Stops this node with a failure if the cluster has removed it or replaced it with another node. Neither case is
-/// recorded in the data directory, so the node can be restarted. When the restarted node registers, the cluster group
-/// decides whether the directory can be used again.
+/// Stops this node with a failure if the cluster has removed it or replaced it with another node. These two failures
+/// are not recorded in the data directory, so they do not prevent a restart. When the restarted node registers, the
+/// cluster group decides whether the directory can be used again.
 async fn check_own_record(node: &Node, before: &Cluster, after: &Cluster) {
     let name = node.name.as_str();
     match (before.node(name), after.node(name)) {

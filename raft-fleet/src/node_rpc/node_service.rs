@@ -207,9 +207,9 @@ async fn try_create(node: &Node, request: CreateReplica) -> Result<Created, Stri
 }
 
 /// Makes sure that a stray replica (one that was created but never added to its group) cannot become a member later. A
-/// replica can be added only by the first membership change after its creation. So the group uses up that change by
-/// committing its current membership again. Returns the resulting members, which include the stray replica if it was
-/// added in the meantime.
+/// replica can be added only by the first membership change after its creation. So the group commits its current
+/// membership again. This commit counts as that first change, and leaves the replica out. Returns the resulting
+/// members, which include the stray replica if it was added in the meantime.
 async fn exclude(view: &View, hosted: &Hosted, members: Members, stray: &Stray) -> Members {
     let is_named = members.replicas.keys().any(|id| id.get() == stray.replica);
     let is_open = members.position.is_none_or(|position| position.index <= stray.after.index);

@@ -156,8 +156,8 @@ pub fn plan_cluster_recovery(reports: &[ClusterReport]) -> Result<ClusterRecover
     let mut plan = plan_recovery(&replicas)?;
     let lost = plan.lost.values().map(|member| member.name.clone()).collect();
     // Keep only the chosen copy. After a restart, a copy must contact a majority of the voters that it knows before it
-    // takes part in Raft (see `replicas/rollback_gate.rs`). Any other surviving copy would still know the old voters.
-    // Their majority is lost, so that copy would wait forever.
+    // takes part in Raft (see `replicas/rollback_gate.rs`). Any other surviving copy would still know the old voters. A
+    // majority of these voters no longer exists, so that copy would wait forever.
     plan.members.retain(|id, _| *id == plan.chosen);
     let chosen = plan.members.values().map(|member| member.name.clone()).collect();
     Ok(ClusterRecoveryPlan {

@@ -141,8 +141,8 @@ pub(crate) fn stopped_replicas(node: &Node, after: &str) -> Stopped {
     let stopped = node.replicas.not_running().into_iter();
     let mut replicas: Vec<_> = stopped.filter(|stopped| stopped.group.as_str() > after).collect();
     let more = replicas.len() > GROUPS_PER_ANSWER;
-    // Keep all replicas of a group on one page, even those of different incarnations (epochs), because the next page
-    // starts after the last group's name.
+    // A group can have several stopped replicas here, from different incarnations (epochs). Keep them all on one page,
+    // because the next page starts with the next group.
     let end = replicas.get(GROUPS_PER_ANSWER - 1).map(|last| last.group.clone());
     replicas.retain(|stopped| end.as_ref().is_none_or(|end| stopped.group <= *end));
     Stopped { replicas, more }

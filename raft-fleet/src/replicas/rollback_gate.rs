@@ -19,8 +19,8 @@
 //! its commit, and each voter stores it. So the check can miss a registration only if all other voters that stored it
 //! are down.
 //!
-//! A directory may have been copied after the node's last registered start. This check cannot detect such a copy,
-//! because the copy contains the latest number. A separate check stops a node that starts from such a copy (see
+//! The gate cannot detect a copy of the directory that was made after the node's last registered start, because the
+//! copy contains the latest number. A separate check stops a node that starts from such a copy (see
 //! `node_membership/copied_directory.rs`). That check works only if the original process still answers at its
 //! registered address.
 

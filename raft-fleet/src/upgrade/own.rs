@@ -53,8 +53,8 @@ impl OwnUpgradeState {
         }
     }
 
-    /// Applies the state that the cluster has agreed on. Has an effect only after `begin` has set the initial state.
-    /// Before that, `agreed` may be stale, and may lack a hold that an operator has set since.
+    /// Applies the state that the cluster has agreed on. Does nothing until `begin` has set the initial state. Until
+    /// then, `agreed` may be stale: for example, it may be missing a recent hold.
     pub(crate) fn apply_agreed(&self, agreed: &Agreed) {
         if self.get().is_none() {
             return;

@@ -32,7 +32,7 @@ pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 pub(crate) const SHUTDOWN_END_SHARE: u32 = 4;
 
 /// How long the supervisor waits for an aborted task to end. Such a task keeps running if it blocks its thread. If the
-/// supervisor has to restart the task's worker, it waits without a limit, because the old and the new task must never
+/// task's worker must be restarted, the supervisor waits without a limit, because the old and the new task must never
 /// run at the same time.
 pub const BLOCKED_GRACE: Duration = Duration::from_secs(1);
 

@@ -27,8 +27,8 @@ pub(crate) struct StartParams<W: Worker> {
     /// instead. If the worker has saved no state either, `end_handoff` is not called.
     pub(crate) state: Option<(W::State, Origin)>,
     pub(crate) state_saver: Option<Arc<dyn StateSaver<W>>>,
-    /// If set, the instance starts, but calls the worker's `run` method only after a signal on this channel. If the
-    /// sender is dropped without a signal, the instance ends.
+    /// If this channel is set, the started instance waits for a signal on it before it calls the worker's `run` method.
+    /// If the sender is dropped without a signal, the instance ends.
     pub(crate) may_run: Option<oneshot::Receiver<()>>,
 }
 

@@ -127,8 +127,8 @@ async fn startup<W: Worker>(
         let late = |_| format!("it did not start within {START_TIMEOUT:?}");
         let mut worker = timeout(START_TIMEOUT, W::start(&args, &me)).await.map_err(late)??;
         // Fetch the saved state only after `start` has succeeded. The previous instance may still be running on another
-        // node, and must be able to continue if `start` fails. Fetching the state fences off that instance, which then
-        // can no longer save its state.
+        // node, and must be able to continue if `start` fails. Once the state has been fetched, the store refuses all
+        // further saves by that previous instance.
         let state = match (state, &me.state_saver) {
             (None, Some(state_saver)) => state_saver.clone().last(token).await?.map(|state| (state, Origin::Crashed)),
             (state, _) => state,

@@ -194,8 +194,8 @@ impl<W: Worker> LocalGroup<W> {
         }
     }
 
-    /// Messages wait in the common queue until the group exists. This method makes their senders choose a recipient
-    /// again. Call it when the group has changed on another node.
+    /// Call this method when the group has changed on another node. Messages may be waiting in the common queue because
+    /// the group did not exist yet. If it exists now, their senders choose a recipient again.
     pub(crate) fn reconsider(&self) {
         self.change(|_| ());
     }
@@ -242,8 +242,8 @@ impl<W: Worker> LocalGroup<W> {
         };
         let (first, count) = match choice {
             Choice::Free => match roster.joined_at(turn) {
-                // A member that joined does not read the common queue, so it gets its share of the messages by round
-                // robin.
+                // Workers that joined the group do not read the common queue. They get their share of the messages by
+                // round robin instead.
                 Some(joined) if roster.readers == 0 => (joined, roster.members.len()),
                 Some(joined) => {
                     match roster.members[joined].worker.push(envelope, false) {

@@ -285,8 +285,9 @@ impl<M, R> Mailbox<M, R> {
     }
 
     /// Called after the loop has returned, to find out why it returned. If the loop has seen a pause request, the
-    /// result is `Returned::Paused`, even if the pause has been cancelled since. With `Returned::ByItself`, the caller
-    /// would assume that the worker has finished, and would not run the loop again.
+    /// result is `Returned::Paused`, even if the pause has been cancelled since. If the result were
+    /// `Returned::ByItself` in that case, the caller would assume that the worker has finished, and would not run the
+    /// loop again.
     pub(crate) fn returned(&self) -> Returned {
         let mut own = self.0.lock();
         let is_seen = take(&mut own.is_seen);

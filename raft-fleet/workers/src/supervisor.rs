@@ -102,8 +102,8 @@ impl Restart {
     }
 
     fn longest(&self) -> Duration {
-        // The maximum pause must not be zero. The backoff is reset whenever an instance has run for as long as the
-        // maximum pause. With a maximum of zero, every instance would reset the backoff.
+        // The backoff is reset whenever an instance has run for as long as the maximum pause. So the maximum must be
+        // above zero, or every instance would reset the backoff, even one that fails immediately.
         self.pauses.end.max(self.pauses.start).max(MIN_BACK_OFF)
     }
 

@@ -30,8 +30,8 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer than `SEED_TIMEOUT` a round waits. Without this extra time, the round could end just before its
 /// requests time out, and those seeds would be missing from the list of failures.
 const SLACK: Duration = Duration::from_millis(50);
-/// How long to wait for the other seeds after the first answer. If they belong to a different cluster than the seed
-/// that answered first, the client reports this configuration error.
+/// How long to wait for the other seeds after the first answer. The wait lets the client detect a configuration error:
+/// seeds that belong to different clusters.
 const OTHER_SEEDS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The timeout of a request for changes. The request is a long poll: if nothing changes, the node delays its answer.
 /// This timeout is longer than that delay.
@@ -224,9 +224,9 @@ impl Search {
         }
         drop(asked);
         // Forget the seeds' addresses, which were needed only for these requests. The cluster's state contains the
-        // addresses of all its nodes. Addresses are stored by node name, and a seed from another cluster may have the
-        // same name as one of these nodes. If its address were kept, requests for that node could go to the wrong
-        // cluster.
+        // addresses of all its nodes. Keeping a seed's address could do harm, because addresses are stored by node
+        // name. A seed from another cluster may have the same name as a node of this cluster, and would then get that
+        // node's requests.
         let contacts = &self.connections.locator.contacts;
         contacts.get().keys().for_each(|node| contacts.forget(node));
         answers.is_untrusted = !seeds.is_empty() && distrusted == seeds.len();

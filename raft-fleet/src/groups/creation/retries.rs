@@ -28,8 +28,8 @@ impl Retries {
     }
 
     /// Returns the earliest time after `now` at which a backoff ends. Groups whose backoff has already ended are
-    /// ignored. They are waiting for something else, such as a free slot, because only a limited number of attempts run
-    /// concurrently.
+    /// ignored. They are waiting for something else. For example, the limit on concurrent attempts may have been
+    /// reached.
     pub(super) fn next_at(&self, now: Instant) -> Option<Instant> {
         self.failed.values().map(|failed| failed.next).filter(|next| *next > now).min()
     }

@@ -146,11 +146,11 @@ async fn report_running(node: &Node, hosted: &Hosted, status: &Status, view: &Cl
     let is_new = |phase: &GroupPhase| matches!(phase, GroupPhase::Founded { .. } | GroupPhase::Recovering);
     let group = view.group(hosted.group()).filter(|group| group.incarnation == hosted.incarnation());
     let Some(group) = group.filter(|group| is_new(&group.phase)) else { return Ok(()) };
-    // A group can be created with an initial value, of which the cluster group stores a copy. The cluster group deletes
-    // that copy when it gets this report, so wait until a majority of the replicas has the value. A committed
-    // membership does not prove that, because a group with an initial value starts with its first membership already
-    // committed. So wait until an entry of this leader's term has been applied. A majority has then stored that entry
-    // and all data before it.
+    // If the group was created with an initial value, the cluster group stores a copy of that value until it gets this
+    // report. So send the report only when a majority of the replicas has the value. That is certain once an entry of
+    // this leader's term has been applied, because a majority has then stored that entry and all data before it. A
+    // committed membership would prove nothing here, because such a group's first membership counts as committed from
+    // the start.
     if group.has_initial_value && status.applied.is_none_or(|applied| applied.term != status.term) {
         return Err(StepOutcome::Waiting);
     }

@@ -70,8 +70,9 @@ impl Queue {
     /// Makes a replica due now, because a request waits for its group.
     pub(crate) fn demand(&mut self, replica: ReplicaId) {
         if self.is_demanded.insert(replica) {
-            // The demand replaces a scheduled wake-up, unless that wake-up has `is_needed` set. Such a wake-up must
-            // happen even if the replica has a leader. A demand does not wake a replica that has a leader.
+            // The demand replaces a scheduled wake-up, unless that wake-up has `is_needed` set. That flag wakes the
+            // replica even if the replica has a leader. A demand would leave such a replica asleep, so it is no
+            // substitute.
             if self.waiting.get(&replica).is_some_and(|scheduled| !scheduled.is_needed) {
                 self.remove(replica);
             }

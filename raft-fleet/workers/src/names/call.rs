@@ -54,9 +54,9 @@ wire! {
         Names { after: Option<Name>, limit: u32 },
         // Calls from a registrar.
         /// Asks the called node to report its data on the calling registrar's slots. The report starts at the position
-        /// `from`. `stamp` is the id of the caller's view, and `since` holds the ids of earlier views. The report skips
-        /// the slots that the caller already owned in all of those earlier views. If `since` is empty, the report
-        /// covers all of the registrar's slots.
+        /// `from`. `stamp` is the id of the caller's view, and `since` holds the ids of earlier views. If the caller
+        /// already owned a slot in all of those earlier views, the report skips that slot. If `since` is empty, the
+        /// report covers all of the registrar's slots.
         Ask { stamp: u64, since: Vec<u64>, from: Option<Cursor> },
         /// Like `Copy`, but for a single slot. Nodes with earlier program versions do not know `Copy`, and use this
         /// variant instead.
@@ -115,9 +115,9 @@ wire! {
         Taken(Run),
         /// The worker did not start, and its name is free. The text is the reason.
         StartFailed(Name),
-        /// The token in an `Attach` call was too low. Like a run, each change to a slot gets a token. The call's token
-        /// must be higher than the token of the slot's last change. The caller must retry with a token greater than
-        /// `above`.
+        /// The token in an `Attach` call was too low. Each change to a slot gets a token, just as each run does. The
+        /// call's token must be higher than the token of the slot's last change. The caller must retry with a token
+        /// greater than `above`.
         TooLow { above: u64 },
         Found(Option<Run>),
         /// One page of names, limited by the requested `limit` and by the maximum message size. If `has_more` is true,

@@ -165,8 +165,8 @@ impl<T> Copies<T> {
     }
 
     /// Removes and returns the actions that may run now. Normally, an action waits until all copies have its version.
-    /// But it never waits for a silent (unresponsive) node. If the last call to a node has failed, the action skips
-    /// that node, too, under two conditions: the action has waited for `timeout`, and another copy has the version.
+    /// But it never waits for a silent (unresponsive) node. The action also stops waiting for a node whose last call
+    /// failed, once `timeout` has passed and another copy has the version.
     pub(crate) fn done(&mut self, now: Time, timeout: Duration, is_silent: impl Fn(ProcessId) -> bool) -> Vec<T> {
         let mut done = Vec::new();
         while let Some((version, since, _)) = self.waiting.front() {

@@ -54,9 +54,9 @@ use watchers::Watchers;
 /// How long a registry in [`Mode::Available`] waits for a node's answer before it continues without that node. The
 /// registry does not wait at all for a *silent* node, that is, a node that is already known to be unresponsive.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The maximum size of the names and records in one message. The limit is far below 8 MiB, because a transport may
-/// refuse messages of 8 MiB. The limit is also far above 64 KiB, the maximum size of a worker's arguments, so that
-/// every record fits.
+/// The maximum size of the names and records in one message. The limit must be well below 8 MiB, because a transport
+/// may refuse messages of that size. It must also leave room for any single record, which contains up to 64 KiB of
+/// worker arguments.
 const MAX_BYTES: usize = 1 << 20;
 /// After the view has changed, every name is checked, because its worker may have to be restarted or moved. This is the
 /// maximum number of names to check per batch of events. Checking this many names takes a few milliseconds. The

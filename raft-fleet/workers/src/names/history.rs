@@ -1,7 +1,8 @@
 //! Distinguishes registrations that have ended from registrations that a node has never seen. A registration gives a
 //! name to a worker, and ends when the name is freed. After a network partition, one side may have the record of a
-//! registration while the other side does not. When the two sides merge their data, they must keep that record if the
-//! other side has never seen the registration. They must drop the record if the registration has ended.
+//! registration while the other side does not. There are two possible reasons. If the other side has never seen the
+//! registration, a merge of the two sides must keep the record. If the other side has seen the registration end, the
+//! merge must drop the record.
 //!
 //! Each registration originates in one process, and each process numbers its registrations in increasing order. A slot
 //! (a hash bucket of names) records a process's registrations in that same order. So a slot's *history* needs only one

@@ -103,8 +103,8 @@ pub(crate) struct Lease {
     until: Time,
     /// When the last successful read began.
     read: Time,
-    /// Processes that may still hold a lease although they are not listed as reachable. Each value is the time at which
-    /// this node started to wait for the lease to expire.
+    /// Processes that are not listed as reachable, but may still hold a lease. Each value is the time at which this
+    /// node started to wait for the lease to expire.
     expiring: BTreeMap<ProcessId, Time>,
     /// Processes whose leases have expired, each with the time at which this node confirmed the expiry. The record of a
     /// name may still say that the name's worker runs in one of these processes.
@@ -159,9 +159,8 @@ impl Lease {
         self.until = (begun + LEASE).max(self.until);
     }
 
-    /// Notes that the record of some name lists `host` as the process in which the name's worker runs. This node may
-    /// never have seen `host` in a list. If `host` is not listed as reachable and may still hold a lease, starts to
-    /// wait for that lease to expire.
+    /// Notes that some worker is recorded as running in the process `host`. This node may never have seen `host` in a
+    /// list. If `host` is not listed as reachable and may still hold a lease, starts to wait for that lease to expire.
     pub(crate) fn assume_lease(&mut self, now: Time, host: ProcessId) {
         let is_over = self.list.has_ended(host) || self.gone.contains_key(&host);
         if !self.list.is_reachable(host) && !is_over && host != self.here {

@@ -40,9 +40,10 @@ wire! {
     /// A registered worker.
     #[derive(Eq)]
     pub(crate) struct Record {
-        /// Identifies the registration, and does not change when the worker is restarted. While the worker starts for
-        /// the first time, the value is a copy of `run`. When the registrar then records the registration, it gives
-        /// this value a new token. Only an attached worker (see `args`) keeps the original token.
+        /// Identifies the registration, and does not change when the worker is restarted. During the worker's first
+        /// start, `origin` equals `run`. When the registrar then records the registration, it replaces the token in
+        /// `origin` with a new one. An attached worker (see `args`) is the exception: its `origin` keeps the first
+        /// token.
         pub(crate) origin: Run,
         pub(crate) run: Run,
         /// The arguments with which any node can start the worker. `None` for an attached worker, which is one of the

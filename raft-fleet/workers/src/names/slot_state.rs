@@ -74,9 +74,9 @@ impl SlotState {
     }
 
     /// Marks the registrations that have lost their names as ended, by adding them to the history. Call this only after
-    /// [`Self::claim`] has merged all records of a node's report. The order matters, because a history entry also
-    /// covers all earlier registrations of the same process. If the entry were added during the merge, the report's
-    /// remaining records could be mistaken for ended registrations.
+    /// [`Self::claim`] has merged all records of a node's report. A history entry also covers all earlier registrations
+    /// of the same process, and a covered registration without a record counts as ended. So if the entry were added
+    /// during the merge, registrations whose records are not merged yet could wrongly count as ended.
     pub(crate) fn record_ended(&mut self, merged: &mut Merged) {
         merged.ended.drain(..).for_each(|origin| self.history.add(origin));
     }

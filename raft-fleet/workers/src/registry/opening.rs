@@ -29,8 +29,8 @@ use crate::workers::Workers;
 const MAILBOX_CAPACITY: usize = 65_536;
 /// All nodes must have the same *definition* of a registry: its consistency mode, its kind of worker, and the worker's
 /// types. If another node has a different definition, this node waits this long before it returns an error. The wait
-/// helps because the cluster may list that node as active although it has already stopped. If so, the cluster will soon
-/// update the list, and the node's definition is then ignored.
+/// helps if the other node has already stopped, but is still listed as active. The cluster soon updates its list, and
+/// the stopped node's definition is then ignored.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a node cannot take part in a registry.
@@ -222,8 +222,8 @@ fn define<W: MovableWorker>(mode: Mode) -> String {
 }
 
 /// Handles the result of announcing that this node takes part. A timeout counts as success, because the node keeps
-/// retrying in the background until the cluster has recorded the announcement. If a timeout were an error, the node
-/// would still join the registry, but the caller would have no `Registry`.
+/// retrying in the background until the cluster has recorded the announcement. So the node joins the registry in any
+/// case. Returning an error would leave the caller without a handle to that registry.
 fn accept_late(outcome: Result<(), AttributeError>) -> Result<(), RegistryError> {
     match outcome {
         Ok(()) | Err(AttributeError::Late { .. }) => Ok(()),

@@ -274,9 +274,9 @@ impl<W: Worker> RegistryNode<W> {
                 zone: (&*node.info.zone).into(),
                 serves: serves && matches!(node.info.state, NodeState::Active | NodeState::Unreachable),
                 is_reachable: node.unreachable_since.is_none() && node.info.state != NodeState::Dead,
-                // For a draining node, use the time at which the drain began. `changed` must change only if something
-                // relevant to the registry has changed. So `node.revision` is unsuitable here, because it changes each
-                // time the node reports the progress of its drain.
+                // `changed` must stay the same unless something relevant to the registry changes. But `node.revision`
+                // changes each time that a draining node reports its progress. So for a draining node, use the time at
+                // which the drain began.
                 changed: match node.info.state {
                     NodeState::Draining => node.info.since.as_millis(),
                     _ => node.revision,

@@ -28,9 +28,9 @@ pub(super) struct StateSlot {
     /// The token of the worker's very first start, or `None` if that start was not on this node. A state that was saved
     /// with a lower token belongs to an earlier worker that had the same name.
     first: Option<u64>,
-    /// The token of the last instance that started on this node. For a newly registered worker, the value is 0 at
-    /// first, because the store may still hold the state of an earlier worker with the same name. The value is set once
-    /// the first instance has cleared any such state.
+    /// The token of the last instance that started on this node. For a newly registered worker, the store may still
+    /// hold the state of an earlier worker with the same name. The value is then 0 until the first instance has cleared
+    /// any such state.
     latest: AtomicU64,
 }
 

@@ -60,9 +60,10 @@ impl<W: Worker<Message: Wire, Reply: Wire>> RemoteMembers<W> for RemoteGroup {
         };
         self.update_load(here);
         let first = self.0.choose(key, &[]);
-        // Returning `None` leaves the message to the local group. Return `None` if this node was chosen. If no node was
-        // chosen, return `None` only if the group has members on this node or was created on this node. Otherwise the
-        // remote handle below reports that the group is empty or unreachable.
+        // Returning `None` leaves the message to the local group. That is right in two cases. In the first, this node
+        // was chosen. In the second, no node was chosen, but the group has members on this node or was created here. If
+        // no node was chosen and the second case does not apply, the remote handle below reports that the group is
+        // empty or unreachable.
         if first.as_ref().map_or(here.len() > 0 || here.is_made(), |host| host.is_here) {
             return None;
         }

@@ -368,8 +368,8 @@ pub(crate) async fn serve(net: Arc<Net>, context: Weak<Context>, mut mailbox: Ma
         if incoming.is_call() {
             let net = net.clone();
             if incoming.type_number == AskEnd::TYPE {
-                // Do not count these requests in `net.answering`, because a leaving node waits for all requests that
-                // are counted there. It would wait forever, since these callers keep repeating their requests.
+                // Do not count these requests in `net.answering`. A leaving node waits until that count drops to zero.
+                // It would wait forever, because these callers keep repeating their requests.
                 let may_wait = waiting.len() < MAX_WAITING_FOR_ENDS;
                 waiting.spawn(async move { net.answer(context, incoming, may_wait).await });
             } else {

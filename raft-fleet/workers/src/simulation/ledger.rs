@@ -100,8 +100,8 @@ impl Ledger {
     }
 
     /// Relaxes the checks after severe faults. A live registration may be lost if every node that remembers it has
-    /// crashed or is cut off from the majority. An ended registration may reappear if some node still remembers it and
-    /// no node knows of its end.
+    /// crashed or is cut off from the majority. An ended registration may reappear if its end was forgotten, while some
+    /// node still remembers the registration itself.
     pub(super) fn allow_losses(
         &mut self,
         is_kept: impl Fn(&Name, Run) -> bool,

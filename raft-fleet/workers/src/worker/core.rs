@@ -135,8 +135,8 @@ impl<W: Worker> Core<W> {
                 return false;
             }
             match rare_state.joined.iter_mut().find(|joined| joined.list.number() == list.number()) {
-                // If code outside the worker has added it to the group, the membership survives restarts (`by_instance`
-                // is `None`).
+                // If the worker was ever added to the group by code outside the worker, the membership survives
+                // restarts (`by_instance` is `None`).
                 Some(joined) => joined.by_instance = joined.by_instance.and(by_instance),
                 None => rare_state.joined.push(Joined { list, by_instance }),
             }

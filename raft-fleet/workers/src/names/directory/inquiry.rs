@@ -23,8 +23,8 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// A node's report that has not arrived completely yet.
 #[derive(Debug, Default)]
 struct PartialReport {
-    /// The stamps (ids) of earlier views of the node list. They keep the report short: if we owned a slot in every one
-    /// of these views, the reporting node leaves that slot out. If `since` is empty, all slots are reported.
+    /// The stamps (ids) of earlier views of the node list. They keep the report short: if this node owned a slot in
+    /// every one of these views, the reporting node leaves that slot out. If `since` is empty, all slots are reported.
     since: Vec<u64>,
     /// The position from which the report continues.
     next: Option<Cursor>,
@@ -57,10 +57,11 @@ fn runs(report: &SlotReport) -> impl Iterator<Item = Run> {
 }
 
 /// Appends a later part of a slot's report. Each part carries the slot's *history*, which says which registrations the
-/// reporting node has seen. If a registration is in the history but has no record, it counts as ended. This function
-/// keeps the first part's history, and ignores the later one. The reason is that a name may have been registered
-/// between the two parts. The later history then lists the registration. But if its record belongs in the first part,
-/// which was already sent, the record never arrives. The registration would then wrongly count as ended.
+/// reporting node has seen. If a registration is in the history but has no record, it counts as ended.
+///
+/// This function keeps only the first part's history. To see why, suppose that a name is registered between the two
+/// parts, and sorts into the range of the first part. Its record never arrives, because that part was already sent. But
+/// the later part's history lists the registration. With that history, the registration would wrongly count as ended.
 fn append(part: &mut SlotReport, rest: SlotReport) {
     if let Some(state) = rest.state {
         part.state.get_or_insert_default().records.append(state.records);
@@ -84,8 +85,8 @@ pub(super) struct Inquiry {
     partial: BTreeMap<ProcessId, PartialReport>,
     /// The runs that are confirmed, which means that their own hosts have reported them.
     confirmed: BTreeSet<Run>,
-    /// The names whose records were changed by a report while their slots were already open. Each of these records
-    /// names a host, which must still confirm that it runs the worker.
+    /// The names whose records were changed by a report while their slots were already open. For each of these names,
+    /// the recorded host must still confirm that it runs the worker.
     unconfirmed: BTreeSet<Name>,
     /// The slots that are about to open. They open together, once all of them are clean.
     opening: Option<BTreeSet<Slot>>,

@@ -13,8 +13,8 @@ use super::{
     Slot, SlotReport, Ticket, View, next_batch,
 };
 
-/// A run on this node. It has the fields of a [`Record`], except for `run`, which is derived from the key under which
-/// this value is stored in [`ByRun`].
+/// A run on this node. It has the fields of a [`Record`], except for `run`. That field can be derived from this value's
+/// key in [`ByRun`].
 #[derive(Debug)]
 struct LocalRun {
     origin: Run,
@@ -90,9 +90,8 @@ impl LocalRuns {
         }
     }
 
-    /// Whether this node has the run. The registrar restarts a worker only if the result is `false`. A worker that has
-    /// ended permanently must not be restarted. So the result for its run stays `true` until the registrar has been
-    /// told about the end.
+    /// Whether this node has the run. If the result is `false`, the registrar restarts the worker. So if a worker has
+    /// ended permanently, its run still counts as present until the registrar has learned of the end.
     pub(super) fn contains(&self, name: &Name, run: Run) -> bool {
         self.runs.get(name, run.token).is_some_and(|local| !matches!(local.phase, Phase::Over { again: true }))
     }
@@ -326,9 +325,9 @@ impl LocalRuns {
             Phase::Over { again } => return local.phase = Phase::Over { again },
             Phase::Ending(tickets) => {
                 // The registrar has ordered this end, so it normally needs no separate report. An attached worker is
-                // the exception. The registrar may have ended it to give the name to another worker, and may have lost
-                // ownership of the name before it could record that change. No node restarts an attached worker, so the
-                // new registrar must learn that the name is free.
+                // the exception. Suppose that the registrar ends it to give the name to another worker, but loses
+                // ownership of the name before it records the change. The new registrar then still has the old record.
+                // No node restarts an attached worker, so only a report tells the new registrar that the name is free.
                 self.remove(nodes, out, name, token, !is_attached);
                 return tickets.into_iter().for_each(|ticket| out.reply(ticket, Answer::Done));
             }

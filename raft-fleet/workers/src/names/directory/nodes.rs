@@ -40,8 +40,9 @@ pub(crate) struct Nodes {
     views: Vec<Arc<View>>,
     /// The index in `views` of the latest settled view.
     settled: Option<usize>,
-    /// The nodes whose next reports need to cover only the slots that have changed their registrar. A node qualifies if
-    /// it has reported for the latest settled view or a later one, and has stayed reachable since that report.
+    /// The nodes that may send a short report next time. A short report covers only the slots whose registrar has
+    /// changed. A node qualifies if it has reported for the latest settled view or a later one, and has stayed
+    /// reachable since that report.
     trusted: BTreeSet<ProcessId>,
 }
 
@@ -168,8 +169,8 @@ impl Nodes {
         self.mode == Mode::Consistent && self.lease.expiring() < expiring
     }
 
-    /// Notes that the record of some name lists `host` as the node on which the name's worker runs. If `host` is not
-    /// listed as reachable, this node assumes that `host` may still hold a lease.
+    /// Notes that some worker is recorded as running on `host`. If `host` is not listed as reachable, this node assumes
+    /// that `host` may still hold a lease.
     pub(super) fn assume_lease(&mut self, host: ProcessId) {
         self.lease.assume_lease(self.now, host);
     }

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Answer, Call, Cursor, Effect, Name, ProcessId, Run, Slot, Ticket};
 
-/// Identifies a run (one execution of a worker) on this node by slot (a hash bucket of names), name and token. The
-/// token is a number that increases with each run. The key includes the token because a name can briefly have two runs
-/// on one node: the old run is ending while the new run waits for the name.
+/// Identifies a *run* (one execution of a worker) on this node. The fields are the name's slot (a hash bucket of
+/// names), the name, and the run's token, a number that increases with each run. The key includes the token because a
+/// name can briefly have two runs on one node: the old run is ending while the new run waits for the name.
 pub(super) type Key = (Slot, Name, u64);
 
 /// The owner of a slot asks other nodes to *report* their data about that slot. A report is sent in parts, and this

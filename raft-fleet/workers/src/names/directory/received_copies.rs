@@ -21,8 +21,8 @@ impl ReceivedCopies {
     }
 
     /// Handles a new view. A copy stays current only if its slot keeps the same registrar, and both the old and the new
-    /// view assign the copy to this node. In any other case, the registrar may not know about this copy yet, and may
-    /// acknowledge a change to a caller without sending the change to this node.
+    /// view assign the copy to this node. Otherwise, the registrar may not know about this copy yet. It could then
+    /// acknowledge a change that this node never receives.
     pub(super) fn change_view(&mut self, nodes: &Nodes, former: Option<&View>) {
         self.partial.clear();
         let Some((view, former)) = nodes.view().zip(former) else {

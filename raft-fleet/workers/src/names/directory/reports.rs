@@ -50,8 +50,8 @@ impl Directory {
         self.inquiry.ask_one(&self.nodes, &mut self.out, from);
     }
 
-    /// Searches the open slots for workers that should be running on the node `host`, according to their records, but
-    /// are missing from `runs`. `runs` lists the workers that the host has reported. Such a worker may have started
+    /// Searches the open slots for missing workers. `runs` lists the workers that the node `host` has reported. A
+    /// worker is missing if its record places it on `host`, but it is not in `runs`. A missing worker may have started
     /// after the report was made. So this method keeps its record, and schedules a move of the worker to this node. The
     /// host's answer to the move request shows whether the worker exists.
     fn find_stale(&mut self, host: ProcessId, runs: &BTreeSet<Run>) {

@@ -7,9 +7,9 @@
 //!
 //! A *registration* gives a name to a worker. It lasts until the name is freed, can span several runs, and also has a
 //! token. A slot keeps a *record* of each current registration. To recognize ended registrations, the slot also keeps a
-//! *history*. Each registration originates in one process, and the history stores one token per process. The history
-//! *covers* all of that process's registrations up to this token. If a registration is covered and has no record, it
-//! counts as ended.
+//! *history*. Each registration originates in one process. For each process, the history stores the highest token among
+//! that process's ended registrations. The history *covers* all of the process's registrations up to this token,
+//! whether they have ended or not. A covered registration counts as ended if the slot has no record of it.
 
 use std::slice;
 
@@ -116,10 +116,9 @@ impl Directory {
                 }
                 None if !again && !self.states.get(slot).is_some_and(|state| state.history.knows(over.origin)) => {
                     // Add the ended registration to the history, because another node may still have its record and
-                    // report it later. The new history entry also covers the host's earlier registrations, whose
-                    // workers may still be running. If this node had no records of those registrations, they would
-                    // count as ended. So first wait until the host has reported its running workers, which provides the
-                    // records.
+                    // report it later. But first wait for the host's report, which provides the records of the host's
+                    // running workers. The new history entry also covers the host's earlier registrations, and any of
+                    // them without a record would count as ended.
                     if !self.inquiry.has_reported(&self.nodes, from) {
                         return self.out.reply(ticket, elsewhere);
                     }
@@ -219,9 +218,8 @@ impl Directory {
                 let why = if is_move { EndReason::Moved } else { EndReason::Conflict };
                 if record.origin == run {
                     // Give the registration a fresh token. While the worker was starting, a later registration may have
-                    // begun and ended. The history then covers every token up to that of the later registration, which
-                    // includes the original token of this one. With that token, this registration could be mistaken for
-                    // an ended one.
+                    // begun and ended. The history then covers all lower tokens, too, including this registration's
+                    // original token. If this registration kept that token, it could be mistaken for an ended one.
                     record.origin.token = self.next_token(slot);
                     self.runs.set_origin(name, token, record.origin);
                 }
