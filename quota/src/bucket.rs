@@ -83,9 +83,9 @@ impl Rate {
 pub struct Bucket {
     /// The rate that was last passed to `new` or `take`. Tokens accrue at this rate from `updated` on.
     rate: Rate,
-    /// The tokens that are missing from a full bucket. The two numbers are the used tokens, and the fraction of the
-    /// next token that has come back ([`Meter::parts`]), both as of `updated`. Storing a whole meter would take more
-    /// memory, and a limiter may have a million buckets.
+    /// The tokens that were missing from a full bucket at the time `updated` ([`Meter::parts`]). The first number
+    /// counts the used tokens. The second says how much of the next token had been refilled. Storing a whole meter
+    /// would take more memory, and a limiter may have a million buckets.
     missing: (u64, u64),
     /// When `missing` was last brought up to date. This time never decreases.
     updated: Instant,

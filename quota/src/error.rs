@@ -108,8 +108,8 @@ pub enum GrantError {
     },
     /// No slot is free, although the number of used slots is below the limit. The remaining slots are reserved, and
     /// their holders have already been asked to release them. Even without a release, each reservation expires at a
-    /// time called `use_by`. Its slots then become free as soon as its holder sends a usage report that is dated after
-    /// that time. So try again after the `use_by` in this error.
+    /// time called `use_by`. The slots of an expired reservation become free when its holder sends a usage report with
+    /// a time after `use_by`. So try again after the `use_by` in this error.
     #[error("{reserved} slots are reserved and were recalled: try again; the first reservation expires at {use_by:?}")]
     Held {
         /// The number of slots that are reserved and not used.

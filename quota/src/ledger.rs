@@ -177,10 +177,10 @@ impl Ledger {
         Ok(self.account_mut(quota, incarnation)?.settle(holder, report))
     }
 
-    /// Releases the unused part of a reservation. `filled` is the number of the reservation's slots that the holder has
-    /// used or may have used, including slots that it has not reported yet. Before this call, the holder must have
-    /// stopped taking slots from this reservation, and all its attempts to take a slot must have finished. The call has
-    /// no effect if it is repeated, or if the reservation has already been removed.
+    /// Releases the unused part of a reservation. `filled` is the number of slots that the holder has used, or may have
+    /// used, from this reservation. Include the slots that the holder has not reported yet. Before this call, the
+    /// holder must have stopped taking slots from this reservation, and all its attempts to take a slot must have
+    /// finished. The call has no effect if it is repeated, or if the reservation has already been removed.
     ///
     /// # Errors
     /// If the quota is unknown, or if `incarnation` is not its current incarnation.
@@ -299,7 +299,8 @@ impl Account {
         }
         let used_before = known.map_or(0, |known| known.used);
         self.used = self.used.saturating_sub(used_before).saturating_add(report.used);
-        // Keep the entry even if the holder uses no slots, because its index is needed to reject stale reports.
+        // Keep the entry even if the holder uses no slots. The ledger needs the index of the last report to reject
+        // older reports.
         self.holders.insert(holder.to_owned(), Holding { index: report.index, used: report.used });
         for (id, spent) in &report.spent {
             if let Some(reservation) = self.reservations.get_mut(id)

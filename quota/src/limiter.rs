@@ -34,9 +34,9 @@ const SHARD_COUNT: usize = 64;
 /// A shard's growth triggers a sweep only if the shard has at least this many buckets.
 const MIN_SWEEP_LENGTH: usize = 64;
 
-/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. This constant limits how many
-/// of these sweeps a shard runs per `idle_after`, the time after which an unused bucket is dropped. Without this bound,
-/// a flood of new keys would cause a sweep for each key.
+/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. A shard runs at most this
+/// many such sweeps per idle timeout (`idle_after`, the time after which an unused bucket is dropped). Without this
+/// bound, a flood of new keys would cause a sweep for each key.
 const SWEEPS_PER_IDLE_TIMEOUT: u32 = 8;
 
 /// The behaviour when tokens are taken from an unknown bucket.

@@ -1,5 +1,5 @@
 //! The arithmetic of one limit: how many units are left, and when more will be available. A [`Rule`] defines the limit,
-//! and a [`Meter`] counts its use.
+//! and a [`Meter`] counts its use. A caller can grant extra units on top of the limit, which are called *added* units.
 //!
 //! ```text
 //!   left = rule.units + added - used
@@ -55,8 +55,8 @@ pub struct Meter {
     /// The progress of a steady refill: so far, `fraction / every` of the next unit has come back.
     fraction: u64,
     added: u64,
-    /// The number of added units that have been used. They count in both `used` and `added`, until a refill removes
-    /// them from both.
+    /// The number of added units that are *spent*, which means that they have been used. Spent units count in both
+    /// `used` and `added`, until a refill removes them from both.
     spent: u64,
     /// The latest time that was passed to `advance`. While a window is open, this is the start of the window instead.
     since: u64,
@@ -154,8 +154,8 @@ impl Meter {
     }
 
     /// Returns the earliest time at which `units` are available, assuming that nothing more is charged. Returns `None`
-    /// if that never happens. If the units are available already, the result is not later than the time that was last
-    /// passed to [`Meter::advance`].
+    /// if that never happens. If the units are available already, the result is at or before the time of the last
+    /// [`Meter::advance`].
     #[must_use]
     #[inline]
     pub fn available_at(&self, rule: Rule, units: u64) -> Option<u64> {
@@ -192,12 +192,12 @@ impl Meter {
         (self.used, self.fraction)
     }
 
-    /// Returns the number of used units that exceed the limit and are not covered by added units.
+    /// Returns by how many units the use exceeds the limit, after subtracting the added units that were spent.
     fn excess(&self, rule: Rule) -> u64 {
         (self.used - self.spent).saturating_sub(rule.units)
     }
 
-    /// Spends up to `most` added units to cover the use that exceeds the limit.
+    /// Spends added units to cover the use that exceeds the limit. `most` is the maximum number to spend.
     fn spend_added(&mut self, rule: Rule, most: u64) {
         self.spent += self.excess(rule).min(most).min(self.added - self.spent);
     }

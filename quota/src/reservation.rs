@@ -32,8 +32,8 @@ pub struct Grant {
     pub use_by: Duration,
 }
 
-/// The ledger's record of a grant. The ledger removes it once all of the grant's slots are reported as used, or sooner
-/// if the grant expires or is released.
+/// The ledger's record of a grant. The ledger removes the record once all of the grant's slots are reported as used. If
+/// the grant expires or is released, the record can be removed sooner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "rkyv", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
 pub struct Reservation {

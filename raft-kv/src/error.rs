@@ -53,7 +53,7 @@ pub enum KvError {
     /// The request may have run, or may still run.
     #[error("the request may or may not have happened: {0}")]
     Unknown(#[from] UnknownOutcome),
-    /// The value type's `KeyedValue` implementation panicked, or did not know the command.
+    /// The value type's `KeyedValue` implementation panicked, or did not recognize the command.
     #[error("the value's code failed: {0}")]
     Failed(String),
     /// The key has no value.

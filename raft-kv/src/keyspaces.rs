@@ -74,10 +74,10 @@ rafted_value::messages! {
         pub moves: BTreeMap<u64, Move>,
         /// Whether its shards are never split or merged.
         pub is_fixed: bool,
-        /// No move begins before this log time, in milliseconds. This backoff is set when a move is aborted, because an
-        /// immediate retry would be aborted for the same reason.
+        /// No move begins before this *log time* (a time on the group's replicated clock), in milliseconds. This
+        /// backoff is set when a move is aborted, because an immediate retry would be aborted for the same reason.
         pub rests_until: u64,
-        /// The log time in milliseconds of each shard's last move. A [`Table`] leaves this out.
+        /// For each shard, the log time of its last move, in milliseconds. A [`Table`] leaves this field out.
         pub since: BTreeMap<u64, u64>,
         /// For each shard, its leader's last report of size and load, and the log time of that report. The highest bit
         /// of the time is a flag. The flag is set if the shard is far over a size or load limit of the policy. Such a
@@ -268,7 +268,7 @@ impl Value for Keyspaces {
     }
 
     /// Writes the same bytes for every `version` from `FIRST_RELEASE_VERSION` on. An older program can read these bytes
-    /// if it knows the versions of all commands that have run so far.
+    /// as long as no command of a newer version has run.
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
         let is_written = (FIRST_RELEASE_VERSION..=Self::VERSION).contains(&version);
         if is_written {
@@ -417,9 +417,10 @@ impl Keyspaces {
             && let Some(step) = range_move.abort()
         {
             range_move.step = step;
-            // If the report on the source or on the target says that the shard is too large, drop that report. It has
-            // started this move, and would start it again. If the shard stays too large, its leader sends a new report.
-            // Keep reports on small shards, because leaders do not repeat those.
+            // Check the last reports on the source shard and on the target shard. Drop a report if it says that its
+            // shard is too large. Such a report has started this move, and would start the same move again. If the
+            // shard stays too large, its leader sends a new report. Keep reports on small shards, because leaders do
+            // not repeat those.
             let (shards, policy) = ([range_move.source, range_move.target], &keyspace.policy);
             keyspace.reports.retain(|shard, (report, _)| !(shards.contains(shard) && report.is_large(policy)));
             keyspace.rests_until = context.log_time().saturating_add(BACKOFF_AFTER_ABORT).as_millis();
@@ -610,12 +611,13 @@ const FIRST_VERSION_OF_THIS_FORMAT: u32 = 3;
 /// version for as long as the upgrade can be rolled back.
 const FIRST_RELEASE_VERSION: u32 = 4;
 
-/// A fake shard number that marks a [`KeyspacesCommand::Report`] of version 4 or older. `upgrade_command` appends an
-/// entry with this number to the command's reports. A command with this marker must not end a shard's cool-down early.
-/// The older program never does that, and the command must have the same result in both programs.
+/// A fake shard number. It marks a [`KeyspacesCommand::Report`] that was written in version 4 or older.
+/// `upgrade_command` appends an entry with this number to the command's reports. A command with this marker must not
+/// end a shard's cool-down early. The older program never does that, and the command must have the same result in both
+/// programs.
 const OLDER_VERSION_MARKER: u64 = u64::MAX;
 
-/// If a shard's size or load is more than this factor times the policy's limit, the shard is split even during its
+/// If a shard's size or load exceeds `FAR_OVER_LIMIT * the policy's limit`, the shard is split even during its
 /// cool-down. The split will not be undone soon, because the halves are too large to be merged.
 const FAR_OVER_LIMIT: f64 = 2.0;
 
@@ -625,8 +627,8 @@ const ENDS_COOL_DOWN: u64 = 1 << 63;
 
 const GROUP_PREFIX: &str = "kv.";
 
-/// How long a report stays valid if it says that a shard is too large. The shard's leader repeats such a report as long
-/// as the shard is too large and can be split. Any other report stays valid until the next report replaces it.
+/// The lifetime of a report that says that a shard is too large. The shard's leader repeats such a report as long as
+/// the shard is too large and can be split. Any other report stays valid until the next report replaces it.
 const LARGE_REPORT_VALID_FOR: Duration = LARGE_REPORT_INTERVAL.saturating_mul(3);
 
 /// The backoff after an aborted move. During this time, no move begins in the keyspace.

@@ -237,9 +237,9 @@ impl Kv {
         self.shards_after(name, None, MAX_SHARDS).await
     }
 
-    /// Lists up to `limit` shards whose hash ranges end above the hash `after`. To page through all shards, pass the
-    /// last `upper` hash of each page to the next call. No shard is missed, even if shards are split or merged between
-    /// two pages.
+    /// Lists up to `limit` shards whose hash ranges end above the hash `after`. To page through all shards, take the
+    /// `upper` hash of each page's last shard, and pass it as `after` to the next call. No shard is missed, even if
+    /// shards are split or merged between two pages.
     pub async fn shards_after(
         &self,
         name: &str,
@@ -296,8 +296,8 @@ impl Kv {
     }
 
     /// Returns the size and the load of every shard that this node leads, in all keyspaces. Each entry also lists the
-    /// shard's busiest keys, at most `hot` of them. This method sends no request. It blocks while a shard runs a
-    /// command, so call it only where blocking is allowed.
+    /// shard's busiest keys; `hot` is the maximum number of these keys. This method sends no request. It blocks while a
+    /// shard runs a command, so call it only where blocking is allowed.
     pub fn led_activity(&self, hot: usize) -> Vec<ShardActivity> {
         let activity = |led: LedGroup| self.types.of_group(&led.type_name)?.activity(&self.fleet, &led.name, hot);
         self.fleet.led_groups().into_iter().filter_map(activity).collect()

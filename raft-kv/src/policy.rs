@@ -5,9 +5,9 @@
 //!
 //! A policy *follows the cluster* if its number of shards scales with the load and the number of nodes
 //! (`Policy::by_load`). No flag marks such a policy. Instead, its load limit has the special value [`CORE_LIMIT`],
-//! which is too high to be useful in any other policy. So the policy is stored in the same format as any other. Older
-//! versions of this crate do not recognize the special value. They create the keyspace with the minimum number of
-//! shards, and split shards by size alone.
+//! which is too high to be useful in any other policy. Because it needs no flag, such a policy is stored in the same
+//! format as any other. Older versions of this crate do not recognize the special value. They create the keyspace with
+//! the minimum number of shards, and split shards by size alone.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -74,7 +74,7 @@ pub const MAX_SHARDS: u32 = 4_096;
 impl Default for Policy {
     fn default() -> Self {
         Self {
-            // A few more shards than a small cluster has nodes, so that each node leads some.
+            // This is a little more than the number of nodes in a small cluster, so that each node leads some shards.
             min_shards: 8,
             max_shards: 64,
             // At these sizes, a snapshot of a shard takes much less than a second.

@@ -92,7 +92,7 @@ impl Routing {
     }
 
     /// Updates the table after a shard has answered that `hash` belongs to another shard, `to`. `used` is the route
-    /// that the request used. Returns the new route, or `None` if the caller must request a new table.
+    /// with which the request was sent. Returns the new route, or `None` if the caller must request a new table.
     pub(crate) fn redirect(&self, used: &Route, hash: KeyHash, to: Destination) -> Option<Arc<Route>> {
         let from = used.shard(hash)?.number;
         let mut known = None;
@@ -138,9 +138,9 @@ impl Route {
         }
     }
 
-    /// Returns a copy of this route in which the owner of `hash` has handed `to.range` over to `to.shard`. Returns
-    /// `None` if such a handover is impossible with the ranges in this route. That means that the route is outdated by
-    /// more than one split or merge.
+    /// Returns a copy of this route in which `to.range` has moved from the owner of `hash` to the shard `to.shard`.
+    /// Returns `None` if such a move does not fit the ranges in this route. In that case, the route has missed more
+    /// than one split or merge.
     fn redirected(&self, hash: KeyHash, to: Destination) -> Option<Self> {
         let owner = self.shard(hash)?;
         let (lower, upper) = (owner.range.lower().max(to.range.lower()), owner.range.upper().min(to.range.upper()));

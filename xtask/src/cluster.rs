@@ -38,8 +38,8 @@ use crate::workspace;
 /// The exit code if the cache experiment finds that an acknowledged write was lost, or that a read was stale.
 pub const EXIT_LOSS: u8 = 3;
 
-// This struct and the flattened one are both named `Options`. Without `skip`, clap would create two argument groups
-// with that name.
+// This struct has the same name, `Options`, as the struct that it includes with `flatten`. Without `skip`, clap would
+// create two argument groups with that name.
 #[derive(Args)]
 #[group(skip)]
 pub struct Options {

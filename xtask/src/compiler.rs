@@ -7,7 +7,8 @@
 //! slower, because clippy skips some optimizations.
 //!
 //! The wrapper cannot be a shell script, because some shells drop environment variables with a hyphen in their names.
-//! Cargo passes the path of the node's executable to the compiler in such a variable, and the tests need that path.
+//! The tests need the path of the `dist-agent` executable, and cargo passes that path to the compiler in such a
+//! variable.
 
 use std::env;
 use std::ffi::{OsStr, OsString};

@@ -83,10 +83,11 @@ pub fn run(options: &Options) -> ExitCode {
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
     let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
     if !wanted(NODE_STEPS).is_empty() {
-        // Find the node now, while no other cargo command locks the build folder. An error is reported by each step.
+        // Look up the path of the node executable now. The lookup runs cargo, which would later have to wait for the
+        // other steps' lock on the build folder. Ignore an error here: each step that needs the path reports the error.
         let _ = binaries::node();
     }
-    // The steps with nodes mostly wait, so the steps that only compile run at the same time.
+    // The steps that start nodes spend most of their time waiting. So run `COMPILER_STEPS` at the same time.
     std::thread::scope(|scope| {
         let compiling = scope.spawn(|| {
             workspace::lower_cargo_priority();

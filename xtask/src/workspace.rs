@@ -37,8 +37,8 @@ thread_local! {
     static HAS_LOW_PRIORITY: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Gives the lowest priority to the cargo commands that this thread creates from now on. They then do not slow down
-/// tests that run at the same time. This has no effect on Windows.
+/// Gives the lowest priority to the cargo commands that this thread creates from now on, so that these commands do not
+/// slow down concurrent tests. This has no effect on Windows.
 pub fn lower_cargo_priority() {
     HAS_LOW_PRIORITY.set(cfg!(unix));
 }

@@ -63,8 +63,8 @@ const MAX_IDLE_CONNECTIONS: usize = 2_048;
 /// of the maximum length.
 const MAX_ANSWER_BYTES: u64 = 64 << 20;
 
-/// A request can tell the nodes how long to remember its idempotency key. For a key that only one call uses, that time
-/// is the call's timeout plus this margin.
+/// A request can tell the nodes how long to remember its idempotency key. If only one call uses the key, the client
+/// asks for the call's timeout plus this margin.
 const KEPT_AFTER_CALL: Duration = Duration::from_secs(300);
 
 /// The maximum number of entries in `Client::defects`.
@@ -211,8 +211,9 @@ impl<'a> Request<'a> {
             head = head.header("Idempotency-Key", key);
             if !is_reusable {
                 head = head.header("Idempotency-Keep-Ms", (deadline + KEPT_AFTER_CALL).as_millis().to_string());
-                // If the agent refuses the command, this client never sends the key again. Make the agent remember the
-                // refusal, so that a delayed attempt cannot run afterwards.
+                // If the receiving agent refuses the command, the call ends, and the caller assumes that the command
+                // has not run. But an earlier attempt may still be on its way. Make the agent remember the refusal, so
+                // that it refuses that attempt, too.
                 head = head.header("Idempotency-Refusals", "keep");
             }
         }
@@ -368,9 +369,11 @@ impl Client {
         let rules = Rules { proof: Proof::Stream, ..self.rules(request) };
         let (start, mut call) = (Instant::now(), Call::new(&nodes, self.first(nodes.len()), rules));
         let (mut next, mut last) = (call.begin(), None::<Event>);
-        // An agent may send its listeners the same message twice, and both messages count.
+        // Two kinds of streams must keep repeated events. The first is an agent's stream of messages (`/listen`). The
+        // agent may send the same message twice on purpose.
         let is_listener = request.path.split('?').next().is_some_and(|path| path.ends_with("/listen"));
-        // A new stream of keys begins with all keys, and its reader needs each of them.
+        // The second is a stream that watches keys. After a reconnect, it sends all keys again, and its reader needs
+        // the complete list.
         let keeps_repeats = is_listener || request.path.starts_with("/v1/kv/");
         loop {
             pause(next.pause, &signals::interrupted);
@@ -475,8 +478,8 @@ impl Client {
     }
 
     /// Sets the timeouts of one attempt. The timeouts for resolving and connecting are shorter than the overall
-    /// timeout, so that they expire first. If one of these two expires, the request was certainly not sent. An expired
-    /// overall timeout would not prove that.
+    /// timeout, so that they expire first. If one of these two expires, the request was certainly not sent. If the
+    /// overall timeout expires, the client cannot tell whether the request was sent.
     fn with_timeouts<B: ureq::AsSendBody>(&self, message: http::Request<B>, timeout: Duration) -> http::Request<B> {
         let before = Some(node_timeout(timeout));
         let message = self.agent.configure_request(message).timeout_global(Some(timeout));

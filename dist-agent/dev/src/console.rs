@@ -41,7 +41,7 @@ const VIEW_INTERVAL: Duration = Duration::from_millis(500);
 /// The ANSI escape codes that clear the screen and move the cursor to the top left.
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
-/// The quota (tenant) for the agents that `bench` creates.
+/// The quota for the agents that `bench` creates. Each agent belongs to a *quota*, which stands for a tenant.
 const BENCH_QUOTA: &str = "bench";
 
 /// The quota for the agents that `count` creates.
@@ -58,8 +58,8 @@ pub struct Console<'a> {
     load: LoadGenerator<'a>,
     /// The implementation of `judge`, which only `cargo xtask cluster` provides.
     judge: Option<Judge>,
-    /// The console's input. Dropping it restores the terminal's settings one last time, which must happen after the
-    /// nodes have stopped. So when the last line has been read, the input is stored here to delay the drop.
+    /// The console's input. Dropping it restores the terminal's settings, which must happen after the nodes have
+    /// stopped. To delay the drop until then, the console stores the input here after it has read the last line.
     lines: Option<Lines>,
 }
 
@@ -105,8 +105,8 @@ impl<'a> Console<'a> {
     /// Runs commands from standard input until `quit` or the end of the input. If a command fails, prints the error and
     /// continues. If the input is not a terminal and any command failed, returns an error at the end.
     ///
-    /// An input that is an empty file or `/dev/null` normally makes this method return immediately. With
-    /// `stay_if_empty`, the method waits for a signal instead.
+    /// If the input is an empty file or `/dev/null`, this method normally returns immediately. With `stay_if_empty`,
+    /// the method waits for a signal instead.
     pub fn run_lines(&mut self, stay_if_empty: bool) -> Result<()> {
         let mut lines = Lines::open()?;
         let result = self.run_all(&mut lines, stay_if_empty);

@@ -212,7 +212,8 @@ impl UnnumberedCounter {
     /// range.
     fn answered(&mut self, reply: u64) -> Result<(), String> {
         let (least, most) = (self.last_value + 1, self.last_value + 1 + self.unresolved);
-        // The excess over `least` is the number of `unresolved` commands that have run. The rest may still run later.
+        // `reply - least` is the number of `unresolved` commands that have run. The other unresolved commands may still
+        // run later.
         let ran = reply.saturating_sub(least).min(self.unresolved);
         (self.last_value, self.unresolved) = (reply, self.unresolved - ran);
         if (least..=most).contains(&reply) { Ok(()) } else { Err(format!("{reply} is not within {least}..={most}")) }

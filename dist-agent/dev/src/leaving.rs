@@ -103,8 +103,8 @@ fn leave(client: &Client, node: &str, witness: &str, mode: LeaveMode, mut report
                         Ok(_) => asked = true,
                         // The next poll will show whether the request took effect.
                         Err(problem) if problem.kind == Kind::Unknown => {}
-                        // Give up if a drain is refused. But retry a refused removal, because the cluster may briefly
-                        // consider a dead node to be still in use.
+                        // Return an error if a drain is refused. But retry a refused removal, because the cluster may
+                        // briefly consider a dead node to be still in use.
                         Err(problem) if mode == LeaveMode::Drained && problem.kind == Kind::Refused => {
                             return Err(problem.into());
                         }

@@ -7,8 +7,8 @@
 //! a signal.
 //!
 //! A signal may end the console while the terminal is in raw mode. So the console restores the original settings as
-//! soon as it stops reading lines. But the editor's thread may enter raw mode just after that. For this reason, the
-//! settings are restored a second time when `Lines` is dropped.
+//! soon as it stops reading lines. But the editor's thread may switch the terminal to raw mode again just afterwards.
+//! For this reason, the settings are restored a second time when `Lines` is dropped.
 
 use std::{
     io::{self, BufRead, IsTerminal, Write as _},

@@ -192,9 +192,9 @@ impl<'a> LoadGenerator<'a> {
             || false,
             progress,
             |client, _| {
-                // Give each client its own name in the idempotency keys. A client has only one command in flight, so
-                // the `SERIAL` numbers in its keys reach the node in increasing order. This matters because a node
-                // rejects a number that is far below the client's highest number.
+                // A node rejects an idempotency key if its `SERIAL` is far below the highest one of the same `CLIENT`.
+                // So give each client its own `CLIENT` name. A client has only one command in flight, so its `SERIAL`
+                // numbers reach the node in increasing order.
                 let serial = self.serial.fetch_add(1, Ordering::Relaxed) + 1;
                 let key = format!("{}-{client}:{serial}", self.name);
                 let request = Request::post(path, b"{\"add\":1}").once_short_lived(key);

@@ -125,8 +125,8 @@ impl Nodes {
         }
     }
 
-    /// Sets the seed addresses in each node's `rejoin` arguments to the addresses of the current nodes. A node that
-    /// loses its data needs these addresses to find the cluster again.
+    /// Updates each node's `rejoin` arguments, so that they list the addresses of the current nodes as seeds. A node
+    /// that loses its data needs these addresses to find the cluster again.
     fn set_seeds(&mut self) {
         let seeds: Vec<SocketAddr> = self.nodes.iter().map(|node| node.addresses.advertised()).collect();
         for node in &mut self.nodes {
@@ -228,7 +228,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Returns an error if no node has this name, or if the node is not running.
+    /// Returns an error unless a node with this name exists and is running.
     pub fn check_runs(&mut self, name: &str) -> Result<()> {
         self.indexes(&NodeSelection::One(name.to_owned()), |process| process.pid().is_some(), "does not run").map(drop)
     }
@@ -349,8 +349,8 @@ impl Nodes {
         index.ok_or_else(|| anyhow!("no node is named {name:?}: the nodes are {}", self.names().join(", ")))
     }
 
-    /// Returns the indexes of the selected nodes whose process satisfies `is_eligible`. If a single node is selected
-    /// and does not satisfy `is_eligible`, returns an error with the text `otherwise`.
+    /// Returns the indexes of the selected nodes whose process satisfies `is_eligible`. If the selection names a single
+    /// node that is not eligible, returns an error. The parameter `otherwise` is the text of that error.
     fn indexes(
         &mut self,
         which: &NodeSelection,

@@ -54,8 +54,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum number of answered requests in each step.
 const MIN_REQUESTS_PER_STEP: u64 = 200;
-/// In each step, the clients that repeat the script must run the whole script at least this many times each, on
-/// average.
+/// The minimum number of passes through the user's script in each step. It is an average over the clients that repeat
+/// the script.
 const MIN_ROUNDS_PER_STEP: u64 = 2;
 
 /// The maximum time that a step waits to reach `MIN_REQUESTS_PER_STEP` and `MIN_ROUNDS_PER_STEP`.
@@ -140,7 +140,7 @@ pub fn run(console: &mut Console<'_>, plan: &Plan, new: &Path) -> Result<()> {
         counting::run_all(clients?, Counting::round)?;
     }
     let mut wrong = tally.anomalies(client);
-    // Put the problems that nodes reported at the top of the list, because they explain the failed requests.
+    // List first the problems that the nodes themselves reported, because these problems explain the failed requests.
     wrong.sort_by_key(|wrong| !wrong.path.is_empty());
     report(&tally, &wrong);
     let untried = rolled?;
@@ -271,7 +271,7 @@ impl Rehearsal<'_> {
     }
 }
 
-/// Asks the node `asked` which modules the program of `node` has. Returns these modules with their versions.
+/// Returns the modules in the program that `node` runs, with their versions. The request goes to the node `asked`.
 fn modules_of(client: &Client, asked: &str, node: &str) -> Result<BTreeMap<String, Value>> {
     let nodes = client.list_of(asked, "/v1/nodes", "nodes")?;
     let found =

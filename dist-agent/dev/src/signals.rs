@@ -20,8 +20,8 @@ pub fn install() -> std::io::Result<()> {
             match signal {
                 SIGINT => interrupt(),
                 // Do not count a SIGHUP after an earlier SIGHUP or SIGTERM. On the first signal, the console stops the
-                // nodes gracefully, but on a second one it kills them. Closing a terminal must count as only one
-                // signal, although both the shell and the kernel send SIGHUP.
+                // nodes gracefully, but on a second one it kills them. When a terminal is closed, both the shell and
+                // the kernel send SIGHUP, and these two must count as one signal.
                 SIGHUP if OTHERS.load(Ordering::SeqCst) > 0 => {}
                 _ => drop(OTHERS.fetch_add(1, Ordering::SeqCst)),
             }

@@ -6,7 +6,8 @@
 //! in that version. It also changes whenever a type that it contains changes. For each change, the macro declares the
 //! type as it was before. For example, if `Ticket` gets a field in version 2, then `__TicketUntil1` is `Ticket` without
 //! that field. For each version except the newest, the macro also declares a marker type, such as `__At1`. The marker
-//! implements the trait `Forms`, whose associated type `Form` is the user's type as it was in that version.
+//! implements the trait `Forms`. That trait's associated type `Form` is the user's type as it was in the marker's
+//! version.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -13,7 +13,8 @@
 //! target owns the range as soon as it has carried out the step `Own`. Requests are routed by the *table of shards*,
 //! which names the new owner once the group has recorded the result of `Own`. If a move is aborted, the group first
 //! records the abort, and only then does the driver tell the target. So if the driver changes, the new driver continues
-//! with the abort. The abort comes too late if the target already owns the range, and only the target can decide that.
+//! with the abort. The abort comes too late if the target already owns the range. Only the target knows for certain
+//! whether this is the case.
 
 use crate::hash::HashRange;
 use crate::shard::{Cursor, Frozen, Phase, ShardStats};
@@ -178,8 +179,8 @@ impl Move {
 }
 
 /// Returns the next copy action for the move with the number `workflow`, given the state of both shards. Returns `None`
-/// if either shard is not taking part in this copy. That means that the step has ended already, or that another driver
-/// has advanced the move. The copy ends when at most `threshold` changed keys are left.
+/// unless both shards are still taking part in this copy. `None` thus means that the step has ended already, or that
+/// another driver has advanced the move. The copy ends when at most `threshold` changed keys are left.
 pub(crate) fn next_copy(workflow: u64, source: &ShardStats, target: &ShardStats, threshold: u64) -> Option<CopyAction> {
     let (round, is_frozen) = match &source.phase {
         Phase::Sending { transfer, round, .. } if transfer.workflow == workflow => (*round, false),

@@ -12,11 +12,11 @@
 //! ```
 //!
 //! Only a large shard that can be split is reported repeatedly. Any other shard causes no further writes to the
-//! `keyspaces` group while its state stays the same. One example of this is a shard that cannot be split because its
-//! load comes from a single key. Another is a small shard that cannot be merged because its neighbours are large. A
-//! report on a small shard stays valid until the next report replaces it. A new leader does not know the previous
-//! leader's reports, so it reports the state of the shard once. It skips even that report if the policy fixes the
-//! number of shards.
+//! `keyspaces` group while its state stays the same. This holds, for example, for a shard that cannot be split because
+//! its load comes from a single key. It also holds for a small shard that cannot be merged because its neighbours are
+//! large. A report on a small shard stays valid until the next report replaces it. A new leader does not know the
+//! previous leader's reports, so it reports the state of the shard once. It skips even that report if the policy fixes
+//! the number of shards.
 
 use std::time::{Duration, Instant};
 
@@ -61,8 +61,7 @@ pub(crate) struct ShardLoad {
     slow_rate: f64,
     /// The number of samples that the two rates are based on, not counting the first sample.
     samples: u32,
-    /// The last report that was sent: the result of `effective_size`, the result of `Report::usage_ratio`, and the time
-    /// of the report.
+    /// Three facts about the last report that was sent: its `effective_size`, its `Report::usage_ratio`, and its time.
     last_report: Option<(Size, f64, Instant)>,
     /// The time of the last search for a hash to split at, if that search failed. `None` if that search succeeded, or
     /// if there was no search yet.
@@ -76,8 +75,8 @@ const FAST_RATE_WEIGHT: f64 = 0.25;
 const SLOW_RATE_WEIGHT: f64 = 0.02;
 /// The minimum number of samples before the rates are used.
 const MIN_SAMPLES: u32 = 5;
-/// The minimum interval between two reports on a shard that is too large. The same interval applies before a report
-/// that changes the shard's `Size`.
+/// The minimum interval between two reports on a shard that is too large. If the shard's `Size` has changed since the
+/// last report, the next report also waits for this interval.
 pub(crate) const LARGE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between two reports on a small shard. Also the backoff after a failed search for a hash to
 /// split at.
@@ -105,8 +104,8 @@ impl ShardLoad {
 
     /// Adds a sample, and returns the report to send, if any. The reported load is raised to at least `min_load`.
     ///
-    /// `split_at` searches for the hash at which to split the shard. It gets a report with the measured load, not the
-    /// raised one. The search may be slow, so `split_at` is called rarely.
+    /// `split_at` searches for the hash at which to split the shard. Its argument is a report with the measured load,
+    /// which is not raised to `min_load`. The search may be slow, so `split_at` is called rarely.
     pub(crate) fn add_sample(
         &mut self,
         sample: Sample,
@@ -162,9 +161,9 @@ impl ShardLoad {
         let passed = now.saturating_duration_since(at);
         let has_changed = (report.usage_ratio(policy) - usage).abs() > policy.merge_ratio() * MIN_REPORTED_CHANGE;
         // A keyspace with its minimum number of shards allows no merges, so a small shard counts as `Right` here. But
-        // the numbers in its report still show that it is small. If the shard grows and merges are allowed later, the
-        // `keyspaces` group could merge the shard because of that outdated report. So send a new report when the shard
-        // is no longer small.
+        // the numbers in the shard's report still show that it is small. If the shard then grows, that report is
+        // outdated. Once merges are allowed again, the `keyspaces` group could merge the shard because of the outdated
+        // report. So send a new report when the shard is no longer small.
         let is_small = |usage: f64| usage <= policy.merge_ratio();
         match (reported, size) {
             (Size::Right, Size::Right) => {

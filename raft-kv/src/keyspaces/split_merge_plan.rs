@@ -13,7 +13,7 @@
 //! A shard takes part in one move at a time. The number of concurrent moves in a keyspace is limited, so that the nodes
 //! can still do their other work.
 //!
-//! Leaders send reports, but decide no moves. The `keyspaces` group makes the plan, so that one replicated state
+//! Leaders send reports, but decide no moves. The Raft group `keyspaces` makes the plan, so that one replicated state
 //! machine decides all splits and merges. A report names the shard's hash range, and is ignored if that range has
 //! changed. The shard's leader chooses the hash at which to split, because only the leader knows the load of the keys.
 //! The loads of the keys are neither replicated nor stored in snapshots. Only the chosen hash is replicated.
@@ -218,8 +218,9 @@ pub(crate) fn plan_moves(
 }
 
 /// Returns the widest shard that can begin a move, and the middle of its range. A shard that is busy with a move may be
-/// wider still, so it may be better to wait for it. Therefore, while any shard is busy, the returned shard must have
-/// more than 1.5 times an even share of the hashes. An even share is `2^32 / min_shards`.
+/// even wider, and would then be the better one to split. So while any shard is busy, this function returns only a
+/// shard that is clearly too wide. Such a shard has more than 1.5 times an even share of the hashes. An even share is
+/// `2^32 / min_shards`.
 fn widest(rows: &[Row], min_shards: i64) -> Option<(usize, KeyHash)> {
     let free = rows.iter().enumerate().filter(|(_, row)| !row.is_busy && width(row.state.range) >= 2);
     // `rev` makes the first shard win a tie.

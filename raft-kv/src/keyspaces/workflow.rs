@@ -5,16 +5,16 @@
 //!   Deregistration:  Shards --all closed---> Groups --all removed-> deregistered
 //! ```
 //!
-//! The `keyspaces` group stores these workflows. The node that leads this group, called the driver, carries out their
-//! actions (*effects*), and commits the result of each effect. If the driver crashes or loses the leadership, an effect
-//! may be carried out twice, which is safe because all effects are idempotent. A workflow ignores the result of an
-//! effect that it is not waiting for.
+//! The Raft group `keyspaces` stores these workflows. The node that leads this group, called the driver, carries out
+//! their actions (*effects*), and commits the result of each effect. If the driver crashes or loses the leadership, an
+//! effect may be carried out twice, which is safe because all effects are idempotent. A workflow ignores the result of
+//! an effect that it is not waiting for.
 //!
 //! Shards are closed before their groups are removed. Each node routes requests by its own copy of the table of shards.
 //! If that copy is outdated, the node may still send requests to a closed shard. The shard refuses them, so the node
-//! learns that its table is outdated, and never gets a value from a deleted keyspace. If a shard does not answer the
-//! request to close, it may come back later and serve requests. So such a shard counts as closed only when its Raft
-//! group is removed.
+//! learns that its table is outdated, and never gets a value from a deleted keyspace. A shard that does not answer the
+//! request to close may become reachable again later, and then serve requests. So such a shard counts as closed only
+//! when its Raft group is removed.
 //!
 //! Moves of hash ranges between shards are in `move_state.rs`.
 

@@ -52,18 +52,20 @@ struct Shards {
 }
 
 impl Kv {
-    /// Takes a checkpoint of all keyspaces except those in `without`, and keeps it for the time `keep`. Commands wait
-    /// until all shards have committed two log entries. While the checkpoint is kept, no split or merge can finish.
+    /// Takes a checkpoint of all keyspaces except those in `without`, and keeps it for the time `keep`. Taking it
+    /// delays users' commands until every shard has committed two log entries: one to pause, and one to resume. While
+    /// the checkpoint is kept, no split or merge can finish.
     ///
-    /// Returns `None` if the shards could not be paused at the same time. All nodes must be able to read version 3 of
-    /// the data formats.
+    /// Returns `None` if the shards could not be paused at the same time. Call this method only if all nodes support
+    /// version 3 of the cluster's data formats.
     #[doc(hidden)]
     pub fn take_checkpoint(&self, without: Vec<String>, keep: Duration) -> Request<Option<Checkpoint>> {
         let kv = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             for _ in 0..MAX_ATTEMPTS {
                 let before = kv.serving_shards(&without, limit).await?;
-                // Without this check, one shard without a leader would stop all other shards for `PAUSE_TIMEOUT`.
+                // First check that every shard has a leader. Otherwise one leaderless shard would keep all other shards
+                // paused for `PAUSE_TIMEOUT`.
                 let stats = to_each(&before, |groups, group| groups.stats(group, limit.left())).await;
                 stats.into_iter().flatten().try_for_each(|stats| stats.map(drop))?;
                 let (began, node) = (Instant::now(), kv.clone());
@@ -88,8 +90,8 @@ impl Kv {
         })
     }
 
-    /// Keeps a checkpoint for the time `keep`, counted from now. A time of zero deletes the checkpoint. Shards that do
-    /// not answer in time keep their earlier deadline.
+    /// Keeps a checkpoint for the time `keep`, counted from now. A time of zero deletes the checkpoint. If a shard does
+    /// not answer in time, its part of the checkpoint expires at the time that was set before.
     #[doc(hidden)]
     pub fn keep_checkpoint(&self, checkpoint: Checkpoint, keep: Duration) -> Request<()> {
         let kv = self.clone();
@@ -151,7 +153,8 @@ impl Kv {
     }
 }
 
-/// Sends a request to each shard. Returns the answers of each keyspace, in the order of their hash ranges.
+/// Sends a request to each shard. Returns one list of answers for each keyspace, in the order of the shards' hash
+/// ranges.
 async fn to_each<T>(all: &[Shards], send: impl Fn(&dyn ShardGroups, String) -> BoxFuture<T>) -> Vec<Vec<T>> {
     let of_keyspace = |(at, shards): (usize, &Shards)| (0..shards.route.shards.len()).map(move |shard| (at, shard));
     let places: Vec<(usize, usize)> = all.iter().enumerate().flat_map(of_keyspace).collect();

@@ -1,7 +1,7 @@
-//! The driver, which carries out workflows on the node that leads the `keyspaces` group. A *workflow* creates or
-//! deletes a keyspace, or moves a hash range between shards. Its individual actions are called *effects*. Any new
-//! leader can continue a workflow, because the group's replicated state has all remaining steps, and every effect is
-//! idempotent.
+//! The driver, which carries out workflows. It runs on the node that leads the `keyspaces` group, the Raft group that
+//! stores the list of keyspaces and their shards. A *workflow* creates or deletes a keyspace, or moves a hash range
+//! between shards. Its individual actions are called *effects*. Any new leader can continue a workflow, because the
+//! group's replicated state has all remaining steps, and every effect is idempotent.
 //!
 //! ```text
 //!   leader? --> read the local state's pending effects --> run them concurrently -----> commit `Done` for each
@@ -149,7 +149,8 @@ impl Driver<'_> {
         tracing::debug!(keyspace = name, ?effect, "workflow step started");
         let (command, mut is_done) = match self.effect(&task).await {
             Ok(ended) => (Some(KeyspacesCommand::Done { keyspace, effect, ended }), true),
-            // This is no failure: the move waits for the end of a backup.
+            // This is not a failure. The shard keeps a checkpoint (a copy of its keys) for a backup, and the move must
+            // wait until that backup ends.
             Err(EffectError::Refused(StepRefused::HasCheckpoint)) => (None, false),
             Err(error) => {
                 tracing::warn!(keyspace = name, ?effect, %error, "workflow step failed, will retry");

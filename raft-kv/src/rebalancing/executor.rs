@@ -1,5 +1,5 @@
-//! Runs the driver on the node that leads the `keyspaces` group, and connects the driver to the fleet's real groups.
-//! The *driver* creates, splits, merges and deletes shards.
+//! Runs the driver on the node that leads the `keyspaces` group, and gives the driver access to the cluster's Raft
+//! groups. The *driver* creates, splits, merges and deletes shards. The `keyspaces` group stores the list of shards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,8 +63,8 @@ impl Executor {
         }
     }
 
-    /// Adds the keyspaces group, unless another node has done so. Retries until it gets an answer from the cluster
-    /// group, which manages all groups.
+    /// Adds the keyspaces group, unless another node has done so. Retries until it gets an answer from the *cluster
+    /// group*, the Raft group that manages all other groups.
     async fn add_keyspaces_group(&self) {
         loop {
             match self.fleet.add_group::<Keyspaces>(KEYSPACES_GROUP, KEYSPACES_REPLICAS).await {

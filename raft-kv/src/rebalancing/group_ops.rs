@@ -1,4 +1,4 @@
-//! The interface between the driver and the fleet's Raft groups. The *driver* carries out the workflows that create,
+//! The interface between the driver and the cluster's Raft groups. The *driver* carries out the workflows that create,
 //! split, merge and delete shards.
 //!
 //! The driver accesses groups only through this interface. So a test can run the real driver, and inject a fault at

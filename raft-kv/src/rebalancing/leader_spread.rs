@@ -5,8 +5,8 @@
 //! the first assigned node leads the group. That spreads hundreds of groups evenly, but with only three shards, one
 //! node would often lead all three. So this module goes through the shards one by one. For each shard, it picks the
 //! first assigned node that still leads less than a fair share of the shards. If all assigned nodes have their share
-//! already, the module makes room on one of them by choosing other leaders for earlier shards (augmenting paths: Kuhn,
-//! 1955).
+//! already, the module makes room on one of them by choosing other leaders for earlier shards. This is the method of
+//! augmenting paths (Kuhn, 1955).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
 //! Samples the shards that this node leads, and reports those that are too large, too busy, or small enough to merge.
-//! The reports go to the `keyspaces` group, in one command per keyspace. Sampling only reads local memory. On the node
-//! that leads the `keyspaces` group, the reporter also starts postponed splits and merges (*moves*). A move is
-//! postponed if its shard is still in the *cool-down*, a waiting time that follows the shard's previous move.
+//! The reports go to the Raft group `keyspaces`, which decides on splits and merges. Each keyspace's reports are sent
+//! in one command. Sampling only reads local memory. On the node that leads the `keyspaces` group, the reporter also
+//! starts postponed splits and merges (*moves*). A move is postponed if its shard is still in the *cool-down*, a
+//! waiting time that follows the shard's previous move.
 //!
 //! A *pass* takes one sample of each shard that this node leads. If a shard is running a slow command, the pass blocks
 //! at that shard. New passes start in the meantime and skip that shard, so that all other shards can still be split and
@@ -184,9 +185,8 @@ impl LoadReporter {
         let split_at = |report: &Report| {
             let by_load = report.should_split_by_load(policy);
             if demand == NodeDemand::Split && (!by_load || report.keys < 2) {
-                // The keyspace has too few shards for the number of nodes, so this split prepares for future load. The
-                // few existing keys do not predict how that load will be distributed, so split the hash range in the
-                // middle.
+                // This shard is split only because the keyspace has too few shards for the number of nodes. The shard's
+                // few keys do not predict how future load will be distributed, so split the hash range in the middle.
                 return keyed.can_split(&self.fleet, group).then(|| middle(report.range));
             }
             keyed.split_at(&self.fleet, group, by_load)

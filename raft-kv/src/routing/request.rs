@@ -12,7 +12,7 @@ use crate::error::KvError;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum timeout of one attempt to send a request to a group, unless the request is a large command. It is longer
-/// than an election takes. When an attempt times out, the dispatcher checks whether the group still owns the key.
+/// than an election takes. When an attempt times out, the sender checks whether the group still owns the key.
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// If less time than this is left before the request's deadline, the next attempt may use all the remaining time.
 const LAST_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(50);
@@ -49,8 +49,8 @@ impl TimeLimit {
         if left < LAST_ATTEMPT_THRESHOLD { left } else { MAX_ATTEMPT_TIMEOUT.min(left / 2) }
     }
 
-    /// Adds the time for transferring a command of `bytes` bytes to the timeout of an attempt. The addition does not
-    /// extend the attempt beyond half of the remaining time.
+    /// Adds the time for transferring a command of `bytes` bytes to the timeout of an attempt. The extra time is
+    /// limited: it never raises the timeout above half of the request's remaining time.
     pub(crate) fn with_transfer_time(&self, attempt_timeout: Duration, bytes: usize) -> Duration {
         match rafted_value::command_transfer_time(bytes) {
             Duration::ZERO => attempt_timeout,

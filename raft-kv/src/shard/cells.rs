@@ -2,8 +2,9 @@
 //! first hash of the next cell. When a hash range moves to another shard, it is added or removed as a sequence of whole
 //! cells, instead of key by key. Each cell's counters show where the shard is large or busy. A client can number its
 //! requests, so that each runs only once (`idempotency.rs`). For each key, the cell records which of these requests
-//! have run. These records are called the key's *clients*. A request with a name but no number gets a compact record
-//! instead, called a *receipt* (`receipts.rs`). Both kinds of requests are called *named requests*.
+//! have run. The records are grouped by client, so the code calls them the key's *clients*. A request with a name but
+//! no number gets a compact record instead, called a *receipt* (`receipts.rs`). Both kinds of requests are called
+//! *named requests*.
 //!
 //! A cell that has grown too large is divided at its median hash, and an empty cell is removed. Both changes depend
 //! only on the commands in the log, so every replica has the same cells. Within a cell, keys are sorted by name, so a
@@ -42,7 +43,7 @@ pub(crate) struct Cells<K> {
     cells: OrdMap<u32, Arc<Cell<K>>>,
     /// The earliest deadline of each cell.
     deadlines: OrdSet<(LogTime, u32)>,
-    /// For each cell, the time stored in the record of a named request that expires first.
+    /// For each cell, the oldest timestamp among its records of named requests. That record expires first.
     idle: OrdSet<(LogTime, u32)>,
     keys: u64,
     bytes: u64,
@@ -226,7 +227,7 @@ impl<K: KeyedValue> Cells<K> {
         self.bytes.saturating_add(self.keys * OVERHEAD_BYTES_PER_KEY + self.request_bytes)
     }
 
-    /// Counts the keys in the range by account (`KeyedValue::account`).
+    /// Counts the keys in the range by *account*, a label that is derived from the key (`KeyedValue::account`).
     pub(crate) fn accounts(&self, range: HashRange) -> BTreeMap<String, u64> {
         let mut sum: BTreeMap<String, u64> = BTreeMap::new();
         let mut add = |account: &str, count| match sum.get_mut(account) {
@@ -484,7 +485,7 @@ impl<K: KeyedValue> Cells<K> {
         self.update_totals(lower, before, after);
         if entries == 0 {
             self.cells.remove(&lower);
-            // The cell before the removed one now covers its hashes.
+            // The previous cell now covers the hashes of the removed cell.
             self.mark_changed(lower);
         } else if entries > MAX_CELL_ENTRIES
             // A cell cannot be divided if all its keys have the same hash. Trying again at every change would waste

@@ -1,5 +1,6 @@
-//! Records when the keys of a shard last changed, so that a watch reads only the changed cells (`changed_cells.rs`).
-//! The records are in memory only, and no command depends on them.
+//! Records when the keys of a shard last changed, so that a client that watches the keys reads only the changed cells
+//! (`changed_cells.rs`). A *cell* is a group of keys with adjacent hashes. The records are in memory only, and no
+//! command depends on them.
 
 use rafted_value::Context;
 
@@ -28,8 +29,9 @@ impl ChangeClock {
     /// Moves the clock to the command that is about to run.
     pub(super) fn advance(&mut self, context: &Context<'_>) {
         self.index = context.index();
-        // Before its first command, a replica does not know when its cells changed. A new term also marks all cells as
-        // changed: after the recovery of a group that has lost its majority, the new leader may reuse log indexes.
+        // Before its first command, a replica does not know when its cells changed. So mark all cells as changed. Do
+        // the same in each new term, because log indexes may then repeat. They can repeat if the group has lost its
+        // majority and was recovered.
         if self.term.replace(context.term()) != Some(context.term()) {
             self.mark_all();
         }
@@ -50,8 +52,8 @@ impl ChangeClock {
         ReadAt { shard, term: self.term, index: if self.term.is_some() { self.index } else { context.index() } }
     }
 
-    /// For a reader that has read the keys at `then`, returns the log index up to which it knows all changes. Returns
-    /// `None` if the reader must read all cells again.
+    /// Returns the log index up to which a reader knows all changes, if the reader last read the keys at `then`.
+    /// Returns `None` if the reader must read all cells again.
     pub(super) fn known_index(self, then: ReadAt, now: ReadAt) -> Option<u64> {
         let is_same_history = (then.shard, then.term) == (now.shard, now.term) && self.term.is_some();
         let is_recorded = is_same_history && (self.all_changed_at..=self.index).contains(&then.index);

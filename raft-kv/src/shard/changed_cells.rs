@@ -1,7 +1,9 @@
-//! Answers the query of a prefix watch: which keys with the prefix are in the cells that have changed?
+//! Answers the queries of a reader that watches all keys with a given prefix. The reader asks which of these keys are
+//! in cells that have changed since its last query.
 //!
 //! A *cell* holds up to 1,024 keys with adjacent hashes, and remembers the log index of its last change. The answer has
-//! all keys with the prefix in each changed cell. The reader compares them with its copy, so removals need no record.
+//! all keys with the prefix in each changed cell. The reader finds removed keys by comparing the answer with its own
+//! copy, so the shard need not record removals.
 
 use rafted_value::Context;
 
@@ -32,8 +34,8 @@ impl<K: KeyedValue> Shard<K> {
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
         self.fill_page(&mut page, &asked.prefix, range, asked.since);
-        // A waiting query returns as soon as its answer changes. So `Unchanged` must not contain the current log index,
-        // which changes with every command.
+        // The reader's query waits at the leader, and returns as soon as its answer changes. The current log index
+        // changes with every command. If `Unchanged` contained that index, every command would end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
             return ShardAnswer::Unchanged;
         }

@@ -1,4 +1,4 @@
-//! The changes that still have to be copied while a hash range moves to another shard.
+//! The changes that still have to be copied during a *move*, which transfers a hash range to another shard.
 
 use imbl::OrdSet;
 

@@ -7,11 +7,12 @@
 //!    '-- MAX_PAUSE ----'-------- its time is over ------'
 //! ```
 //!
-//! A pause that reaches [`MAX_PAUSE`] deletes its checkpoint. So if `Resume` finds the checkpoint, no key has changed
-//! since `Pause`.
+//! If a pause lasts for [`MAX_PAUSE`], the shard resumes automatically, and deletes the checkpoint. So if `Resume`
+//! finds the checkpoint, no key has changed since `Pause`.
 //!
 //! A copy shares its memory with the shard, until keys change. Snapshots list the checkpoints, but leave out the
-//! copies. So a replica that starts from a snapshot pauses like the others, but cannot answer reads of the checkpoint.
+//! copies. So if a replica starts from a snapshot, it knows whether the shard is paused, but cannot answer reads of the
+//! checkpoint.
 //!
 //! While a shard has a checkpoint, none of its keys move to another shard. So the present owner of a key also has the
 //! key's copy.
@@ -92,8 +93,8 @@ impl<K: KeyedValue> Checkpoints<K> {
         !self.garbage.is_empty() || self.kept.iter().any(|(lease, _)| lease.until < now.as_millis())
     }
 
-    /// Deletes the expired checkpoints, and frees some memory. A `Tick` command frees more than other commands do,
-    /// because an idle shard gets only one tick per second.
+    /// Deletes the expired checkpoints, and frees some memory. The periodic `Tick` command frees more than other
+    /// commands do, because an idle shard gets only one such command per second.
     pub(super) fn clean(&mut self, now: LogTime, is_tick: bool) {
         self.delete(|lease| lease.until < now.as_millis());
         let limit = if is_tick { SWEPT_AT_ONCE } else { 1 };
@@ -137,8 +138,8 @@ impl<K: KeyedValue> Shard<K> {
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
         let Some((_, Some(Copied { cells, range, at }))) = found else { return ShardAnswer::NotFound };
-        // If the range has changed, a neighbouring shard's checkpoint has expired, and that shard's keys have moved
-        // here. They are missing from this copy.
+        // This shard's range can have grown since the checkpoint: once a neighbouring shard's checkpoint has expired,
+        // that shard's keys can move here. This copy does not have those keys.
         if *range != self.ownership.served() {
             return ShardAnswer::NotFound;
         }

@@ -72,7 +72,7 @@ struct ReceiptBatch {
 /// Why a shard does not export a chunk.
 #[derive(Debug)]
 pub(super) enum NotExported {
-    /// Either a key cannot be encoded, or the requested round is already over. The latter happens if another node has
+    /// Either a key cannot be encoded, or the requested round is already over. The round is over if another node has
     /// taken over the copying, and has begun a later round.
     NotNow(String),
     /// The values must be sent in an older version, but cannot be converted to that version.
@@ -222,8 +222,8 @@ impl<K: KeyedValue> Shard<K> {
             return Ok(ChunkContent { keys: Vec::new(), fragment: None, to });
         }
         // Restart from the key's first byte. No command has written the key, but its encoding has changed since the
-        // first fragment was exported. Either this replica runs a newer program than the one that exported the first
-        // fragment, or the key's expired idempotency records have been dropped since then.
+        // first fragment was exported. There are two possible causes. This replica may run a newer program than the one
+        // that exported the first fragment. Or some of the key's idempotency records may have expired and been dropped.
         if bytes.len() > MAX_BYTES_PER_CHUNK {
             return Ok(fragment(key.to_owned(), &bytes, 0, now));
         }
@@ -296,8 +296,9 @@ impl<K: KeyedValue> Shard<K> {
         Ok(())
     }
 
-    /// Decodes a chunk. Returns its complete keys, if any, and the bytes of an incomplete key to keep for the next
-    /// chunk. Drops the fragments received earlier if this chunk does not continue them.
+    /// Decodes a chunk. Returns the chunk's complete keys, if any. If a key is still incomplete, also returns that
+    /// key's bytes, which must be kept for the next chunk. Drops the fragments received earlier if this chunk does not
+    /// continue them.
     fn decode_batch(
         &self,
         schema: u32,

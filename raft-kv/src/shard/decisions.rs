@@ -15,10 +15,10 @@
 //! actual value with the predicted one. If they differ, it rejects the command. The leader then decides the command
 //! again, based on the key's *applied value*: the value in the leader's replica.
 //!
-//! A slow call of [`KeyedValue::decide`] delays only its own key ([`Round::run`]). The round continues without the
-//! command. When the call finally returns, its result is stored as a *late result*. Meanwhile, the command is retried
-//! in each later round, and uses the late result once it is available. The command stops waiting if the call takes
-//! longer than [`KeyedValue::decision_limit`].
+//! A slow call of [`KeyedValue::decide`] delays only its own key ([`Round::run`]). The round continues without that
+//! call's command. When the call finally returns, its result is stored as a *late result*. Meanwhile, the command is
+//! retried in each later round, and uses the late result once it is available. The command stops waiting if the call
+//! takes longer than [`KeyedValue::decision_limit`].
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -45,13 +45,14 @@ const MAX_TIMEOUT_TIME: Duration = Duration::from_millis(50);
 /// cancelled the command.
 const LATE_RESULT_KEPT_FOR: Duration = Duration::from_secs(2);
 
-/// The capacity that an idle plan keeps. Each round scans the plan, so the plan must shrink after a burst.
+/// The capacity to which the plan shrinks when it is idle. Each round scans the whole plan, so a plan that stayed large
+/// after a burst of commands would slow down later rounds.
 const IDLE_CAPACITY: usize = 1_024;
 
 /// The command id that is used for all timeouts. Real commands have higher ids.
 const TIMEOUT_COMMAND_ID: u128 = 0;
 
-/// The decider of one replica.
+/// Decides the commands of one replica while that replica is the leader.
 pub(super) struct ShardDecider<K: KeyedValue> {
     plan: Mutex<Plan<K>>,
 }
@@ -215,9 +216,9 @@ impl<K: KeyedValue> ShardDecider<K> {
         let started = round.monotonic();
         let mut has_late = false;
         for (key, record) in due {
-            // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
-            // because the result is then no longer in the plan. If the next key's decision were slow, the round would
-            // continue without this log entry, and the late result would be lost with the entry.
+            // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used.
+            // That result has left the plan, and now exists only in this log entry. If the next key's decision were
+            // slow, the round would continue without the entry, and the late result would be lost.
             if has_late || bytes >= MAX_TIMEOUT_BYTES || round.monotonic().saturating_sub(started) > MAX_TIMEOUT_TIME {
                 more = true;
                 break;
@@ -359,7 +360,8 @@ impl<K: KeyedValue> Plan<K> {
         }
     }
 
-    /// Determines the next step for the command `id` on `key`. If the code must run, marks the key as busy.
+    /// Determines the next step for the command `id` on `key`. If the next step is to decide the command, marks the key
+    /// as busy.
     fn begin(
         &mut self,
         (round, now): (&Round<'_, Shard<K>>, Duration),
@@ -391,8 +393,8 @@ impl<K: KeyedValue> Plan<K> {
             }
             let busy = self.busy.swap_remove(at);
             is_overdue = is_same && busy.late.is_none();
-            // A command for the whole shard, such as `RemovePrefix`, may change this key. Discard the late result if a
-            // later round than that of the slow decision had such a command.
+            // A command for the whole shard, such as `RemovePrefix`, may change this key. If such a command came after
+            // the round in which the slow decision began, discard the late result.
             late = busy.late.filter(|_| self.last_for_all <= busy.round);
         }
         let applied = || Some(applied.map_or(BaseValue::Nothing, BaseValue::Applied));

@@ -13,15 +13,16 @@
 //!                      no record ----------------------------------> run, keep a record
 //! ```
 //!
-//! The sessions of `rafted-value` (`sessions.rs`) already deduplicate every command, but they only cover the retries of
-//! one call in one process. A named request is deduplicated even if a second call sends it, from any process, up to a
-//! day later. For example, messages between agents are named requests, because the sender's shard may resend a message
-//! after its leader has changed.
+//! The client sessions of the crate `rafted-value` (`sessions.rs`) already deduplicate every command, but they only
+//! cover the retries of one call in one process. A named request is deduplicated even if a second call sends it, from
+//! any process, up to a day later. For example, the crate `dist-agent` sends messages between its agents as named
+//! requests. The sender's shard may resend such a message after a change of leader.
 //!
 //! For each client, a key keeps a *window*: the records of the 64 highest serials that have run. So serials can have
 //! gaps, and up to 64 requests can be in flight at the same time, in any order. A request can also be named by a
 //! free-form text instead of a client and a serial. It then gets a compact record, called a *receipt* (`receipts.rs`).
-//! In older data formats, which have no receipts, the request counts as a separate client with a single serial.
+//! Older data formats have no receipts. There, each such request is stored like a client that has sent only one
+//! request.
 //!
 //! Each client chooses a retention time. The key forgets a client that has been idle for that long, measured in *log
 //! time* (the group's replicated clock). No record is evicted early to make room for another client, because the
@@ -54,8 +55,8 @@ pub const MAX_CLIENTS_PER_KEY: usize = 10_000;
 /// The maximum number of clients per key in the first published version of this crate (`Retention::FirstRelease`).
 const FIRST_MAX_CLIENTS: usize = 256;
 
-/// The maximum number of [`PROGRAM`] clients that a key remembers. These clients are counted separately from all
-/// others.
+/// The maximum number of clients that a key remembers among those whose names begin with [`PROGRAM`]. These clients are
+/// counted separately from all others.
 pub const MAX_PROGRAMS_PER_KEY: usize = 2_048;
 
 /// The name prefix of clients that clean up after themselves: they send `ForgetClient` once they no longer need the
@@ -69,16 +70,18 @@ pub const TEXT: char = '=';
 pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
-/// is dropped. The replies to requests without a serial number have a separate limit of the same size, with two
-/// exceptions. A reply of up to 256 bytes is always kept. For larger replies, the limit grows if necessary, so that it
-/// is at least 128 bytes times the number of requests.
+/// is dropped.
+///
+/// Requests without a serial number are counted separately. Their replies of up to 256 bytes are always kept. Their
+/// larger replies share a second limit of the same size. If there are many such requests, that limit grows, so that it
+/// is at least 128 bytes per request.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
 /// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for a shorter time.
 pub const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The minimum time for which a client can ask to be remembered. A merge moves a key to another shard, whose log time
-/// may be ahead of the old shard's by up to this much. With a shorter retention time, the client could be forgotten
+/// The minimum time for which a client can ask to be remembered. A merge moves a key to another shard, and the log
+/// times of the two shards may differ by up to this much. With a shorter retention time, the client could be forgotten
 /// right after the merge.
 pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 
@@ -108,7 +111,7 @@ const RETENTION_DELIMITER: char = '\u{1}';
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Clients {
     by_key: SharedMap<KeyClients>,
-    /// For each key, the time since which its longest-idle client has been idle.
+    /// For each key, the timestamp (`ClientWindow::used`) of the client that expires first.
     idle: OrdSet<(LogTime, Key)>,
     memory_bytes: u64,
 }
@@ -127,7 +130,7 @@ pub(crate) struct KeyClients {
 /// Sums over all clients of a key.
 #[derive(Debug, Clone, Copy)]
 struct Totals {
-    /// The time since which the longest-idle client has been idle.
+    /// The timestamp (`ClientWindow::used`) of the client that expires first.
     idle_since: LogTime,
     reply_bytes: u64,
     records: u64,
@@ -188,7 +191,7 @@ pub(crate) enum Verdict {
 }
 
 impl Once {
-    /// Makes the key remember the client for at least this time, instead of a day.
+    /// Sets the client's retention time: the key remembers the client for at least `time`. The default is a day.
     ///
     /// The time is encoded as a prefix of the client's name. A separate field in `Once`, or a new variant of
     /// `ShardCommand`, would break existing code that builds or exhaustively matches these public types.
@@ -247,8 +250,8 @@ impl Clients {
         self.by_key.get(key).and_then(|known| known.find(client)).is_some_and(|client| !client.is_idle(now))
     }
 
-    /// Returns the time since which the next client to expire has been idle. Considers only those clients of the key
-    /// that count towards the same limit as the client `name`.
+    /// Returns the timestamp of the client that expires next. Considers only those clients of the key that count
+    /// towards the same limit as the client `name`.
     pub(crate) fn next_idle_since(&self, key: &str, name: &str, now: LogTime) -> Option<LogTime> {
         self.by_key.get(key)?.counted_with(name, now).map(|client| client.used).min()
     }
@@ -291,7 +294,7 @@ impl Clients {
         }
     }
 
-    /// Returns the time since which the longest-idle client has been idle.
+    /// Returns the timestamp of the client that expires first, among the clients of all keys.
     pub(crate) fn idle_since(&self) -> Option<LogTime> {
         self.idle.get_min().map(|(since, _)| *since)
     }

@@ -1,6 +1,6 @@
 //! The keys and values of one cell, which is a part of a shard's hash range. A cell also keeps indexes: the keys sorted
-//! by deadline, the number of keys per account (`KeyedValue::account`), and the total size. Snapshots do not contain
-//! the indexes; they are rebuilt from the values.
+//! by deadline, the number of keys per account, and the total size. An *account* is a label that is derived from the
+//! key (`KeyedValue::account`). Snapshots do not contain the indexes; they are rebuilt from the values.
 
 use std::sync::Arc;
 

@@ -38,8 +38,8 @@ pub(crate) struct QueryLoads {
     load: AtomicU64,
     /// The load of a query whose key has no value.
     missing_load: AtomicU32,
-    /// The time in milliseconds. It follows the group's replicated clock, called *log time*. Unlike log time, it also
-    /// advances while no command runs.
+    /// A local clock in milliseconds. It follows the Raft group's replicated clock, called *log time*. Unlike log time,
+    /// the local clock also advances while no command runs.
     clock: AtomicU64,
 }
 
@@ -76,8 +76,9 @@ impl RecentLoad {
         hot_load(load, lead).map(|load| (hot, u64::from(load)))
     }
 
-    /// Divides the load when the cell is divided at hash `at`. Of the cell's `keys` keys, `keys_below` are below `at`.
-    /// A hot hash keeps its own load, and the remaining load is divided in proportion to the number of keys.
+    /// Divides the load when the cell is divided at hash `at`. `keys` is the number of keys in the cell, and
+    /// `keys_below` is the number of those whose hashes are below `at`. A hot hash keeps its own load, and the
+    /// remaining load is divided in proportion to the number of keys.
     pub(crate) fn divide(&self, at: KeyHash, keys_below: usize, keys: usize) -> (Self, Self) {
         let (until, load) = unpack(self.load.load(Relaxed));
         let (hash, lead) = unpack(self.hot.load(Relaxed));

@@ -1,8 +1,12 @@
-//! The messages of a shard's group: envelopes for users' commands and queries, and this crate's own requests.
+//! The messages of a shard's group: wrappers for users' commands and queries, and this crate's own requests.
 //!
 //! A *move* is a workflow that transfers a hash range to another shard. It copies the keys in *chunks*, over several
 //! *rounds*. The first round copies all keys, and each later round copies the keys that have changed in the meantime. A
 //! *tick* is a command that runs the timeouts of keys whose deadlines have passed.
+//!
+//! A shard stores its keys in *cells*, which are groups of keys with adjacent hashes. A *checkpoint* is a copy of all
+//! shards at one moment. A *named request* carries an id (`Once`), so that it runs only once. An *account* is a label
+//! that is derived from a key; a shard counts its keys by account.
 
 use std::collections::BTreeMap;
 
@@ -194,7 +198,7 @@ rafted_value::messages! {
     /// The reply to a command, and the version of the value after the command.
     #[derive(Eq)]
     pub struct VersionedReply<R> {
-        /// The reply of the value's code.
+        /// The reply that the user's value type has returned.
         pub reply: R,
         /// The version of the value after the command; `None` if the key has no value.
         pub version: Option<u64>,
@@ -300,8 +304,8 @@ rafted_value::messages! {
             /// An encoded query for each key.
             query: Option<Vec<u8>>,
         },
-        /// Asks whether a key remembers a named request. If it does not, asks when the key will have room to remember
-        /// it. Only programs that can read version 3 of the data formats support this query.
+        /// Asks whether a key has a record of a named request. If there is no record, the answer says when the key will
+        /// have room for one. Only programs that can read version 3 of the data formats support this query.
         Room {
             /// The key.
             key: String,
@@ -313,8 +317,8 @@ rafted_value::messages! {
         ScanPrefix(Box<PrefixScan>),
         /// Reads a checkpoint. The answer is [`ShardAnswer::NotFound`] if the replica does not have the checkpoint.
         AtCheckpoint(Box<CheckpointQuery>),
-        /// Returns the keys with a prefix in the cells that have changed. Only programs that can read version 3 of the
-        /// data formats support this query.
+        /// Finds the cells that have changed, and returns their keys that begin with a given prefix. Only programs that
+        /// can read version 3 of the data formats support this query.
         ChangesSince(Box<ChangesSince>),
     }
 
@@ -322,7 +326,7 @@ rafted_value::messages! {
     pub enum ShardAnswer<A> {
         /// The key's value was read.
         Got {
-            /// The answer of the value's code.
+            /// The answer that the user's value type has returned.
             answer: A,
             /// The version of the value.
             version: u64,
@@ -356,8 +360,8 @@ rafted_value::messages! {
         /// The keys of a hash range.
         Scanned(Scanned<A>),
         /// The reason why a scan or export failed. A scan fails if its query cannot be decoded, or if an answer cannot
-        /// be encoded. An export fails during an upgrade if, after a rollback, the older program would be unable to
-        /// read the moving keys.
+        /// be encoded. An export can fail while an upgrade can still be rolled back: it fails if the older program
+        /// cannot read the moving keys.
         Unreadable(String),
         /// The keys of a hash range, and for each of them its deadline in milliseconds of log time.
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
@@ -369,9 +373,10 @@ rafted_value::messages! {
         },
         /// The answer to [`ShardQuery::ScanPrefix`].
         PrefixPage(Box<PrefixPage>),
-        /// For each named request, whether it had run at a checkpoint.
+        /// For each named request, whether it had already run when the checkpoint was taken.
         Remembered(Vec<Remembered>),
-        /// The answer to [`ShardQuery::ChangesSince`] if a cell or the shard's last hash has changed.
+        /// The answer to [`ShardQuery::ChangesSince`] if a cell has changed, or if the upper end of the shard's hash
+        /// range has changed.
         ChangedCells(Box<ChangedCells>),
         /// The answer to [`ShardQuery::ChangesSince`] if nothing has changed.
         Unchanged,
@@ -413,7 +418,7 @@ rafted_value::messages! {
 
     /// One page of the cells that have changed, in the order of their hashes.
     pub struct ChangedCells {
-        /// The hash range of each cell, with the versions of all its keys that have the prefix.
+        /// For each cell, its hash range and all its keys that begin with the prefix. Each key comes with its version.
         pub(crate) ranges: Vec<(HashRange, Vec<(String, u64)>)>,
         /// The hash at which the next page begins; `None` at the end of the shard or of the requested range.
         pub(crate) next: Option<KeyHash>,

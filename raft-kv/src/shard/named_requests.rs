@@ -4,9 +4,9 @@
 //! *window*, which holds the records of its latest requests (`idempotency.rs`). A request without a number gets a
 //! compact record of its own, called a *receipt* (`receipts.rs`).
 //!
-//! A request without a number is sent with the serial 0. So it looks like the first request of a client that counts
-//! from 0, and both get a receipt. When such a client sends its second request, the receipt becomes the first record of
-//! the client's window.
+//! A request without a number is sent with the serial 0. The shard cannot tell it from the first request of a client
+//! whose serials begin at 0. So that first request gets a receipt, too. When the client sends its second request, the
+//! receipt becomes the first record of the client's window.
 
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ pub(crate) struct NamedRequests {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
     pub(crate) retention: Retention,
-    /// The maximum number of receipts per key. It is 0 if the request's log entry has a format without receipts.
+    /// The maximum number of receipts per key. It is 0 if the request's log entry is in an older format, which does not
+    /// support receipts.
     pub(crate) max_receipts: usize,
 }
 

@@ -30,9 +30,8 @@
 //! The *target* stores how far the copy has progressed, and accepts a chunk only if it begins where the previous chunk
 //! ended. So all keys of a round are copied in order, even if several drivers run at the same time by mistake. A driver
 //! treats a round as finished only after the target has confirmed it. The target accepts `Own` only after the end of
-//! the last round. If the progress were stored in the `keyspaces` group instead of the target, two drivers could
-//! interfere with each other. That group would also have to commit a command for each chunk, whereas now it commits one
-//! for each step.
+//! the last round. If the `keyspaces` group stored the progress instead, two drivers could interfere with each other.
+//! That group would also have to commit one command per chunk, instead of one per step.
 
 use super::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 use crate::hash::{HashRange, KeyHash, Remainder};
@@ -112,8 +111,8 @@ impl Ownership {
         }
     }
 
-    /// Returns the range that the shard serves now, which excludes a frozen range. Operations on many keys, such as
-    /// listings and timeouts, are limited to this range.
+    /// Returns the range that the shard serves now. After `Freeze`, the moving range is excluded. Operations on many
+    /// keys, such as listings and timeouts, are limited to the served range.
     pub(crate) fn served(&self) -> Option<HashRange> {
         match &self.phase {
             Phase::Fresh | Phase::Dropped | Phase::Receiving { own: None, .. } => None,

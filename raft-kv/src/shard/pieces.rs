@@ -3,8 +3,9 @@
 //! those keys also stay in memory until the snapshot is complete.
 //!
 //! A *cell* holds the keys of one part of the shard's hash range. For each key, the shard also records which requests
-//! have run, so that it can recognize retries. These records are called the key's *clients*. A *move* transfers a hash
-//! range to another shard, and copies the keys in several *rounds*. The pieces have this order:
+//! have run, so that it can recognize retries. The records are grouped by client, so they are called the key's
+//! *clients*. A request without a serial number gets a separate, compact record, called a *receipt*. A *move* transfers
+//! a hash range to another shard, and copies the keys in several *rounds*. The pieces have this order:
 //!
 //! ```text
 //! 1. the header

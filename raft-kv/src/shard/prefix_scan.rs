@@ -1,7 +1,8 @@
 //! Runs one query on many keys that have the same prefix.
 //!
 //! Commands on the shard wait while a query runs. So one scan reads only a small page, and the caller asks again for
-//! the next one. Keys are read in the order of their hashes, which no split or merge changes.
+//! the next one. Keys are read in the order of their hashes. This order stays the same even if shards are split or
+//! merged between two pages.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -54,7 +55,8 @@ impl<K: KeyedValue> Shard<K> {
                 .filter(|place| range.contains(place.0) && start.is_none_or(|start| *place > start))
                 .collect();
             found.sort_unstable();
-            // Start the clock after the first sort. On a slow machine, that sort could use up a page's time.
+            // Start measuring the time only after the first cell's keys are sorted. On a slow machine, that sort alone
+            // could take all of `PAGE_TIME`.
             let began = *began.get_or_insert_with(|| K::scan_clock(context));
             for (key, record) in found.into_iter().filter_map(|(_, key)| Some((key, cell.keys.get(key)?))) {
                 let answer = answer_of(context, key, &record.value, &scan.query);

@@ -37,8 +37,9 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
             // While an upgrade can still be rolled back, refuse to export values that the older program cannot read.
-            // The exception is a *frozen* hash range, which no shard serves during the last step of its move to another
-            // shard. Such a range is exported, because a refusal would keep it unavailable for longer.
+            // The exception is a *frozen* hash range. A range is frozen near the end of its move to another shard, and
+            // no shard serves it meanwhile. Such a range is exported, because a refusal would keep it unavailable for
+            // longer.
             ShardQuery::Export { .. } if context.keeps_log() && self.ownership.tracked_range().is_some() => {
                 ShardAnswer::Unreadable(
                     "an older program could not read these values; they can move once the upgrade is released".into(),
@@ -117,8 +118,8 @@ impl<K: KeyedValue> Shard<K> {
         let (mut keys, mut bytes, mut next) = (Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
             let key = key.as_str();
-            // Skip keys without a value. `walk` also returns keys that only have records of the requests that have run
-            // on them (`idempotency.rs`).
+            // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
+            // (`idempotency.rs`).
             if let Some(record) = self.cells.record_of(key) {
                 let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
                 let answer = query.map(|query| record.value.query_in(context, key, query));

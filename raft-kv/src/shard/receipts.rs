@@ -8,7 +8,8 @@
 //!
 //! The numbers are sizes in bytes. The *fingerprint* is a hash of the request, to detect that a name was reused for a
 //! different request. The *version* is the key's version after the request. The *kind* says whether the reply was kept,
-//! whether the request's precondition failed, and whether the receipt has a version. The *length* is that of the reply.
+//! whether the request's precondition failed, and whether the receipt has a version. The *length* is the size of the
+//! reply.
 //!
 //! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each page
 //! covers a range of name hashes. A page's range ends where the next page's range begins. A request reads and rewrites
@@ -70,7 +71,7 @@ pub(crate) struct Receipts {
     memory_bytes: u64,
 }
 
-/// The position of a page. Pages are sorted by the hash of their key first, as cells are.
+/// The position of a page. Like cells, pages are sorted by the hashes of their keys. The other fields break ties.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageId {
     hash: KeyHash,
@@ -244,7 +245,8 @@ impl Receipts {
         self.put(id, oldest.map(|oldest| Page { count: Receipt::all(&bytes).count(), oldest, bytes }));
     }
 
-    /// Returns the receipts of the keys whose hashes are below `at`, and the rest.
+    /// Divides the receipts in two. The first part has the keys whose hashes are below `at`, and the second has the
+    /// rest.
     pub(super) fn divide(&self, at: KeyHash) -> (Self, Self) {
         let (mut below, mut above) = (Self::default(), Self::default());
         for (id, page) in &self.pages {
@@ -254,7 +256,7 @@ impl Receipts {
     }
 
     fn put(&mut self, mut id: PageId, page: Option<Page>) {
-        // Share the key's text with the key's other pages.
+        // Reuse the key's existing string, so that all pages of the key share one allocation.
         let known = self.counts.get_key_value(id.key.as_str()).map(|(key, count)| (key.clone(), *count));
         let mut count;
         (id.key, count) = known.unwrap_or((id.key, 0));

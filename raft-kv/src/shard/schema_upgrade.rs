@@ -84,8 +84,8 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
             // a program that can read it.
             ShardCommand::Timeouts { .. } => return None,
             // A chunk is a batch of keys that move here from another shard. Its values are already encoded, and this
-            // function does not convert them. Refuse the chunk if its values are not already in the older version,
-            // `self.schema`, because some replicas may be unable to read them.
+            // function does not convert them. So accept the chunk only if its values are already in the older version,
+            // `self.schema`. Some replicas may be unable to read any other version.
             ShardCommand::Install(chunk) if chunk.schema != self.schema && !chunk.keys.is_empty() => return None,
             ShardCommand::Install(chunk) => ShardCommand::Install(Chunk { schema: self.schema, ..chunk.clone() }),
         };

@@ -1,11 +1,11 @@
 //! Finds the hash at which to split a shard, so that both parts have about the same size or load. This module does no
 //! I/O.
 //!
-//! A shard stores its keys in *cells*, each of which covers a part of its hash range. The totals of the cells show
-//! which cell contains the midpoint of the size or load. Only that cell is examined key by key. If one key has most of
-//! the load, the shard is split directly before or after that key, whichever is closer to the midpoint. If the part
-//! with that key is split again, the second split is on the other side of the key. So the key ends up alone in a shard.
-//! Each part must have at least one key.
+//! A shard stores its keys in *cells*, each of which covers a part of its hash range. The *midpoint* is the hash below
+//! which half of the size or load lies. The totals of the cells show which cell contains the midpoint. Only that cell
+//! is examined key by key. If one key has most of the load, the shard is split directly before or after that key,
+//! whichever is closer to the midpoint. If the part with that key is split again, the second split is on the other side
+//! of the key. So the key ends up alone in a shard. Each part must have at least one key.
 
 use super::cells::{CellStats, Measure, Weight};
 use crate::hash::{HashRange, KeyHash};
@@ -20,7 +20,8 @@ struct Search {
 }
 
 impl Search {
-    /// Considers a split at the hash `at`. The lower part would have `keys` keys and the weight `below`.
+    /// Considers a split at the hash `at`. `below` is the weight that the lower part would have, and `keys` is that
+    /// part's number of keys.
     ///
     /// All hashes between two neighbouring keys give the same balance. In such a tie, the lower hash normally wins. If
     /// `wins_tie` is set, `at` wins instead. The caller sets `wins_tie` if the key at `at` has a higher weight than the

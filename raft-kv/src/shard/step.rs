@@ -24,8 +24,9 @@ rafted_value::messages! {
         pub shard: u64,
     }
 
-    /// The range that a shard owns, and since when. If a hash has moved from one shard to another, the later owner has
-    /// the higher `since`. If two shards have the same `since`, their ranges do not overlap.
+    /// The range that a shard owns, and a number, `since`, that shows how recent this ownership is. If a hash has moved
+    /// from one shard to another, the later owner has the higher `since`. If two shards have the same `since`, their
+    /// ranges do not overlap.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
     pub struct Tenure {
         /// The number of the last workflow that has ended at the shard. If there is none, this is the id of the
@@ -84,7 +85,8 @@ rafted_value::messages! {
     }
 
     /// The state of the source when it stopped serving the moving range. Before the target serves the range, it must
-    /// receive the whole last round, and advance its own `last_version` and log time to at least these values.
+    /// receive the whole last round. It must also advance its own `last_version` and log time to at least the values in
+    /// this struct.
     #[derive(Copy, Eq, PartialOrd, Ord)]
     pub struct Frozen {
         /// The last round.
@@ -92,7 +94,8 @@ rafted_value::messages! {
         /// An upper bound for the versions of all keys that the source has ever had.
         pub last_version: u64,
         /// The source's log time in milliseconds. A shard records the requests that have run, to recognize retries. The
-        /// source may already have deleted the records that expired before this time.
+        /// source may already have deleted the records that expired before this time, so the target's log time must not
+        /// be earlier.
         pub log_time: u64,
     }
 
@@ -278,7 +281,8 @@ rafted_value::messages! {
             /// The reason.
             reason: String,
         },
-        /// The shard has a checkpoint. Its keys can move only after all its checkpoints are deleted.
+        /// The shard has a checkpoint (a copy of its keys at one moment). The shard's keys can move only after all its
+        /// checkpoints are deleted.
         #[error("the keys cannot move while a backup reads them")]
         HasCheckpoint,
     }

@@ -12,8 +12,9 @@ use super::{Shard, clamp_limit, has_receipts};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 
-/// One tick removes expired records of named requests from at most this many keys, and from at most this many pages of
-/// receipts (`receipts.rs`).
+/// Limits the cleanup in one *tick*, the command that runs timeouts. A shard keeps records of the requests that have
+/// run, to recognize retries. One tick removes expired records from at most this many keys, and from at most this many
+/// pages of compact records (`receipts.rs`).
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 /// A key with its current value.
@@ -73,7 +74,7 @@ impl<K: KeyedValue> Shard<K> {
         ShardReply::Ticked(ticked)
     }
 
-    /// Removes expired records of named requests. Users' commands do this, too, but a shard may not get any.
+    /// Removes expired records of requests. Users' commands do this, too, but an idle shard gets no such commands.
     fn clean(&mut self, context: &Context<'_>) {
         if has_receipts(context) {
             self.cells.forget_idle(context.log_time(), FORGOTTEN_PER_TICK);

@@ -11,8 +11,8 @@ use crate::error::KvError;
 use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
 
-/// The number of timeouts in one tick, not counting keys that are still due after an earlier tick. This limits how long
-/// other commands wait behind a tick.
+/// The normal number of timeouts in one tick. It limits how long other commands wait behind a tick. `run_timeouts`
+/// raises the number if keys are still due after an earlier tick.
 const TIMEOUTS_PER_ENTRY: u32 = 200;
 
 /// A shard that this node leads, or led a moment ago.
@@ -67,15 +67,17 @@ impl<K: KeyedValue> LedShard<K> {
         self.read(|shard, _| shard.with_work(limit)).unwrap_or_default()
     }
 
-    /// The number of keys in each account ([`KeyedValue::account`]); `None` while the shard serves no range.
+    /// The number of keys in each account; `None` while the shard serves no range. An *account* is a label that is
+    /// derived from the key ([`KeyedValue::account`]).
     pub fn accounts(&self) -> Option<Accounts> {
         self.read(|shard, context| shard.accounts(context)).flatten()
     }
 
-    /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run, and then takes a
-    /// place in each further tick. To leave room for other keys, this method raises the next tick's limit by the
-    /// number of such keys. To avoid an endless loop, it returns when a tick of the maximum size runs no new key. Keys
-    /// that are still due wait for the next call.
+    /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run. Each further tick
+    /// then runs that key's timeout again, which counts towards the tick's limit. To leave room for other keys, this
+    /// method raises the next tick's limit by the number of such keys. To avoid an endless loop, the method returns
+    /// when a tick with the highest possible limit only repeats earlier keys. Keys that are still due wait for the next
+    /// call.
     pub(crate) async fn run_timeouts(&self) {
         let (mut ran, mut limit) = (HashSet::new(), TIMEOUTS_PER_ENTRY);
         loop {

@@ -201,11 +201,13 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
             shard.next_deadline().is_some_and(|deadline| deadline <= now) || shard.needs_cleaning(context, now)
         })?;
         // After an upgrade, a shard switches to the newest format when it applies a command in that format. Until then,
-        // its leader does not compute results in advance (`K::DECIDES`), and the shard refuses new kinds of commands
-        // whenever a member is down. Clients with older programs never send the newest format, but a `Tick` command
-        // from this node has it. So once the upgrade is *released* (can no longer be rolled back), propose a `Tick`
-        // even if no timeout is due. The exception is a *hold*, a setting that keeps the upgrade reversible: the shard
-        // then stays on its current format, so a `Tick` would not help.
+        // the shard has two restrictions. Its leader does not compute the results of commands in advance
+        // (`K::DECIDES`). And the shard refuses new kinds of commands whenever one of its replicas is down.
+        //
+        // Clients with older programs never send the newest format, but a `Tick` command from this node is in that
+        // format. So once the upgrade is *released* (can no longer be rolled back), propose a `Tick` even if no timeout
+        // is due. Skip this `Tick` while an operator has put upgrades on *hold*. A hold keeps the shard on its current
+        // format, so the `Tick` would not help.
         let released = K::version_in(fleet.written_forms());
         let is_behind = released > K::version_in(Forms::FIRST)
             && shard.read(|_, context| written_version(context) < released)?

@@ -24,10 +24,10 @@ pub(crate) trait ShardGroups: Send + Sync {
     fn export(&self, group: String, part: ChunkRequest, timeout: Duration) -> BoxFuture<Result<Exported, QueryError>>;
     /// Returns the size, load and phase of a shard.
     fn stats(&self, group: String, timeout: Duration) -> BoxFuture<Result<ShardStats, QueryError>>;
-    /// Pauses a shard for the checkpoint `id`. Returns the range that the shard serves; `None` if the shard serves
-    /// nothing, or has not replied.
+    /// Pauses a shard, so that it copies its keys for the checkpoint `id`. A *checkpoint* is a copy of all shards at
+    /// one moment. Returns the range that the shard serves; `None` if the shard serves nothing, or has not replied.
     fn pause(&self, group: String, id: u64, timeout: Duration) -> BoxFuture<Option<HashRange>>;
-    /// Resumes a shard, which then keeps the checkpoint `id` for the time `keep`. Returns whether the shard has replied
+    /// Resumes a shard, which then keeps the checkpoint `id` for the time `keep`. Returns `true` if the shard confirms
     /// that it still had the checkpoint.
     fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<bool>;
 }

@@ -61,7 +61,8 @@ const CLIENTS: usize = 12;
 const OBJECTS_PER_KIND: usize = 2;
 /// The number of clients per shared object.
 const CLIENTS_PER_OBJECT: usize = 5;
-/// Before the first fault, the clients warm up for the test's duration (`Plan::time`) divided by this number.
+/// Before the first fault, the clients warm up for `Plan::time / WARM_UP_SHARE`, where `Plan::time` is the test's
+/// duration.
 const WARM_UP_SHARE: u32 = 8;
 /// The number of internal Raft groups. One stores the list of keyspaces (named sets of keys), and one stores the quotas
 /// (the tenants' limits). These groups exist in addition to the shards that store the clients' keys and agents.

@@ -81,7 +81,7 @@ pub fn record_and_check(client: &Client, time: Duration, plant: Option<Plant>) -
         plant,
     };
     // `client` collects responses that indicate a bug in a node, and any such response makes this check fail. Discard
-    // those that it collected during earlier console commands.
+    // the responses from earlier console commands.
     client.take_defects();
     let histories = record(client, plan, &AtomicBool::new(false))?;
     if plant.is_none() {

@@ -17,8 +17,8 @@ const UNWANTED_CRATES: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
 /// dependencies.
 const LOWEST: [&str; 2] = ["-Z", "direct-minimal-versions"];
 
-/// A script for the console of the `dev` command. The function `check` builds a sample user's project, and tests its
-/// executable with this script.
+/// A script for the console of the `dev` command. The function `check` builds a sample project like a user's, and tests
+/// the project's executable with this script.
 const SMOKE_TEST_SCRIPT: &str = "command default room lobby {\"say\":{\"from\":\"ann\",\"text\":\"hi\"}}\nkill n2\n\
                      query default room lobby {\"since\":0}\n";
 

@@ -17,9 +17,9 @@ use crate::workspace::{self, output, run};
 /// rebuild the node to enable it.
 const BUILD: [&str; 5] = ["--locked", "--package", "dist-agent", "--features", "otel"];
 
-/// The string that identifies a Linux target triple. For these targets, the C library is linked statically, so that the
-/// executable runs on every Linux distribution. Operating systems other than Linux do not support static linking of the
-/// C library.
+/// The substring that marks a target triple as Linux. For these targets, the C library is linked statically, so that
+/// the executable runs on every Linux distribution. Operating systems other than Linux do not support static linking of
+/// the C library.
 const STATIC: &str = "-linux-";
 
 /// The console script that tests the packed executable. It increments a counter repeatedly, and kills a node meanwhile.

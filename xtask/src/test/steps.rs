@@ -105,8 +105,8 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         },
     },
     // The next steps check our crates with fewer features, as users of a single crate would build them. These steps
-    // also pass `-p xtask`, and enable xtask's feature `as-for-the-node`. That feature exists only to give most
-    // dependencies the same features as in the step "docs". Cargo then need not check those dependencies again.
+    // also pass `-p xtask`, and enable xtask's feature `as-for-the-node`. With that feature, most dependencies get the
+    // same features as in the step "docs". Its only purpose is that cargo need not check those dependencies again.
     Step {
         name: "agents without the node",
         tier: Tier::Full,
@@ -145,8 +145,7 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         },
     },
     // With default features off, none of these crates depends on another. So no crate enables features of another one.
-    // Also, xtask adds no features to tokio, rustls and rustix in this step. They get only the features that these four
-    // crates request.
+    // In this step, tokio, rustls and rustix get only the features that these four crates request, and none from xtask.
     Step {
         name: "batched-comm, rafted-value, quota and fleet-workers without default features",
         tier: Tier::Full,

@@ -78,8 +78,8 @@ impl Tree<'_> {
         })
     }
 
-    /// Finds the two sibling modules at which the paths `own` and `target` first differ. If the sibling in `target` is
-    /// declared before the sibling in `own`, returns their names as `(user, used)`.
+    /// Finds the two sibling modules at which the paths `own` and `target` first differ. The order is wrong if the
+    /// sibling in `target` is declared first. In that case, returns both names, beginning with the sibling in `own`.
     fn wrong_order(&self, own: &[String], target: &[String]) -> Option<(String, String)> {
         let depth = own.iter().zip(target).take_while(|(own, target)| own == target).count();
         let (user, used) = (own.get(depth)?, target.get(depth)?);

@@ -33,12 +33,12 @@ pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum request timeout that a node accepts.
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// The upper limit of the timeout margin. Each request tells the node how long it may take. That time is the client's
-/// own timeout minus the margin, so that the node's answer arrives before the client gives up. The margin is
+/// Each request carries a timeout for the node. That timeout is the client's own timeout minus a margin, so that the
+/// node's answer arrives before the client stops waiting. This constant is the upper limit of the margin. The margin is
 /// `min(timeout / 10, MAX_TIMEOUT_MARGIN)`.
 const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
-/// The client does not start a retry that would have only this much time, or less, before the call's deadline.
+/// The client starts a retry only if more than this time is left before the call's deadline.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(10);
 
 /// If a response comes from a server that is not a node, such as a proxy, the error message quotes at most this many
@@ -113,7 +113,7 @@ pub struct Problem {
     pub by_node: Vec<Problem>,
 }
 
-/// Which temporary failures the client waits out by retrying.
+/// The temporary failures after which the client keeps retrying.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Waits {
     /// Retry while nodes are unavailable, and while a limit such as a quota is reached.
@@ -170,8 +170,8 @@ pub struct Call<'a> {
     round_pause: Duration,
     /// How many nodes were asked in this round.
     asked: usize,
-    /// The pause after this round. Each failed attempt proposes a pause: its `retry_after`, or `round_pause` if the
-    /// node specified no time. This field is the shortest proposal so far.
+    /// The pause after this round. Each failed attempt suggests a pause: the `retry_after` in the node's response, or
+    /// `round_pause` if there is none. This field is the shortest of these pauses so far.
     shortest_pause: Duration,
     /// The last problem with each node.
     by_node: Vec<Option<Problem>>,

@@ -53,9 +53,9 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
-    /// Finds out which named requests (commands with a `Once`) had run at the checkpoint with this id. Each request
-    /// comes with the key that it addresses. Returns one answer for each request, or `None` if some shard's leader does
-    /// not have the checkpoint.
+    /// Finds out which of these requests had already run when the checkpoint `id` was taken. A `Once` identifies a
+    /// request, so that the request runs only once. Each request comes with the key that it addresses. Returns one
+    /// answer for each request, or `None` if some shard's leader does not have the checkpoint.
     #[doc(hidden)]
     pub fn remembered_at(&self, id: u64, requests: Vec<(String, Once)>) -> Request<Option<Vec<Remembered>>> {
         let keyspace = self.clone();
@@ -75,7 +75,8 @@ impl<K: KeyedValue> Keyspace<K> {
                     other => Err(other.into()),
                 };
                 let found = keyspace.dispatcher.query::<Shard<K>, _>(keyspace.target(key), &query, limit, read).await?;
-                // The shard answers only the requests in its hash range. These always include the first request.
+                // The shard answers only the requests whose keys are in its hash range. The first request is always
+                // among them.
                 let Some(found) = found else { return Ok(None) };
                 let (answered, rest) = left.split_at(found.len().min(left.len()));
                 answered.iter().zip(found).for_each(|((_, at), answer)| answers[*at] = answer);

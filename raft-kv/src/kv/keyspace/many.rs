@@ -182,7 +182,7 @@ impl<K: KeyedValue> Keyspace<K> {
     }
 
     /// Like [`Keyspace::scan`], but also returns the [deadline](KeyedValue::deadline) of each value. Fails if the
-    /// shard's leader runs a program that cannot read version 3 of the data formats.
+    /// shard's leader runs a program that is too old to support version 3 of the cluster's data formats.
     #[doc(hidden)]
     pub fn scan_with_deadlines(
         &self,
@@ -194,7 +194,7 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Like [`Keyspace::scan`], but queries only keys that begin with `prefix`, and at most `limit` of them. If the
     /// query of one key fails, the other keys still get their answers. Fails if the shard's leader runs a program that
-    /// cannot read version 3 of the data formats.
+    /// is too old to support version 3 of the cluster's data formats.
     #[doc(hidden)]
     pub fn scan_prefix(&self, prefix: &str, query: K::Query, from: PrefixCursor, limit: u32) -> Request<PrefixAnswers> {
         let (keyspace, prefix) = (self.clone(), prefix.to_owned());
@@ -345,8 +345,8 @@ impl RangeCursor {
         Self { range, after: None }
     }
 
-    /// Returns the cursor from which to continue after a page. The cursor points after the key `next`, or after the
-    /// hash `upper` if `next` is `None`. Returns `None` at the end of the range.
+    /// Returns the cursor for the next page. If `next` is set, that page begins after the key `next`. Otherwise it
+    /// begins after the hash `upper`. Returns `None` at the end of the range.
     fn next_cursor(self, upper: KeyHash, next: Option<String>) -> Option<Self> {
         if next.is_some() {
             return Some(Self { after: next, ..self });

@@ -52,8 +52,8 @@ impl<K: KeyedValue> Keyspace<K> {
 
 impl<K: KeyedValue> Watch<K> {
     /// Waits until the key has been written since the last call, then runs the query as a linearizable read and returns
-    /// its answer. The first call does not wait for a write. An answer that depends on the time may also be returned
-    /// without a write, at most every 250 ms.
+    /// its answer. The first call does not wait for a write. If the query's answer depends on the time, the answer can
+    /// change without a write. Such changes are returned too, at most every 250 ms.
     ///
     /// If several writes follow each other quickly, you may see only the last one. The watch continues if the shard
     /// elects a new leader, or if the key moves to another shard. After an error, call this method again. The method is

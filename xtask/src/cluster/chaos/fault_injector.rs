@@ -147,8 +147,8 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
     }
 
     /// Injects faults for `plan.time`. Then waits until all faults have ended, and restores the original membership.
-    /// Finishes with a calm period. That period is skipped if `plan.plant` is set. Such a run only tests the
-    /// linearizability check, by making the clients record false answers.
+    /// Finishes with a calm period. If `plan.plant` is set, that period is skipped. In such a run, the clients record
+    /// false answers on purpose, and the only aim is to test the linearizability check.
     pub fn run(mut self) -> Result<RunResult> {
         let members = self.members.clone();
         let mut next = Instant::now();

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use super::super::{history, random::Random};
 
-/// The minimum cluster size. With this many nodes, one node can be wiped (lose all its data), and the others can still
-/// hold all replicas of all groups.
+/// The minimum cluster size. If one of these nodes is wiped (loses all its data), enough nodes remain to hold all
+/// replicas of every Raft group.
 pub const MIN_MEMBERS: usize = 4;
 /// The maximum number of voters in the cluster group.
 const MAX_VOTERS: usize = 5;
@@ -136,7 +136,8 @@ pub fn choose(random: &mut Random, now: &Situation) -> Option<Fault> {
     let kind = random.below(25);
     let idle: Vec<&String> = now.members.iter().filter(|name| !now.busy.contains(*name)).collect();
     // Always draw all random values, even those that this fault does not need. Each call then consumes the same number
-    // of values. So the faults that a seed produces depend less on the state of the cluster.
+    // of values. So the same seed is more likely to give the same faults, even if the cluster's state differs between
+    // runs.
     let (node, coin) = (random.of(&idle), random.below(2) == 0);
     let (ahead, shards) = (random.of(&CLOCK_OFFSETS_MS).unwrap_or(0), SHARDS.0 + random.below(SHARDS.1 - SHARDS.0 + 1));
     let node = node?.clone();

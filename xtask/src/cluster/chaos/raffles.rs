@@ -63,8 +63,9 @@ struct QueryAnswer {
     latest: Vec<u64>,
 }
 
-/// Real-time bounds for the states of one raffle. For each `n`, there was a period in which the raffle had sold exactly
-/// `n` tickets. Index `n` of each vector holds a bound for that period.
+/// The times between which one raffle can have been in each of its states. For each `n`, there was a period in which
+/// the raffle had sold exactly `n` tickets. At index `n`, one vector holds the earliest possible start of that period,
+/// and the other holds its latest possible end.
 struct Times {
     /// The latest time at which one of the first `n` tickets was requested. The period cannot have begun earlier.
     last_asked: Vec<Option<Instant>>,

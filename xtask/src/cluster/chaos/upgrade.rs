@@ -181,9 +181,9 @@ impl Upgrade<'_> {
         Ok(())
     }
 
-    /// Inspects the data of a stopped node, and counts the replicas whose snapshot came from another node. The log of
-    /// such a replica has none of the entries that the snapshot covers. In contrast, a replica that takes its own
-    /// snapshot normally keeps some of those entries.
+    /// Inspects the data of a stopped node, and counts the replicas whose snapshot came from another node. Such a
+    /// replica can be recognized by its log, which has none of the entries that the snapshot covers. In contrast, a
+    /// replica that takes its own snapshot normally keeps some of those entries.
     fn received_snapshots(&self, name: &str) -> Result<usize> {
         let mut inspect = Command::new(self.plan.new);
         inspect.args(["wal", "--output", "json", "inspect"]).arg(self.plan.directory.join(name));

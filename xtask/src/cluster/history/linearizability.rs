@@ -7,9 +7,9 @@
 //!
 //! The search goes through the history in time order, and keeps all valid orders of the operations that have returned
 //! so far. An operation is *open* from its start until it returns. The search adds it to an order as late as possible,
-//! normally when it returns. It is added earlier if another operation returns first, and that operation's answer
-//! depends on it. An operation of *unknown outcome* never got an answer, so it may or may not have taken effect. Three
-//! rules keep the number of orders small:
+//! normally when it returns. But suppose that another operation returns first, with an answer that depends on the open
+//! operation. The search then adds the open operation earlier. An operation of *unknown outcome* never got an answer,
+//! so it may or may not have taken effect. Three rules keep the number of orders small:
 //!
 //! - An operation that changes nothing is added as soon as its answer matches the current value.
 //! - An operation of unknown outcome is used only if an answer cannot be explained without it. For example, suppose
@@ -60,7 +60,8 @@ struct Orders {
     count: usize,
 }
 
-/// The values that could explain a call's answer. The object must have had one of them just before the call.
+/// The values that could explain a call's answer. The object must have had one of these values just before the call
+/// took effect.
 enum Precondition {
     Any,
     Only(State),
@@ -283,8 +284,8 @@ impl<'a> Search<'a> {
         paths
     }
 
-    /// Returns the values to which a single operation of unknown outcome can change the value `from`. Each value is
-    /// paired with a copy of `used` that also contains the writing operation.
+    /// Returns the values that can result from applying one operation of unknown outcome to the value `from`. Each
+    /// value is paired with a copy of `used`, extended by that operation.
     fn paths_to_other_values(&self, from: State, used: &[usize], now: u64) -> Vec<(State, Vec<usize>)> {
         let mut paths = Vec::new();
         // A value is unneeded if no remaining answer depends on it. All unneeded values are interchangeable. So among
