@@ -101,8 +101,8 @@ pub trait Agent: Wire {
     /// Answers a query. It is called only for agents that exist.
     fn handle_query(&self, id: &AgentId, query: Self::Query) -> Self::Answer;
 
-    /// Runs when an [`OnTick::Timeout`] is due. The timeout does not repeat unless the outcome sets a new one. Even
-    /// the default, [`OnTick::Keep`], does not repeat it: the timeout has fired, so there is nothing to keep.
+    /// Runs when an [`OnTick::Timeout`] is due. The timeout does not repeat unless the outcome sets a new one. This is
+    /// also true for the default, [`OnTick::Keep`]: the timeout has fired, so there is nothing to keep.
     fn handle_timeout(&self, id: &AgentId) -> Outcome<Self, ()> {
         let _ = id;
         Outcome::keep(())
@@ -185,8 +185,8 @@ pub trait Agent: Wire {
         false
     }
 
-    /// Returns the sinks that `command` names as destinations. An HTTP client may name only the sinks that the operator
-    /// has given to the node. Only built-in modules implement this method.
+    /// Returns the sinks (connections to external systems) that `command` names as destinations. An HTTP client may
+    /// name only the sinks that the operator has given to the node. Only built-in modules implement this method.
     #[doc(hidden)]
     fn named_sinks(command: &Self::Command) -> Vec<&str> {
         let _ = command;
@@ -258,11 +258,11 @@ impl Effect {
 }
 
 impl SinkAnswer {
-    /// Marks the delivery as done, and sends `command` to the agent that caused the delivery. `A` must be that agent's
-    /// type.
+    /// Creates a sink's answer to a delivery. The answer marks the delivery as done, and sends `command` to the agent
+    /// that caused the delivery. `A` must be that agent's type.
     ///
     /// The command runs once, even if the sink was called several times. Its caller is [`Caller::Sink`]. If the command
-    /// fails or is not allowed, the delivery becomes a dead letter.
+    /// fails or is not allowed, the delivery becomes a *dead letter*: it is kept with the agent as permanently failed.
     pub fn command<A: Agent>(command: &A::Command) -> Self {
         let bytes = encode(command).map(|bytes| bytes.to_vec()).map_err(|error| error.to_string());
         Self(Some(bytes.map(|bytes| EncodedCommand { module: A::MODULE.to_owned(), version: A::VERSION, bytes })))
@@ -355,10 +355,10 @@ impl<S, R> Outcome<S, R> {
     ///
     /// A refusal cannot have effects, send messages to listeners, or set the timer.
     ///
-    /// Some commands are never sent again with the same key after a refusal: those from other agents, and those with
-    /// the HTTP header `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the
-    /// key is remembered. It also acts like `keep` while the cluster can be rolled back to a release of dist-agent that
-    /// has no `refuse`.
+    /// For two kinds of commands, a refusal is final: commands from other agents, and commands with the HTTP header
+    /// `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the key is
+    /// remembered. It also acts like `keep` while the cluster can be rolled back to a release of dist-agent that has no
+    /// `refuse`.
     pub fn refuse(reply: R) -> Self {
         Self::new(StateChange::Refuse, reply)
     }
@@ -406,8 +406,9 @@ impl<S, R> Outcome<S, R> {
         }
     }
 
-    /// Adds an effect. The effect is carried out only after the handler's result is committed. A pending effect is
-    /// stored with the agent. It survives crashes, shard moves and even the deletion of the agent.
+    /// Adds an effect: a command to another agent, or a delivery to an external system. The effect is carried out only
+    /// after the handler's result is committed. A pending effect is stored with the agent. It survives crashes, shard
+    /// moves and even the deletion of the agent.
     ///
     /// An agent can have at most 256 pending effects, with a total size of at most 1 MiB. A command that would exceed
     /// either limit is refused as [`Overloaded`](crate::AgentError::Overloaded), and changes nothing.

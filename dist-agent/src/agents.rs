@@ -17,8 +17,8 @@
 //! ```
 //!
 //! [`Agents`] is the same type on nodes and in clients, because both send requests with the same code. That code needs
-//! to know the modules (agent types) and the tick interval (the unit of timers). Each node publishes these as node
-//! attributes, and a client reads them from there.
+//! to know the modules (agent types) and the tick interval (the unit of timers). Each node publishes these values as
+//! *attributes*, which clients can read.
 
 pub(crate) mod usage_reporter;
 pub(crate) mod active_agents;
@@ -172,8 +172,8 @@ impl Cost {
     }
 }
 
-/// The default rate of the rate limiter. It limits no requests, because each call to the limiter passes its own rate.
-/// The default only determines how soon an idle token bucket may be dropped.
+/// The default rate of the rate limiter. It is never applied to a request, because each call to the limiter passes its
+/// own rate. The default only determines how soon an idle token bucket may be dropped.
 const DEFAULT_RATE: Rate = match Rate::new(Duration::from_millis(100), 10) {
     Ok(rate) => rate,
     Err(_) => panic!("the default rate must have a nonzero interval and token count"),
@@ -384,8 +384,8 @@ impl Agents {
         })
     }
 
-    /// Applies the rate limit to a request. Uses the rate `given`, or the quota's rate if `given` is `None`. If the
-    /// quota has no rate either, the request is always admitted.
+    /// Applies the rate limit to a request. Uses the rate `given`, or the quota's rate if `given` is `None`. If neither
+    /// rate is set, the request is always admitted.
     pub(crate) async fn admit(
         &self,
         id: &AgentId,
@@ -410,8 +410,9 @@ impl Agents {
     ) -> Result<(), AgentError> {
         let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.check_rate(id, rate, what)));
         if let Err(error) = &admitted {
-            // Count the request here, because it will not be sent. If the quota group did not answer in time, record
-            // the whole timeout as the request's duration. Otherwise, record zero.
+            // Add the request to the statistics here, because it will never reach the code that sends and counts
+            // requests. If the quota group did not answer in time, record the whole timeout as the request's duration.
+            // Otherwise, record zero.
             let took = if let AgentError::NotHappened { .. } = error { timeout } else { Duration::ZERO };
             let kind = if what == Cost::Command { RequestKind::Command } else { RequestKind::Query };
             self.inner.counts.count(id.module(), kind, took, &admitted);

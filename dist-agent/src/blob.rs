@@ -17,7 +17,7 @@ pub(crate) const LIFETIMES: RangeInclusive<Duration> =
 /// The maximum size of a value.
 pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The first set of data formats in which keys can expire.
+/// The first version of the cluster's data formats in which keys can expire.
 pub(crate) const EXPIRY_FORMS: u32 = 3;
 
 /// The value of `Blob::expires_at` for a key that does not expire. An `Option` would cost 8 more bytes for each key.

@@ -15,7 +15,8 @@ pub(crate) const DEFAULT_HANDLER_LIMIT: Duration = Duration::from_secs(60);
 /// The smallest limit for the data of a node.
 const MIN_DATA_LIMIT_BYTES: u64 = 1 << 20;
 
-/// The allowed time limits for one call of a sink.
+/// The allowed time limits for one call of a *sink*, the user's code that passes data from agents to an external
+/// system. This time limit is called the sink's *patience*.
 pub(crate) const SINK_PATIENCES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3_600);
 
 /// The default number of concurrent calls of one sink on one node.
@@ -140,9 +141,9 @@ impl AgentsConfig {
     ///
     /// A node that reaches its limit is *full* until its data is below 90 % of the limit. While any reachable node is
     /// full, commands to agents fail with [`AgentError::Overloaded`](crate::AgentError::Overloaded) in the whole
-    /// cluster. Queries, timeouts, effects, settling a budget's holds and [ending agents](crate::AgentHandle::end)
-    /// still work. The data in your own [keyspaces](crate::Agents::kv) counts towards the limit, but commands to them
-    /// are not refused.
+    /// cluster. Queries, timeouts and effects still work. You can also still settle a budget's holds, and [end
+    /// agents](crate::AgentHandle::end). The data in your own [keyspaces](crate::Agents::kv) counts towards the limit,
+    /// but commands to them are not refused.
     pub fn with_max_data_bytes(mut self, bytes: u64) -> Result<Self, ConfigError> {
         if bytes < MIN_DATA_LIMIT_BYTES {
             let allowed = "at least 1 MiB; if you want no limit, omit the setting";

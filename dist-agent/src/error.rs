@@ -246,8 +246,8 @@ impl IdempotencyKey {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
 
-    /// Builds the request that asks how long it takes until the stored key `key` has room to remember this idempotency
-    /// key. See [`Keyspace::time_until_room`].
+    /// Builds a request that asks when the agent or value stored under `key` will have room to remember this
+    /// idempotency key. See [`Keyspace::time_until_room`].
     pub(crate) fn ask_for_room<K: KeyedValue>(&self, keyspace: &Keyspace<K>, key: &str) -> Request<Option<Duration>> {
         keyspace.time_until_room(key, &self.name, self.serial)
     }

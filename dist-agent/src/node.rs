@@ -121,7 +121,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Lets HTTP clients that have the role `read` listen to the agents of this type. The route
+    /// Allows HTTP clients with the role `read` to listen to the agents of this type. The route
     /// `GET /v1/agents/{quota}/{module}/{key}/listen` sends one server-sent event for each message of
     /// [`Outcome::tell`](crate::Outcome::tell).
     pub fn listeners<A: Tells<Message: Serialize>>(mut self) -> Self {
@@ -199,7 +199,8 @@ impl NodeBuilder {
         if !self.modules.has_name(<modules::Topic as crate::agent::Agent>::MODULE) {
             self = self.agent::<modules::Topic>().show_state::<modules::Topic>().listeners::<modules::Topic>();
         }
-        // This replaces any `show_state::<Timer>()`, which could not read the states of version 2.
+        // If the program has called `show_state::<Timer>()`, replace that registration, because `Timer` cannot read the
+        // states of the module's version 2.
         self.show_state::<modules::SinkTimer>()
     }
 

@@ -83,8 +83,8 @@ pub(crate) fn write_command<A: Agent>(version: u32, command: &A::Command) -> Opt
 /// for the command. Nodes compare a hash of these bytes to recognize a retry, even if the retry comes from another
 /// version of the program. Returns `None` if no earlier format can express the command.
 pub(crate) fn oldest_form<A: Agent>(command: &[u8]) -> Option<Vec<u8>> {
-    // Begin at `FIRST_VERSION`, even if `versions!` covers only later versions. The command type may have had the same
-    // format in the earlier versions, which are not covered.
+    // Begin at `FIRST_VERSION`, even if `versions!` covers only later versions. The command type may have kept its
+    // format since one of the earlier versions.
     let versions = A::versions().filter(|_| A::VERSION > FIRST_VERSION)?;
     let command = decode(command).ok()?;
     (FIRST_VERSION..A::VERSION).find_map(|version| versions.command.write(version, &command))

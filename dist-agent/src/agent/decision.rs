@@ -13,9 +13,10 @@
 //! that also holds the state, the timer and the pending effects.
 //!
 //! Some states have no name: states that were restored from a backup, states that an older release of dist-agent wrote,
-//! and states that each replica computed by running the handler itself (see below). The leader runs a handler on an
-//! unnamed state only if no other command for the agent is in flight. A decision on an unnamed state is valid only in
-//! the leader's current Raft term. The resulting state then gets a name.
+//! and states that each replica computed by running the handler itself (see below). Replicas cannot detect that an
+//! unnamed state has changed, so two rules apply instead. First, the leader runs a handler on such a state only if no
+//! other command for the agent is in flight. Second, the decision is valid only in the leader's current Raft term. The
+//! resulting state then gets a name.
 //!
 //! In two cases, every replica still runs the handler, as in the first two releases of dist-agent:
 //! - The cluster was upgraded from one of those releases, and can still be rolled back to it.
@@ -184,7 +185,8 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
     let Basis::Known { value: Some(cell), is_settled, .. } = deciding.basis else { return Decided::Later };
     let at = cell.moment(context);
     let due = match cell.schedule {
-        // The agent is held after a restore (`restoring.rs`). Ending the hold runs no handler.
+        // The agent was restored from a backup, and its timer is on hold (`restoring.rs`). This timeout only ends the
+        // hold, so no handler runs.
         _ if cell.held_until().is_some() => return Decided::Unchanged,
         Schedule::Timeout { due } if due <= at.tick() => due,
         // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.

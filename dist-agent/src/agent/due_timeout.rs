@@ -87,9 +87,9 @@ fn finish(
         Err(reason) if written_version(context) >= RETRIES_TIMEOUTS_SINCE => {
             retry_later(context, cell, key, moment, &reason)
         }
-        // This arm runs while the cluster can still be rolled back to one of the first two releases of dist-agent.
-        // Those releases drop a failed timeout, so drop it here, too. Replicas would diverge if only some of them
-        // retried the timeout.
+        // This `match` arm applies while the cluster can still be rolled back to one of the first two releases of
+        // dist-agent. Those releases drop a failed timeout, so drop it here, too. Replicas would diverge if only some
+        // of them retried the timeout.
         Err(reason) => {
             tracing::error!(id = key, reason, "timeout dropped: it could not run, and the upgrade is not released yet");
             with_schedule(cell, Schedule::Idle)

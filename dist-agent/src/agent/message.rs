@@ -46,11 +46,11 @@ pub(crate) const REFUSES_SINCE: u32 = 4;
 /// Starting with this version of [`AgentCell`], an agent keeps the messages for its listeners.
 pub(crate) const TELLS_SINCE: u32 = 4;
 
-/// The first version of the cluster's data formats that supports callers, listeners, claims, answers of sinks, and
-/// requests to resend or drop dead letters.
+/// The first version of the cluster's data formats that supports these features: commands that name their caller,
+/// listeners, claims on effects, answers of sinks, and requests to resend or drop dead letters.
 pub(crate) const OUTGOING_FORMS: u32 = 3;
 
-/// The first version of the cluster's data formats that supports backups of one moment, and restoring them.
+/// The first version of the cluster's data formats that supports making and restoring point-in-time backups.
 #[cfg(feature = "node")]
 pub(crate) const CHECKPOINT_FORMS: u32 = 3;
 
@@ -90,8 +90,9 @@ rafted_value::messages! {
         claims: Vec<Claim>,
     }
 
-    /// Records that a process is calling a sink with this effect. A new leader of the shard waits for that call instead
-    /// of repeating it. If the process has died, the leader does not wait.
+    /// Records that a process is passing this effect to a *sink*, which is user code that talks to an external system.
+    /// A new leader of the shard waits for that call instead of repeating it. If the process has died, the leader does
+    /// not wait.
     pub(crate) struct Claim {
         pub(crate) effect: EffectId,
         pub(crate) process: Process,
@@ -168,9 +169,10 @@ rafted_value::messages! {
         Claim(Box<ClaimRequest>),
         /// Turns the dead letters into waiting effects if `send` is `true`. Otherwise, drops them.
         DeadLetters { incarnation: u64, send: bool },
-        /// Like `Restore`, but the agent's timeout and effects wait for `Release` (`restoring.rs`).
+        /// Like `Restore`, but the agent's timeout and effects are paused until the command `Release` (`restoring.rs`).
         RestoreHeld(Restore),
-        /// Ends the wait of a restored agent. Unless `sends_effects` is set, its saved effects become dead letters.
+        /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
+        /// backup become dead letters.
         Release { sends_effects: bool },
     }
 
@@ -282,7 +284,8 @@ rafted_value::messages! {
         Effects,
         /// Asks for the whole cell, for example for a backup.
         Cell,
-        /// Asks for the messages after a position, which consists of an epoch and a number.
+        /// Asks for the agent's messages to listeners, beginning after the position `after`. A position consists of an
+        /// epoch and a message number.
         Told { incarnation: u64, after: Box<(u64, u64)> },
     }
 
@@ -307,7 +310,7 @@ rafted_value::messages! {
         Failed(String),
         /// The agent's outbox, or `None` if the agent has no effects.
         Effects { log_time: u64, outbox: Option<Box<Outbox>> },
-        /// The requested part of the agent's feed.
+        /// The requested part of the agent's *feed*, its recent messages to listeners.
         Told(Box<Feed>),
     }
 }
@@ -350,7 +353,7 @@ rafted_value::messages! {
 }
 
 impl Origin {
-    /// Marks a command that its caller will not send again if the handler refuses it. The agent then remembers the
+    /// Marks a command for which the caller treats a refusal by the handler as final. The agent then remembers the
     /// refusal under the command's idempotency key, as it does for an effect. In all other respects, the command is an
     /// ordinary one.
     pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };

@@ -39,8 +39,8 @@ pub struct Registry {
     oldest_states: BTreeMap<&'static str, u32>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
-    /// The sinks that a client may name in a command to a built-in module. Clients must not reach the other sinks,
-    /// which assume that every payload comes from the program's own handlers.
+    /// The sinks (code that passes data to external systems) that a client may name in a command to a built-in module.
+    /// Clients must not reach the other sinks, which assume that every payload comes from the program's own handlers.
     pub(crate) public_sinks: BTreeSet<String>,
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
@@ -59,7 +59,7 @@ pub struct Registry {
     /// The node's clock, from which queries get their time.
     clock: Arc<OnceLock<Arc<dyn Clock>>>,
     /// The node's data directory, if the node has one. The directory contains a record of the state and message types
-    /// of the programs that have run there. The flag is `true` if that record already listed all of this program's
+    /// of the programs that have run there. The `bool` is `true` if that record already listed all of this program's
     /// types when the node started.
     directory: Arc<OnceLock<(PathBuf, bool)>>,
 }

@@ -1,4 +1,5 @@
-//! The queue through which this node's replicas report new effects to the delivery task, which carries the effects out.
+//! A queue of reports about new *effects*: messages that agents send to other agents or to external systems. This
+//! node's replicas add the reports. The delivery task takes them, and carries the effects out.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;

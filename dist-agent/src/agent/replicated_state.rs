@@ -15,10 +15,10 @@
 //!
 //! # States that a program cannot read
 //! Nodes may run different builds of the application, called *programs* here, with different versions of a module (an
-//! agent type). Still, replicas must stay identical, and a command that ran must not be lost. So a replica that cannot
-//! read a state may skip the command only if all other replicas are certain to skip it, too. Otherwise the replica
-//! stops. A stopped replica is restarted every few seconds, and tries the command again. It continues once it can run
-//! the command.
+//! agent type). Still, replicas must stay identical, and a command that ran must not be lost. Suppose that a replica
+//! gets a command for a state that it cannot read. It may skip the command only if all other replicas are certain to
+//! skip it, too. Otherwise the replica stops. A stopped replica is restarted every few seconds, and tries the command
+//! again. It continues once it can run the command.
 //!
 //! | version of the state | result of a command | result of a timeout |
 //! |---|---|---|

@@ -1,4 +1,6 @@
-//! The commands that restore an agent from a backup.
+//! The commands that restore an agent from a backup. An agent is stored as a *cell*, which holds its state, its timer
+//! and its *effects* (outgoing messages). A *dead letter* is an effect that is kept, but is no longer sent
+//! automatically.
 //!
 //! A restored agent must not send a command to an agent that is not restored yet. The command would create the target
 //! with a new state, and the restore would then skip the target's saved state. So an agent with a timeout or with
@@ -57,8 +59,8 @@ pub(super) fn restore(
     }
     let (active, cell) =
         (current.filter(|cell| cell.activation.incarnation == incarnation), AgentCell::from_saved(&saved.cell));
-    // If the saved agent needs a hold and the existing agent has none, the existing agent has been running. So it may
-    // have sent its saved effects.
+    // Equal states are not enough if the saved agent has a timeout or waiting effects. In that case, the existing agent
+    // must also be held. Otherwise it has been running, and may already have sent the saved effects.
     let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
         active.state == saved.state && (active.held_until().is_some() || !saved.must_be_held())
     };
@@ -86,7 +88,7 @@ pub(super) fn restore(
     }
 }
 
-/// Lets the timer and the effects of a held agent continue. Unless `sends_effects` is set, the effects from the backup
+/// Lets the timer and the effects of a held agent continue. If `sends_effects` is `false`, the effects from the backup
 /// become dead letters.
 pub(super) fn release<R>(
     context: &Context<'_>,

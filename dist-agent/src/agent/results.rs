@@ -117,10 +117,10 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
-    // In two cases, a refusal is treated as `Keep`, so that the command's idempotency key is remembered. The first is a
-    // command with an `origin`: its sender takes a refusal as final, so a delayed copy must not run later. The second
-    // is a log entry in an older format: replicas that run an earlier release of dist-agent remember every command, and
-    // all replicas must agree.
+    // In two cases, a refusal is treated as `Keep`, so that the command's idempotency key is remembered. The first case
+    // is a command with an `origin`, such as a command from another agent. Its sender takes a refusal as final, so a
+    // delayed copy must not run later. The second case is a log entry in an older format. Replicas that run an earlier
+    // release of dist-agent remember every command, and all replicas must agree.
     if handled.next == StateChange::Refuse {
         if command.origin.is_none() && written_version(context) >= REFUSES_SINCE {
             return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });
@@ -156,7 +156,8 @@ pub(crate) fn too_large(
     })
 }
 
-/// Moves the handler's effects and messages into copies of the agent's outbox and feed, and returns these copies.
+/// Copies the agent's *outbox* (its pending effects) and its *feed* (its recent messages to listeners). Moves the
+/// handler's effects and messages into the copies, and returns the copies.
 pub(crate) fn take_outgoing(
     context: &Context<'_>,
     cell: Option<&AgentCell>,
@@ -165,9 +166,10 @@ pub(crate) fn take_outgoing(
 ) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
     let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
-    // Older formats cannot store messages, so drop the messages if the log entry has such a format. Listening is
-    // refused while the cluster writes those formats. But just after the switch to the new format, an entry may still
-    // have an older one. So if the agent already has a feed, keep the messages anyway.
+    // If the log entry has an older format that cannot store messages, drop the messages. Normally no listener misses
+    // them, because listening is refused while the cluster writes older formats. But just after the cluster has
+    // switched to the new format, an entry may still have an older format. So if the agent already has a feed, keep the
+    // messages.
     let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
@@ -268,8 +270,8 @@ pub(crate) fn report_other_format(context: &Context<'_>, id: &AgentId) {
     }
 }
 
-/// Whether every node runs the same version of the module as this node, or a newer version. If so, and a state is too
-/// old for this replica to read, then no other replica can read it either.
+/// Whether every node runs the same version of the module as this node, or a newer version. In that case, a state that
+/// is too old for this replica is also too old for all other replicas.
 pub(crate) fn is_in_use_everywhere(context: &Context<'_>, id: &AgentId, module: &dyn Module) -> bool {
     let registry = context.environment::<Registry>();
     registry.and_then(|registry| registry.in_use(id.module())).is_some_and(|in_use| in_use.version >= module.version())
@@ -280,9 +282,9 @@ pub(crate) fn unreadable(id: &AgentId, reason: &str) -> String {
     format!("the state of agent {id} cannot be read: {reason}")
 }
 
-/// Handles an agent of an unknown module: stops this replica, unless the module was declared as permanently removed
-/// (`Registry::retire`). Other replicas may know the module and run the handler, so this replica would diverge if it
-/// continued.
+/// Stops this replica because it does not know the agent's module. Other replicas may know the module and run the
+/// handler, so this replica would diverge if it continued. The exception is a module that was declared as permanently
+/// removed (`Registry::retire`): the replica then continues.
 pub(crate) fn unknown_module(context: &Context<'_>, key: &str) {
     let module = AgentId::from_stored(key).map(|id| id.module().to_owned()).unwrap_or_default();
     let is_retired = context.environment::<Registry>().is_some_and(|registry| registry.is_retired(&module));

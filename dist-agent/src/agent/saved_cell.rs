@@ -56,7 +56,8 @@ impl OlderForm<AgentCell> for SavedCell {
         command
     }
 
-    /// Removes the caller from a command. Returns `None` for commands that the first two releases do not know.
+    /// Converts a command to the format of the first two releases, which does not name the command's caller. Returns
+    /// `None` for commands that those releases do not know.
     fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
         use AgentCommand::*;
         match command {

@@ -11,7 +11,8 @@ const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
 /// A command for a handler, with its sender.
 pub(crate) struct Call {
     pub(crate) caller: Caller,
-    /// If the command is a sink's answer, the effect that it answers.
+    /// Set if the command is an answer from a sink (an external system). Identifies the effect (the agent's outgoing
+    /// message) that the sink answers.
     pub(crate) answers: Option<EffectId>,
     pub(crate) command: UserCommand,
 }

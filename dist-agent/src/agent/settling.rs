@@ -1,5 +1,8 @@
-//! The commands that change an agent's outbox without running a handler: they claim effects, remove finished effects,
-//! and send dead letters again or drop them.
+//! The commands that change an agent's *outbox* without running a handler. The outbox holds the agent's *effects*
+//! (outgoing messages) and its *dead letters* (effects that have failed permanently). It is part of the agent's *cell*,
+//! the record that also holds the state. The commands remove finished effects, send dead letters again, or drop dead
+//! letters. They also *claim* effects. A claim records that a node is passing the effect to a *sink* (an external
+//! system).
 
 use raft_kv::{Next, Outcome};
 use rafted_value::Context;
@@ -40,7 +43,7 @@ pub(super) fn answer(
         return refuse(Refusal::TooLate);
     }
     let settled = with_outbox(cell, outbox.settled(context, &[effect.serial], Vec::new()));
-    // The agent's quota was deleted and created again. The answer must not create an agent in the new quota.
+    // The agent's quota (tenant) was deleted and created again. The answer must not create an agent in the new quota.
     if cell.activation.incarnation < incarnation {
         return store(context, settled, AgentReply::Refused(Refusal::TooLate));
     }

@@ -1,7 +1,7 @@
 //! The messages that an agent sends to its listeners, and their encoding.
 //!
-//! A stored message carries the id of its format, not a version number. So a program never misreads a message that
-//! another program has written with a different type. The listener gets `Received::Missed` in place of such a message.
+//! A stored message carries the id of its format, not a version number. So if two programs define the message type
+//! differently, neither misreads the other's messages. The listener gets `Received::Missed` in place of such a message.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;

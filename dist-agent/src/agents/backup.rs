@@ -120,7 +120,8 @@ impl Agents {
         Ok(self.restore_by(AgentCommand::Restore, (key, cell), replace, timeout).await?.is_written)
     }
 
-    /// Like [`Agents::restore`], but the agent's timeout and effects wait for [`Agents::release`].
+    /// Like [`Agents::restore`], but *holds* the agent: its timeout and effects are paused until [`Agents::release`] is
+    /// called.
     pub(crate) async fn restore_held(
         &self,
         key: &str,

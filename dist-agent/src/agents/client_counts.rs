@@ -5,8 +5,8 @@
 //!   every 2 s, if there were requests --> the new counts --> one node, which adds them to its own
 //! ```
 //!
-//! If it is unknown whether a node has received a report, the report is not sent again. So a request may be missing
-//! from the statistics, but is never counted twice.
+//! A report that may have reached a node is never sent again. So a request may be missing from the statistics, but is
+//! never counted twice.
 
 use std::sync::Arc;
 use std::time::Duration;

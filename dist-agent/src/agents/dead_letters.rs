@@ -1,5 +1,5 @@
-//! Lists dead letters, sends them again, and drops them. A *dead letter* is an effect that has failed permanently. It
-//! is stored with the agent that caused it.
+//! Lists dead letters, sends them again, and drops them. A *dead letter* is an effect (an agent's outgoing message)
+//! that has failed permanently. It is stored with the agent that caused it.
 
 use std::time::Duration;
 
@@ -124,7 +124,8 @@ impl Agents {
             let command = AgentCommand::DeadLetters { incarnation, send };
             let mut request = self.inner.keyspace.command(id.as_stored(), command).timeout(left);
             if let Some(key) = &key {
-                // A retry must have the same fingerprint after an upgrade, so these texts must never change.
+                // These texts must never change. A shard recognizes a retry by their hash, and the retry may arrive
+                // after an upgrade.
                 request =
                     key.name(request, fingerprint(if send { b"send the letters\n" } else { b"drop the letters\n" }));
             }

@@ -1,15 +1,16 @@
 //! The task that carries out the effects of agents. It covers the shards that this node leads. An *effect* is a
-//! handler's request to send a command to another agent, or data to a sink. Effects wait in the *outbox* of the sending
-//! agent.
+//! handler's request to send a command to another agent, or data to a *sink* (an external system). Effects wait in the
+//! *outbox* of the sending agent.
 //!
 //! This task finds the waiting effects. `effect_schedule.rs` decides which of them go next, and `effect_turn.rs`
 //! carries them out. The effects of one agent to one target form a *lane*, and a *turn* is one attempt to carry out a
 //! lane's effects.
 //!
 //! A target agent deduplicates effects by idempotency key, in the same way as it deduplicates HTTP requests. A key
-//! consists of a client name and a serial number. The outbox assigns the serial numbers, and its *epoch* is the log
-//! entry at which this numbering began. The client name is derived from the sender and from the epoch, so it is unique
-//! to one outbox. The target keeps a record for each client name, and *forgets* a sender by deleting that record.
+//! consists of a client name and a serial number. The outbox assigns the serial numbers. The outbox's *epoch*
+//! identifies the log entry at which this numbering began. The client name is derived from the sender and from the
+//! epoch, so it is unique to one outbox. The target keeps a record for each client name, and *forgets* a sender by
+//! deleting that record.
 //!
 //! A former leader may still send an effect that the new leader has already recorded as done. If the target had
 //! forgotten the sender by then, the effect would run twice. To prevent this, an effect expires [`EFFECT_LIFETIME`]
@@ -43,8 +44,8 @@ const LANES_PER_STEP: usize = 1_024;
 /// How long a target keeps its record of a sender, counted from when the sender's last effect was done. This duration
 /// exceeds [`EFFECT_LIFETIME`] by more than the expected clock skew.
 const FORGET_AFTER: Duration = EFFECT_LIFETIME.saturating_mul(2);
-/// The maximum number of records in each of the two lists of [`TargetRecords`]. Further records are not listed. Such a
-/// record expires automatically once its sender has sent no effects for a day.
+/// The maximum number of records in each of the two lists of [`TargetRecords`]. Records beyond this limit are not
+/// tracked. An untracked record expires automatically once its sender has sent no effects for a day.
 const MAX_TO_FORGET: usize = 65_536;
 /// The maximum number of targets that are asked to forget a sender at the same time.
 const MAX_FORGETTING: usize = 256;
@@ -70,8 +71,8 @@ pub(super) struct EffectSender {
 /// Tracks the deduplication records that target agents keep about the sending agents on this node.
 #[derive(Default)]
 struct TargetRecords {
-    /// The records that may still be needed. The value is the last log time at which the target accepts an effect from
-    /// the sender.
+    /// The records that may still be needed. The value is the last time at which the target accepts an effect from the
+    /// sender. It is in *log time*, the cluster's own clock.
     needed: BTreeMap<RecordId, u64>,
     /// The records of finished epochs, ordered by the time at which their targets may delete them.
     to_forget: VecDeque<Forget>,
@@ -243,8 +244,8 @@ async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
         let mut lanes = 0;
         for shard in kv.led_shards::<AgentCell>(AGENTS_KEYSPACE) {
             let being_read = being_read.clone();
-            // A shard cannot be read while it runs a slow command. Skip such a shard after a while. `being_read` keeps
-            // later searches from blocking more threads on it.
+            // A shard cannot be read while it runs a slow command. After a timeout, skip such a shard. The blocked read
+            // still occupies a thread, so `being_read` keeps later searches from starting more reads of that shard.
             let copy = move || being_read.read(shard.group(), || copy_if_busy(&shard)).flatten();
             let Ok(Some((group, copy))) = timeout(SEARCH_INTERVAL, run_blocking(copy)).await else { continue };
             let mut found = run_blocking(move || lanes_in(&group, &copy)).await.into_iter();

@@ -1,6 +1,6 @@
 //! Decides which effects are carried out next. An *effect* is a message from an agent to a *target*, which is another
-//! agent or a sink. The effects of one agent to one target form a *lane*, and are carried out in order. A *turn* is one
-//! attempt to carry out the effects of a lane.
+//! agent or a *sink* (an external system). The effects of one agent to one target form a *lane*, and are carried out in
+//! order. A *turn* is one attempt to carry out the effects of a lane.
 //!
 //! ```text
 //!   found --> ready --its pool has room--> has its turn --nothing left--> forgotten
@@ -30,7 +30,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 /// requests, even if many agents wait for it. The pool of agents has no such limit, because its lanes have different
 /// targets.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target is back.
+/// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target has recovered.
 const RETRIES_PER_SUCCESS: usize = 2;
 /// After a change of leader, the old leader may still be calling the sink with a lane's next effect. This is how often
 /// the lane checks whether that call has ended.

@@ -1,5 +1,6 @@
-//! Carries out the waiting effects of one agent. The effects to one target form a *lane*, and a *turn* is one attempt
-//! to carry out a lane's effects. The turns of different lanes run concurrently.
+//! Carries out the waiting *effects* (outgoing messages) of one agent. Effects wait in the agent's *outbox*. Their
+//! target is another agent, or a *sink* (an external system). The effects to one target form a *lane*, and a *turn* is
+//! one attempt to carry out a lane's effects. The turns of different lanes run concurrently.
 //!
 //! ```text
 //!   read the outbox linearizably --> for each lane: send its effects in order --> settle: remove the finished effects
@@ -47,8 +48,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
 /// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
-/// If an effect has failed, the turn ends after this many effects in total. A target remembers only the latest effects
-/// of a sender, and treats older ones as done. So the sender must store the failure before the target forgets it.
+/// Once an effect has failed permanently, its turn ends as soon as the turn has finished at least this many effects.
+/// The sender stores the failure only when the turn ends, and must do so while the target still remembers the failed
+/// effect. A target remembers only the latest effects of a sender, and treats older ones as done.
 const MAX_EFFECTS_WITH_FAILURE: usize = raft_kv::WINDOW / 2;
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,15 +59,16 @@ const ANSWER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 /// How much longer a claim lasts than the sink's *patience*, which is the time limit for one call. The margin covers
 /// the rest of the turn: its earlier effects, the sink's answer, and the settling.
 const CLAIM_MARGIN: Duration = SETTLE_TIMEOUT.saturating_mul(3);
-/// The maximum length of the reason in a dead letter, in characters.
+/// The maximum length of the reason in a dead letter (a permanently failed effect), in characters.
 const MAX_REASON_CHARS: usize = 1_000;
 
 /// The result of a turn.
 pub(super) struct TurnReport {
     pub(super) lane: LaneId,
     pub(super) end: TurnEnd,
-    /// Set if the target may now have a deduplication record of the sender. It holds the epoch of the sender's outbox,
-    /// and the last log time at which the target accepts the effects of this turn.
+    /// Set if the target may now keep a record of the sender, to detect duplicate effects. The first value is the
+    /// *epoch* of the sender's outbox, which changes whenever the numbering of its effects restarts. The second value
+    /// is the last log time at which the target accepts the effects of this turn.
     pub(super) record: Option<(OutboxEpoch, u64)>,
     /// All earlier epochs of the sender's outbox are finished: they have no waiting effects left.
     pub(super) over_before: OutboxEpoch,
@@ -341,7 +344,8 @@ impl<'a> Sender<'a> {
             }
             tokio::time::sleep(backoff.step()).await;
         };
-        // If the outbox is full of effects that wait behind this one, the answer will never fit.
+        // The answer may add effects, which need room in the outbox. If the outbox is full of effects that wait behind
+        // this one, there will never be room.
         let is_full = matches!(&error, AgentError::Overloaded { reason, .. } if reason.ends_with(TOO_MANY_EFFECTS));
         Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
             true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),

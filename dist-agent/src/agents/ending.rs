@@ -27,8 +27,8 @@ const NEVER: Precondition = Precondition::VersionIs(0);
 
 impl Agents {
     /// Deletes an agent, together with its pending timer, its waiting effects (outgoing messages) and its dead letters
-    /// (effects that have failed permanently). If an agent has ended itself but still has waiting effects, it counts as
-    /// existing, so that this method can drop these effects.
+    /// (effects that have failed permanently). An agent that has ended itself counts as existing as long as it has
+    /// waiting effects. So this method can drop those effects, too.
     pub(crate) async fn end(
         &self,
         id: &AgentId,

@@ -10,7 +10,8 @@ use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery};
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// The stored data of an agent at one point in time. An agent whose state was removed may still have effects.
+/// The stored data of an agent at one point in time. An agent whose state was removed may still have effects (outgoing
+/// messages).
 #[derive(Debug, Default)]
 pub(crate) struct StoredAgent {
     /// The encoded state, with the version of the module (agent type) that wrote it. `None` if the agent does not
@@ -18,7 +19,7 @@ pub(crate) struct StoredAgent {
     pub(crate) state: Option<(u32, Vec<u8>)>,
     /// The revision of the stored agent, which changes with each write. It is unrelated to the module's version.
     pub(crate) version: Option<u64>,
-    /// When the agent's timeout or deactivation is due.
+    /// When the agent's timer is due. The timer either runs the timeout handler, or deletes the idle agent.
     pub(crate) due: Option<LogTime>,
     /// The number of effects that are still to be carried out.
     pub(crate) effects_waiting: usize,

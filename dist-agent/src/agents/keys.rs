@@ -97,8 +97,8 @@ pub enum KeysError {
         /// The current version of the value; `None` if the key does not exist.
         version: Option<u64>,
     },
-    /// The cluster refuses the write for now. This happens if a node has reached its limit for data. It also happens to
-    /// a write with an expiry, and to a watch, while an upgrade is not released yet.
+    /// The cluster refuses the write for now. This happens if a node has reached its limit for data. Watches, and
+    /// writes with an expiry, are also refused until an upgrade is *released* (made final).
     #[error(transparent)]
     Refused(AgentError),
     /// The keyspace does not exist, has another value type, or did not answer.

@@ -4,7 +4,8 @@
 //!   the agent's feed, in its shard <--- one watch --- a hub in this process <--- any number of listeners
 //! ```
 //!
-//! A *hub* keeps a copy of one agent's feed up to date. It exists as long as it has listeners.
+//! An agent's *feed* is the list of its latest messages. A *hub* keeps a copy of one agent's feed up to date. It does
+//! so with a *watch*, a query that the shard answers again after each change. A hub exists as long as it has listeners.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -232,8 +233,8 @@ impl HubTask {
         let mut joiners = Vec::new();
         loop {
             let followed = match self.admit(&mut asking, &mut joiners).await {
-                // Keep the watch while listeners join. A dropped watch stays at the shard's leader for up to 30 s, and
-                // each watch there delays all the others.
+                // Keep the same watch while listeners join, instead of replacing it. The shard's leader keeps a dropped
+                // watch for up to 30 s, and each watch on the leader delays the other watches.
                 Ok(Some(watch)) => tokio::select! {
                     followed = self.wait_for_news(watch) => followed,
                     followed = self.admit_until_news(&mut asking, &mut joiners) => followed,

@@ -41,7 +41,7 @@ const TICK_ATTRIBUTE: &str = "agents.tick";
 /// during the hold.
 const HOLD_NOTE_PREFIX: &str = "modules ";
 /// A placeholder for a node's name in `VersionRange::newest`. That field normally names the node that keeps the cluster
-/// from using a newer version of a module. It contains this placeholder if an upgrade hold is the obstacle instead.
+/// from using a newer version of a module. If the cause is an upgrade hold, the field contains this placeholder.
 pub(crate) const UPGRADE_HOLD: &str = "(the held upgrade)";
 
 /// How long attributes are cached. If a node with an older program joins the cluster, senders may not notice it for
@@ -79,8 +79,8 @@ pub(crate) enum Source {
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ClusterModules {
     modules: BTreeMap<String, VersionRange>,
-    /// For each module, the oldest state version that all nodes can read, and a node that cannot read older versions. A
-    /// module has no entry if all of its state versions can be read. Computed by [`oldest_states`].
+    /// For each module, the oldest state version that all nodes can read, and the name of a node that causes this
+    /// limit. A module has no entry if all of its state versions can be read. Computed by [`oldest_states`].
     oldest_states: BTreeMap<String, (u32, String)>,
     /// The length of a tick. A process that is not a node takes it from the first node that publishes it.
     pub(crate) tick_interval: Option<Duration>,
@@ -272,8 +272,8 @@ impl ClusterModules {
         self.full.as_ref().map_or(Ok(()), |full| Err(full.refusal()))
     }
 
-    /// Returns the oldest version of the module's states that all nodes can read, and a node that cannot read older
-    /// versions. Returns `None` if all state versions can be read. Computed by [`oldest_states`].
+    /// Returns the oldest version of the module's states that all nodes can read, and the name of a node that causes
+    /// this limit. Returns `None` if all state versions can be read. Computed by [`oldest_states`].
     pub(crate) fn oldest_state(&self, module: &str) -> Option<&(u32, String)> {
         self.oldest_states.get(module)
     }

@@ -23,7 +23,7 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// The first version of the data formats that supports a query of all agents of a shard.
+/// The first version of the cluster's data formats that supports sending one query to all agents of a shard.
 const QUERY_ALL_FORMS: u32 = 3;
 
 /// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
@@ -132,7 +132,8 @@ impl Agents {
                 inner.quotas.forget(quota);
             }
             let (mut version, mut query_sent) = (module.query_version(), query.to_vec());
-            // The quota's incarnation that this request has already dropped from the cache, because it seemed outdated.
+            // A quota gets a new *incarnation* number when it is deleted and created again. `evicted` is the
+            // incarnation that this request has already dropped from the cache as outdated.
             let mut evicted = None;
             'read: loop {
                 let incarnation = inner.quotas.incarnation(quota, left()).await?;
@@ -225,7 +226,8 @@ impl PageRequest<'_> {
     }
 }
 
-/// Writes a cursor as text. The text begins with the prefix, so that it is refused for another quota or module.
+/// Writes a cursor as text. The text begins with `prefix`, which names the quota and the module. So a pass over another
+/// quota or module can refuse the cursor.
 fn write_cursor(prefix: &str, cursor: &PrefixCursor) -> String {
     match cursor {
         PrefixCursor::AtHash(hash) => format!("{prefix}at:{}", hash.0),

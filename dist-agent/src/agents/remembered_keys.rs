@@ -1,5 +1,5 @@
-//! Asks a shard whether it remembers an idempotency key, or when it will have room to remember that key. The request
-//! that carries the idempotency key is not sent.
+//! Asks a shard whether it remembers an idempotency key, or when it will have room to remember that key. These are only
+//! queries: they never run the request that the idempotency key belongs to.
 
 use std::time::Duration;
 

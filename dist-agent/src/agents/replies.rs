@@ -11,7 +11,8 @@ use crate::id::AgentId;
 /// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
 const EFFECTS_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The suffix of the `reason` in [`AgentError::Overloaded`] if a command's effects do not fit into its agent's outbox.
+/// The suffix of the `reason` in [`AgentError::Overloaded`] if a command would give its agent too many undelivered
+/// effects.
 pub(super) const TOO_MANY_EFFECTS: &str = "has too many effects waiting: at most 256 are allowed, and 1 MiB in total";
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this

@@ -1,8 +1,9 @@
 //! Reads agents for a backup.
 //!
-//! An effect stays in its sender's outbox for a short while after it has run at its target. A restore must not run such
-//! an effect again. So if a backup reads a checkpoint (a copy of all shards at one moment), it asks the targets which
-//! effects had already run at that moment, and leaves these effects out.
+//! An *effect* is a message from an agent to a *target*, such as another agent. The sender still stores the effect for
+//! a short while after the effect has run at its target. A restore must not run such an effect again. So a backup that
+//! reads a *checkpoint* (a copy of all shards at one moment) leaves these effects out. To find them, it asks the
+//! targets which effects had already run at that moment.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::agent::outbox::{Outbox, PendingEffect};
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// Pairs of an agent's key and its encoded cell. The cell is empty if the agent is too large to be sent between nodes.
+/// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). The cell is empty if the
+/// agent is too large to be sent between nodes.
 type Cells = Vec<(String, Vec<u8>)>;
 
 impl Agents {
@@ -100,15 +102,17 @@ fn encoded(cell: &AgentCell) -> Result<Vec<u8>, AgentError> {
     cell.to_saved().map_err(|error| AgentError::NotHappened { reason: error.to_string() })
 }
 
-/// Returns the target of an effect, and the name under which the target remembers it. Returns `None` for a sink.
+/// Returns the target of an effect, and the idempotency key under which the target remembers the effect. Returns `None`
+/// if the target is a sink (an external system).
 fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(String, Once)> {
     let EffectKind::Command { command, .. } = &effect.kind else { return None };
     let (client, serial) = (client_name(sender, outbox.epoch), effect.serial);
     Some((effect.kind.target(), Once { client, serial, fingerprint: fingerprint(command) }))
 }
 
-/// An effect whose handler has failed does not count as run. It has changed nothing, and must become a dead letter if
-/// it fails again after a restore.
+/// Whether the target has run the effect. If the target's handler has failed, the effect has changed nothing, and does
+/// not count as run. The effect then stays in the backup, so that it can become a dead letter (a record of the failure)
+/// if it fails again after a restore.
 fn has_run(remembered: &Remembered) -> bool {
     match remembered {
         Remembered::No => false,

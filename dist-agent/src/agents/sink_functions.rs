@@ -1,5 +1,5 @@
-//! Sinks that are async functions. Unlike a [`Sink`](crate::Sink), such a function gets the node's [`Agents`], and can
-//! answer the agent that caused the delivery.
+//! Sinks that are async functions. A *sink* passes data from agents to an external system. Unlike a
+//! [`Sink`](crate::Sink), such a function gets the node's [`Agents`], and can answer the agent that sent the data.
 
 use std::any::Any;
 use std::sync::Arc;

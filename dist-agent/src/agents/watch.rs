@@ -19,8 +19,8 @@ use crate::id::AgentId;
 /// The timeout for looking up the agent's quota (its tenant).
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// During an upgrade, a watch may have to fall back to an older query format. Answers in the older format lack the
-/// newer fields, so the watch tries the newest format again after this interval.
+/// How long a watch uses an older query format before it tries the newest format again. A watch may have to fall back
+/// to an older format during an upgrade, but answers in that format lack the newer fields.
 const RETRY_NEWEST_AFTER: Duration = Duration::from_secs(5);
 
 /// Watches an agent, and returns encoded answers. Created by [`Agents::watch_bytes`].

@@ -183,8 +183,8 @@ impl Hold {
     }
 
     /// Runs `work`, and then ends the hold unless `work` has settled or released it. If `work` fails, nothing is
-    /// charged. If it succeeds, the reserved units are charged. If it panics or is cancelled, the hold stays open until
-    /// it times out.
+    /// charged (counted as used). If it succeeds, the reserved units are charged. If it panics or is cancelled, the
+    /// hold stays open until it times out.
     pub async fn run<T, E: From<BudgetError>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let result = work.await;
         match &result {

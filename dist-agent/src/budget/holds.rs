@@ -61,7 +61,7 @@ const STAGES: [Stage; 5] = [
     Stage::Settled,
 ];
 
-/// The position of a limit in the budget, and a number of its units.
+/// A share of a hold: the position of a limit in the budget's list of limits, and the number of units.
 pub(super) type Share = (usize, u64);
 
 /// One hold, as a view into the array.
@@ -120,8 +120,8 @@ impl<'a> Record<'a> {
 }
 
 impl StoredHold {
-    /// The casts are lossless, because the length of a name, the number of limits and the number of shares each have a
-    /// small enough maximum.
+    /// The casts are lossless, because a budget limits the length of names, the number of its limits, and the number of
+    /// shares in a hold.
     fn write(&self, bytes: &mut Vec<u8>) {
         bytes.push(STAGES.iter().position(|stage| *stage == self.stage).unwrap_or_default() as u8);
         bytes.extend(self.time.to_le_bytes());

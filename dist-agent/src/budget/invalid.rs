@@ -25,8 +25,8 @@ pub const MAX_UNITS: u64 = (1 << 53) - 1;
 /// window ends.
 pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
-/// The maximum length of the sink name in a limit, in bytes. With longer names, the largest budget would exceed the
-/// maximum size of a state.
+/// The maximum length of the sink name in a limit, in bytes. The *sink* is the external system that the limit notifies
+/// about its usage. With longer names, the largest budget would exceed the maximum size of a state.
 pub const MAX_SINK_NAME_BYTES: usize = 32;
 
 /// The maximum number of percentages at which a limit notifies its sink.

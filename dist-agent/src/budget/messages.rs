@@ -36,14 +36,14 @@ crate::messages! {
         /// The calendar period after which all units come back.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub resets: Option<Resets>,
-        /// The sink to notify when much of the limit is used.
+        /// The sink (external system) to notify when the usage reaches a given percentage of the limit.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub notify: Option<Box<Notify>>,
     }
 
     /// A sink that gets a notice when the usage of a limit reaches one of the given percentages. Each percentage is
-    /// reported once per period. If more units bring the usage back below a percentage, that percentage can be reported
-    /// again.
+    /// reported once per period. If the limit gets more units, the usage may fall below a percentage. That percentage
+    /// can then be reported again.
     #[derive(Eq)]
     #[non_exhaustive]
     pub struct Notify {
@@ -134,8 +134,8 @@ crate::messages! {
     /// The arguments of [`BudgetCommand::Reserve`].
     #[non_exhaustive]
     pub struct Reserve {
-        /// The name of the hold. If this hold is open and has the same units, it is renewed: its deadline becomes
-        /// `for_ms` from now, unless the old deadline is later.
+        /// The name of the hold. If an open hold has the same name and the same units, that hold is renewed. Its
+        /// deadline becomes `for_ms` from now, unless the old deadline is later.
         pub hold: String,
         /// The units to hold.
         pub units: Units,

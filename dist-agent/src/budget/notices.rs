@@ -1,7 +1,9 @@
-//! Notices: the messages that a budget sends to a sink when the use of a limit reaches a percentage.
+//! Notices: the messages that a budget sends to a *sink* (an external system) when the use of a limit reaches a given
+//! percentage.
 //!
-//! A command only records a notice, and the budget's timeout handler sends it. The reason is that the agent's outbox
-//! fills up while a sink is down. A command that sent a notice would then be refused, whereas a timeout is retried.
+//! A command only records a notice, and the budget's timeout handler sends it. The reason is that the budget's queue of
+//! outgoing messages fills up while a sink is down. If the queue is full, a command that sends a notice is refused. A
+//! timeout handler that sends a notice is retried instead.
 
 use std::fmt::Write as _;
 
@@ -17,11 +19,11 @@ rafted_value::messages! {
         period_end: Option<u64>,
         /// The highest percentage that has caused a notice in this period.
         reached: u8,
-        /// The units that were used up before the last `add`. This is set only for limits that never refill or reset.
-        /// Percentages ignore these units. Otherwise, the balance of a long-time customer would count as almost used up
-        /// after each `add`.
+        /// The units that were used up before the last command `add`, which adds extra units to the limit. This is set
+        /// only for limits that never refill or reset. Percentages ignore these units. Otherwise, the balance of a
+        /// long-time customer would count as almost used up after each `add`.
         used_up: u64,
-        /// The notice that waits for the timeout. A later notice replaces it.
+        /// The notice that the timeout handler will send. A later notice replaces it.
         pub(super) unsent: Option<Notice>,
     }
 
@@ -29,7 +31,8 @@ rafted_value::messages! {
 }
 
 impl Notices {
-    /// Records a notice if the use has reached a new percentage. `meter` must be up to date.
+    /// Records a notice if the use has reached a new percentage. `meter` counts the limit's used units, and must be up
+    /// to date.
     pub(super) fn check(&mut self, limit: &Limit, meter: &Meter) {
         let period_end = meter.resets_at(limit.rule());
         if period_end != self.period_end {

@@ -1,9 +1,10 @@
 //! The state of a budget, and its rules. All times are in *log time*, which is the cluster's own clock.
 //!
-//! A budget uses its timer only to send notices (`notices.rs`). Each command and query first ends the *holds*
-//! (reservations of units) that have timed out. It handles them in the order of their deadlines, as if each had ended
-//! exactly at its deadline. So the result does not depend on when commands arrive. A refused command does not need to
-//! store that these holds have ended, because the next command ends them in the same way.
+//! A budget uses its timer only to send *notices*, which report that the use of a limit has reached a given percentage
+//! (`notices.rs`). Each command and query first ends the *holds* (reservations of units) that have timed out. It
+//! handles them in the order of their deadlines, as if each had ended exactly at its deadline. So the result does not
+//! depend on when commands arrive. A refused command does not need to store that these holds have ended, because the
+//! next command ends them in the same way.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -28,8 +29,8 @@ use crate::id::AgentId;
 /// The maximum number of holds in the answer to a query.
 const MAX_HOLDS_PER_PAGE: usize = 1_000;
 
-/// The maximum number of notices that one timeout sends. This many notices fit into the agent's outbox, even if each
-/// has the maximum size. Further notices wait for the next tick.
+/// The maximum number of notices that one timeout sends. This many notices fit into the agent's queue of outgoing
+/// messages, even if each has the maximum size. Further notices wait for the next tick.
 const MAX_NOTICES_PER_TICK: usize = 128;
 
 rafted_value::messages! {
@@ -45,8 +46,9 @@ rafted_value::messages! {
         name: String,
         limit: Limit,
         meter: Meter,
-        /// When `set` last changed how units come back. Charges from before this time are not refunded, because the
-        /// meter cannot determine whether their units have already come back.
+        /// When the command `set` last changed how this limit refills. Charges from before this time are not refunded,
+        /// because a refill may already have returned their units. The *meter*, which counts the used units, has no
+        /// record of that.
         changed_at: u64,
         /// `None` if the limit names no sink.
         notices: Option<Box<Notices>>,
@@ -87,7 +89,8 @@ impl Agent for Budget {
             Ok(reply) => {
                 books.budget.holds.forget_old(books.now);
                 books.budget.limits.iter_mut().for_each(|account| account.check_use(books.now));
-                // Leave a running timer alone. Otherwise, a steady stream of commands could postpone it forever.
+                // If the timer is already running, do not set it again. Otherwise, a steady stream of commands could
+                // postpone the timeout forever.
                 let is_first = books.budget.has_unsent() && !state.is_some_and(Self::has_unsent);
                 Outcome::set(books.budget, reply).on_tick(if is_first { NEXT_TICK } else { OnTick::Keep })
             }
@@ -213,8 +216,8 @@ impl Account {
 
     /// Changes the amount of an earlier charge: the old amount is `before`, and the new amount is `units`. The charge
     /// was made at the time `charged_at`. Returns the units that stay charged. If the new amount is lower, the
-    /// difference is refunded, unless a refill may have brought it back already. Without the refund, the result is more
-    /// than `units`.
+    /// difference is normally refunded. But units that a refill may already have returned are not refunded. These units
+    /// stay charged, so the result can be more than `units`.
     fn correct(&mut self, (before, charged_at): (u64, u64), units: u64, now: u64) -> u64 {
         self.charge(units.saturating_sub(before), now);
         let too_many = if charged_at >= self.changed_at { before.saturating_sub(units) } else { 0 };
@@ -433,8 +436,8 @@ impl Books {
             }
             let Account { name, limit, meter, .. } = &self.budget.limits[position];
             let most = limit.units.saturating_add(meter.added());
-            // A limit of 0 units is a prepaid balance that `add` fills. A request for more than the balance is only
-            // refused, and is never invalid.
+            // A limit of 0 units is a prepaid balance that `add` fills. If a request asks for more than the balance,
+            // refuse it, but do not report it as invalid.
             if asked > most && limit.units > 0 {
                 return Err(Invalid::NeverEnough { limit: name.clone(), asked, most });
             }
@@ -450,9 +453,8 @@ impl Books {
     }
 
     /// Returns the time at which a limit will have `asked` units left, assuming that no other command arrives. Returns
-    /// `None` if that never happens. While no command arrives, the number of units that are left never falls. So if a
-    /// request names several limits, it can be admitted at the maximum of the times that this function returns for
-    /// them.
+    /// `None` if that never happens. Without commands, the number of units that are left can only grow. So a request
+    /// for several limits can be admitted at the latest of their times.
     fn fits_at(&self, position: usize, asked: u64) -> Option<u64> {
         let mut ends = BinaryHeap::new();
         for record in self.budget.holds.iter() {

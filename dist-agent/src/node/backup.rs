@@ -26,7 +26,7 @@ pub(crate) const BLOCK_HEAD_BYTES: usize = 8;
 /// with a very large state.
 pub(crate) const MAX_BLOCK_BYTES: usize = 63 << 20;
 
-/// The maximum number of agents in one request that releases restored agents.
+/// The maximum number of agents in one *release* request, which resumes the timers and effects of restored agents.
 pub(crate) const MAX_RELEASED_AT_ONCE: usize = 500;
 
 /// If an error message ends with this text, a new backup may succeed.
@@ -35,7 +35,8 @@ pub(crate) const BACK_UP_AGAIN: &str = "back up again";
 /// A part of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Block {
-    /// The first block of a backup whose agents and keys belong to one moment. The time is in ms since 1970.
+    /// The first block of a point-in-time backup, in which all agents and keys were saved as of the same moment. The
+    /// time is in ms since 1970.
     Moment { time: u64 },
     /// The name and the limits of each quota (tenant). The limits are in JSON, as in the HTTP interface.
     Quotas(Vec<(String, Vec<u8>)>),

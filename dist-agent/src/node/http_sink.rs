@@ -1,4 +1,5 @@
-//! HTTP sinks: the node sends each effect to the URL of its sink as a POST.
+//! HTTP sinks. A *sink* is an external system to which agents send messages, called *effects*. The node sends each
+//! effect to the URL of its sink as a POST. An effect that fails permanently is kept as a *dead letter*.
 //!
 //! | answer | result |
 //! |---|---|
@@ -34,8 +35,8 @@ const MAX_ANSWER_BYTES: usize = MAX_BODY_BYTES;
 /// The maximum number of characters of a sink's answer that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 200;
 
-/// The statuses that reject the effect itself. Statuses such as 401 and 404 are not among them. Those usually mean that
-/// the sink is set up wrongly, and the effect can succeed after that is corrected.
+/// The statuses that reject the effect itself. The list omits statuses such as 401 and 404, which usually mean that the
+/// sink is misconfigured. The effect can then succeed once the configuration is corrected.
 const REJECTIONS: [StatusCode; 4] =
     [StatusCode::BAD_REQUEST, StatusCode::GONE, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
 

@@ -89,7 +89,7 @@ crate::messages! {
     /// The state of the module `timer`: notes that fire after a delay. A note is any JSON value.
     ///
     /// This is version 1 of the module. [`built_in_modules`](crate::NodeBuilder::built_in_modules) registers version 2,
-    /// in which HTTP clients can also send a note to a sink. You can call both versions with this type.
+    /// in which HTTP clients can also send a note to a sink. You can use this type to send requests to either version.
     pub struct Timer {
         /// The notes that have not fired yet, sorted by due time. Notes with the same due time are in the order in
         /// which they were scheduled.

@@ -1,5 +1,5 @@
-//! The code that a program adds to its node: async tasks, HTTP routes and value types. Live workers run as one of these
-//! tasks.
+//! The code that a program adds to its node: async tasks, HTTP routes and value types. One of these tasks runs the
+//! *live workers*, which are supervised async tasks that are not replicated.
 //!
 //! ```text
 //!   start: agents --> routers are built --> the node serves --> tasks begin --> workers have started --> ready
@@ -190,7 +190,7 @@ pub(super) struct OwnStart {
 }
 
 impl OwnCode {
-    /// Returns the program's value types, together with the type of `/v1/kv`.
+    /// Returns the program's value types, together with the value type that the routes under `/v1/kv` use.
     pub(super) fn types(&self) -> Result<KeyedTypes, OwnCodeError> {
         match self.types.names().find(|name| [Blob::NAME, AgentCell::NAME].contains(name)) {
             Some(name) => Err(OwnCodeError::TypeName(name.to_owned())),
@@ -235,7 +235,8 @@ impl OwnStart {
         Ok(router)
     }
 
-    /// Lets the tasks begin. Returns the receiver that reports the start of the live workers, if there are any.
+    /// Lets the tasks begin. If the program has live workers, returns a receiver that gets a message when they have
+    /// started.
     pub(super) fn begin(self, node: NodeHandle) -> Option<oneshot::Receiver<()>> {
         self.begin.send_replace(Some(node));
         self.workers_started

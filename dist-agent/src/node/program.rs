@@ -33,9 +33,9 @@ use super::traces::Traces;
 /// after that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The default log filter. Third-party libraries log only problems. openraft warns about every late heartbeat, and
-/// about messages to a stopped replica. These warnings are turned off, because this project's crates log the cases that
-/// matter.
+/// The default log filter. Third-party libraries log only problems. The library openraft warns about every late
+/// heartbeat, and about messages to a stopped replica. These warnings are turned off, because this project's crates log
+/// the cases that matter.
 const DEFAULT_LOG: &str = "warn,dist_agent=info,raft_kv=info,raft_fleet=info,rafted_value=info,batched_comm=info,\
     openraft=error,openraft::core::heartbeat=off,openraft::raft::raft_inner=off";
 

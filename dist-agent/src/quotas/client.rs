@@ -31,8 +31,8 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a request that prefetches slots before any command needs them.
 const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a request that renews cached terms in the background. It is short, because other requests for the
-/// same terms wait for it.
+/// The timeout of a background request that renews a quota's cached *terms* (its incarnation and its rate limit). The
+/// timeout is short, because other requests for the same terms wait for this request.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If other processes have reserved all remaining slots, the caller is told to retry after this delay.
@@ -178,8 +178,8 @@ impl Quotas {
     }
 
     /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. The cache is still refreshed
-    /// at the usual interval, in the background, so that a client cannot use a high `max_age` to avoid a new rate
-    /// limit.
+    /// in the background, at the usual interval. Otherwise, a client could avoid a new rate limit by passing a high
+    /// `max_age`.
     pub(crate) async fn terms_within(
         &self,
         quota: &str,

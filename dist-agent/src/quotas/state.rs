@@ -92,7 +92,7 @@ rafted_value::messages! {
         quota: String,
         /// The latest `use_by` of its reservations, in ms.
         use_by: u64,
-        /// The key hashes at which the quota has no agents, and can never create any.
+        /// The key hashes for which the quota has no agents left, and no valid slots to create new ones.
         clean: Hashes,
     }
 

@@ -48,7 +48,7 @@ pub(super) struct TestShard {
     agents: BTreeMap<String, AgentCell>,
     /// The agents with a timer, by the time at which it is due.
     due: BTreeSet<(LogTime, String)>,
-    /// The agents that may have pending effects.
+    /// The agents that may have pending effects (outgoing messages).
     senders: VecDeque<String>,
     /// The outgoing effects, for `TestAgents::take_effects`.
     pub(super) sent: Vec<Effect>,

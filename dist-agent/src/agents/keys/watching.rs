@@ -17,8 +17,8 @@ pub struct KeysWatch(PrefixWatch<Blob>);
 
 impl Keys {
     /// Watches the keys that begin with `prefix`. [`KeysWatch::next`] first returns each existing key, then
-    /// [`KeyChange::Ready`], and then each change. At most 10,000 keys may have the prefix. While an upgrade is not
-    /// released yet, the error is [`KeysError::Refused`].
+    /// [`KeyChange::Ready`], and then each change. At most 10,000 keys may have the prefix. Until an upgrade is
+    /// *released* (made final), the error is [`KeysError::Refused`].
     pub fn watch_prefix<'a>(&'a self, prefix: &'a str) -> impl Future<Output = Result<KeysWatch, KeysError>> + Send {
         async move {
             if prefix.len() > MAX_KEY_BYTES {

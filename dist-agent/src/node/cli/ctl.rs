@@ -109,10 +109,10 @@ enum CtlError {
     /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
     #[error("not everything can be restored: {0}")]
     NotRestorable(String),
-    /// A load has stopped, or some of its lines have failed.
+    /// `ctl load` has stopped, or some lines of its file have failed.
     #[error("{0}")]
     Load(String),
-    /// The listed groups were not recovered.
+    /// The listed Raft groups were not recovered.
     #[error("some groups were not recovered: {0}")]
     NotRecovered(String),
     /// A query of all agents has failed for some of them. The answers of the others were printed.

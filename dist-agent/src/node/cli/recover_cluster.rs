@@ -15,7 +15,7 @@ use crate::node::own_name::own_name;
 use crate::node::settings::RecoverClusterCommand;
 use crate::node::settings::toml_file::{self, FileError};
 
-/// The prefix of the output line that holds an encoded report or plan.
+/// The prefix of the output line that holds an encoded recovery plan, or an encoded report on a node's data.
 const MARK: &str = "digits: ";
 
 /// The error of a command.

@@ -6,9 +6,9 @@
 //!   moment --> quotas --> for each keyspace: its policy --> its keys or agents, a few hundred KiB per block --> end
 //! ```
 //!
-//! For a backup of one moment, the first request takes a *checkpoint*: each shard keeps a copy of its keys. The cursor
-//! names this checkpoint, and later requests read the copies. Without a checkpoint, each block is read at a different
-//! time.
+//! A *backup of one moment* saves all data as of the same point in time. For such a backup, the first request takes a
+//! *checkpoint*: each shard keeps a copy of its keys. The cursor names this checkpoint, and later requests read the
+//! copies. Without a checkpoint, each block is read at a different time.
 
 use std::time::Duration;
 
@@ -295,8 +295,8 @@ async fn scan_keys(
     options: &Options,
 ) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
     let (keyspace, nodes) = (serving.kv.keyspace::<Blob>(keyspace), serving.agents.nodes());
-    // If the cluster does not write the data formats for expiring keys yet, scan without expiry times (*deadlines*).
-    // The shard's leader may still run an older program, which does not know the query for them.
+    // Until the cluster writes the data formats for expiring keys, scan without expiry times (*deadlines*). The shard's
+    // leader may still run an older program, which cannot answer a query for expiry times.
     if !nodes.published().writes_forms(EXPIRY_FORMS) {
         let scan = keyspace.scan((), from.clone()).timeout(options.timeout()).await?;
         // Check again, because the cluster may have switched to these formats a moment ago. In that case, some of the

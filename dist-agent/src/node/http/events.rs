@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A *view* is the state of the cluster as this node knows it. A *check* compares the current view with the previous
-//! one, and appends the differences to the backlog as events.
+//! one, and turns the differences into events. It appends them to the *backlog*, a buffer of the most recent events.
 //!
 //! While no stream is open, `sampling.rs` runs a check periodically, and whenever shards have changed. So a client that
 //! connects later can still get the events from that time. A *reader* is the client of a stream. A slow reader does not

@@ -66,7 +66,8 @@ pub(super) async fn put(
     let lifetime = expiry::lifetime_millis(&headers)?;
     let bytes = options.body(body).await?.into();
     if let Err(full) = serving.agents.nodes().published().check_room() {
-        // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's result.
+        // A node is at its data limit, so new writes are refused. But if this request is a retry of a write that has
+        // already run, let it pass, so that it gets the result of that write.
         match &options.idempotency {
             Some(name) if name.is_remembered(&keyspace, &key, options.timeout()).await => {}
             _ => return Err(full.into()),

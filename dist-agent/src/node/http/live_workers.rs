@@ -131,8 +131,8 @@ pub(crate) async fn answer(fleet: Fleet, workers: Arc<dyn LiveWorkers>) {
             let encoded = tokio::task::spawn_blocking(move || {
                 serde_json::to_vec(&select(&name, workers.rows(), &wanted, MAX_ROWS_BYTES)).ok()
             });
-            // Wait without a timeout. A blocking job cannot be cancelled, so the permit must be held until the job
-            // finishes.
+            // Wait without a timeout. A blocking job cannot be cancelled, so it must count towards `MAX_ANSWERING`
+            // until it finishes.
             if let Ok(Some(encoded)) = encoded.await {
                 // Time out, so that a node that does not read its answer cannot delay the answers to other nodes.
                 // Ignore errors: the requesting node may have stopped by now.

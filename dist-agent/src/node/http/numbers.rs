@@ -24,7 +24,8 @@ use crate::node::measuring::history::{STEP, Sample, TimeLine, step_at};
 /// The grace period after the end of a step. After this period, every node is assumed to have sampled that step.
 const SETTLED: Duration = Duration::from_millis(500);
 
-/// `MAX_SAMPLES_BYTES` is divided among the nodes, but a node's share is never smaller than this.
+/// The minimum space for one node's samples in a response. Each node gets an equal share of `MAX_SAMPLES_BYTES`, but at
+/// least this many bytes.
 const MIN_SAMPLES_BYTES: usize = 64 << 10;
 
 #[derive(Deserialize)]

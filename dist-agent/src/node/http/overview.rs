@@ -1,5 +1,5 @@
-//! The rows that describe a cluster's nodes, groups and shards. They appear in the lists of the HTTP interface and on
-//! the page at `/`.
+//! The rows that describe a cluster's nodes, Raft groups and shards. They appear in the lists of the HTTP interface and
+//! on the page at `/`.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ pub(crate) struct ShardRow {
     pub(crate) keys: Option<u64>,
     pub(crate) bytes: Option<u64>,
     /// The cumulative load of the shard's commands and queries. An ordinary command adds 1. Queries count only if the
-    /// current leader answered them, so the number drops when the leader changes.
+    /// current leader answered them, so the load drops when the leader changes.
     pub(crate) load: Option<u64>,
     pub(crate) phase: &'static str,
     /// The range of hashes that is moving to or from the shard.

@@ -1,11 +1,12 @@
-//! Serves the routes of the program on the node's HTTP port.
+//! Serves the routes that the user's program has added. They share the HTTP port with the node's built-in routes.
 //!
 //! ```text
 //!   request --> a path of the node? -- yes --> the node's router, which requires a role
 //!                                   -- no ---> the program's router, which is public
 //! ```
 //!
-//! The two routers are separate, so a route or a layer of the program never sees a request for the node.
+//! The program and the node have separate routers, so the program's routes and middleware never see a request for a
+//! built-in route.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
@@ -28,7 +29,7 @@ use crate::agents::keys::KeysError;
 use crate::caller::Caller;
 use crate::error::AgentError;
 
-/// The paths of the node. A test compares them, and [`NODE_PREFIXES`], with the node's routes.
+/// The paths that the node reserves. A test compares these paths and [`NODE_PREFIXES`] with the node's routes.
 const NODE_PATHS: [&str; 5] = ["/", "/healthz", "/readyz", "/metrics", "/v1"];
 
 /// The node reserves all paths with these prefixes, because later versions may add routes there.
@@ -103,8 +104,8 @@ fn paths(router: &Router) -> Vec<String> {
     routes.split("RouteId(").filter_map(path).collect()
 }
 
-/// Returns the error for a node that is starting or stopping. Unlike the error of `/v1`, it omits why the node is
-/// waiting, because the client may be unauthenticated.
+/// Returns the error for a node that is starting or stopping. Unlike the same error from the `/v1` routes, it omits why
+/// the node is waiting, because the client may be unauthenticated.
 fn not_ready() -> ApiError {
     ApiError::new(Code::NOT_READY, "this node is starting or stopping; retry, or ask another node")
 }

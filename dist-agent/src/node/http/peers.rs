@@ -47,8 +47,8 @@ const MAX_ANSWERING: usize = 4;
 /// The maximum total size of the samples in a node's answer. The same limit applies to the response to a client.
 pub(super) const MAX_SAMPLES_BYTES: usize = 6 << 20;
 
-/// The maximum number of shards in an answer. This many take about 3 MiB. If a node leads more shards, it sends the
-/// busiest ones.
+/// The maximum number of shards in an answer. An answer with this many shards has about 3 MiB. If a node leads more
+/// shards, it sends the busiest ones.
 const MAX_SHARDS_SENT: usize = 16_384;
 
 /// The maximum number of keys in a node's answer, and in the response to a client.

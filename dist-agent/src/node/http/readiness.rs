@@ -1,10 +1,10 @@
 //! Decides when this node is ready: when it has all the replicas that are assigned to it. An operator who restarts or
 //! replaces nodes one by one must wait for this before moving on to the next node.
 //!
-//! A group can rely on a replica once that replica has caught up and votes. The node checks this periodically for each
-//! of its groups. Once a group has passed the check, it is not checked again, for two reasons. First, later failures of
-//! other nodes must not make this node unready. Second, while shards split and merge, there may be no moment at which
-//! all groups pass the check.
+//! A Raft group can rely on a replica once that replica has caught up and votes. The node checks this periodically for
+//! each of its groups. Once a group has passed the check, it is not checked again, for two reasons. First, later
+//! failures of other nodes must not make this node unready. Second, while shards split and merge, there may be no
+//! moment at which all groups pass the check.
 //!
 //! There is one exception: if a replica on this node stops, its group is checked again. The node then stays unready
 //! until the replica runs again.
@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use raft_fleet::{ReplicaProblem, StoppedReplica};
 
-/// A replica is *missing* while its group cannot rely on it. If none of the missing replicas makes progress for this
-/// long, the node counts as ready anyway. Without this timeout, a cluster that cannot repair itself would be down
-/// forever. The timeout is longer than it takes to copy one shard.
+/// A replica is *missing* while its group cannot rely on it. If all missing replicas are stalled for this long, the
+/// node counts as ready anyway. Without this timeout, a cluster that cannot repair itself would be down forever. The
+/// timeout is longer than it takes to copy one shard.
 pub(crate) const NO_PROGRESS_FOR: Duration = Duration::from_secs(60);
 
 /// The maximum number of groups that a message names.

@@ -1,5 +1,5 @@
-//! The routes that plan and apply the recovery of groups that have lost their majority. These routes work as soon as
-//! the node has joined its cluster. They do not wait until the node serves other requests, because the node may be
+//! The routes that plan and apply the recovery of Raft groups that have lost their majority. These routes work as soon
+//! as the node has joined its cluster. They do not wait until the node serves other requests, because the node may be
 //! unable to serve until the groups are recovered.
 
 use std::time::Duration;
@@ -76,7 +76,8 @@ pub(super) async fn apply(State(shared): State<Shared>, options: Options, body: 
     Ok(Json(json!({"groups": rows.collect::<Vec<_>>()})))
 }
 
-/// Returns the fleet as soon as this node is registered in its cluster, even if the node does not serve yet.
+/// Returns the *fleet*, the handle to the cluster's Raft groups, as soon as this node is registered in its cluster,
+/// even if the node does not serve yet.
 pub(super) fn registered(shared: &Shared) -> Result<Fleet, ApiError> {
     let message = "this node is not registered in its cluster yet; retry, or ask another node";
     let fleet = shared.fleet().filter(|fleet| fleet.is_ready());

@@ -38,7 +38,7 @@ pub(super) struct RestoreQuery {
     /// Whether this is a dry run, which writes nothing and only reports what would be restored.
     #[serde(default)]
     check: bool,
-    /// Whether the timeouts and effects of restored agents wait for [`release`].
+    /// Whether the timeouts and effects (outgoing messages) of restored agents are paused until [`release`] is called.
     #[serde(default)]
     hold: bool,
 }
@@ -48,7 +48,7 @@ pub(super) struct RestoreQuery {
 struct Release {
     /// The ids from [`RestoreCounts::held`].
     agents: Vec<String>,
-    /// Whether the agents' saved effects are sent. Otherwise they become dead letters.
+    /// Whether the agents' saved effects are sent. Otherwise they become *dead letters*, which are kept but not sent.
     send_effects: bool,
 }
 
@@ -150,8 +150,8 @@ fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
     expired as u64
 }
 
-/// Counts the items of a block that can be restored, and lists those that cannot. Only agents and keys that expire are
-/// checked, because all other items can be restored whichever program the nodes run. `has_forms` is an error if the
+/// Counts the items of a block that can be restored, and lists those that cannot. Only two kinds of items are checked:
+/// agents, and expiring keys. Any version of the program can restore the other items. `has_forms` is an error if the
 /// cluster cannot yet store keys that expire.
 fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
     let mut counts = RestoreCounts::default();
@@ -236,8 +236,8 @@ async fn restore_keyspace(
     let policy: Policy = from_json(policy)?;
     match serving.kv.keyspace_info(name).await {
         // Every new cluster has the keyspace of agents. If it still has a default policy, overwrite that policy even
-        // without `replace`. There is one exception: the existing policy is kept if it adapts to the cluster's size and
-        // the backup also has a default policy.
+        // without `replace`. There is one exception. If both the keyspace and the backup have a default policy, keep
+        // the existing policy, provided that it adapts to the cluster's size.
         Ok(found) if name == AGENTS_KEYSPACE && is_untouched_policy(&found.policy) => {
             if found.policy.follows_cluster() && is_untouched_policy(&policy) {
                 return Ok(restored);
@@ -313,7 +313,8 @@ async fn restore_agent(
     }
 }
 
-/// The result for an item that is neither held nor compared with the backup.
+/// The result for an item whose restore only reports whether the item was written. Such an item never waits for a
+/// release, and never counts as `changed`.
 fn not_held(is_written: bool) -> Restored {
     Restored { is_written, was_changed: false, is_held: false }
 }

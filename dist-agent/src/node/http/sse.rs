@@ -34,7 +34,8 @@ pub(super) fn respond_encoded(events: impl Stream<Item = Bytes> + Send + 'static
 }
 
 /// If `answer` is an event stream, closes the stream when the future `end` completes. For instance, that future may
-/// signal that the client has disconnected. The number of open streams is limited, so this makes room for another.
+/// signal that the client has disconnected. The number of open streams is limited, so closing this stream makes room
+/// for another one.
 pub(super) fn until(answer: Response, end: impl Future<Output = ()> + Send + 'static) -> Response {
     let is_stream = answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream");
     if !is_stream {
@@ -61,7 +62,7 @@ pub(super) fn until(answer: Response, end: impl Future<Output = ()> + Send + 'st
 }
 
 /// When a stream is closed, it still sends up to this many events that are ready. Without a limit, a busy stream would
-/// never close, even after its client has lost its rights.
+/// never close, even after its client has lost the permission to read it.
 const MAX_EVENTS_AFTER_END: u32 = 16;
 
 /// How long a browser waits before it reconnects after a temporary error.

@@ -1,4 +1,4 @@
-//! The handles that HTTP handlers use while the node serves requests, with methods that read the cluster's nodes,
+//! The handles that HTTP handlers use while the node serves requests, with methods that read the cluster's nodes, Raft
 //! groups and shards.
 
 use std::time::{Duration, SystemTime};

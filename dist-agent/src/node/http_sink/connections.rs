@@ -1,4 +1,5 @@
-//! The connections to one HTTP sink. A connection carries one request at a time, and is kept open for later requests.
+//! The connections to one HTTP *sink*, an external server to which agents send messages. A connection carries one
+//! request at a time, and is kept open for later requests.
 
 use std::error::Error;
 use std::io;
@@ -57,8 +58,8 @@ pub(super) struct Answer {
 pub(super) struct Connections {
     url: SinkUrl,
     tls: TlsConnector,
-    /// The idle connections, each with the time of its last use, oldest first. The sink's concurrency limits their
-    /// number.
+    /// The idle connections, each with the time of its last use, oldest first. The list is bounded, because the number
+    /// of concurrent calls to the sink is limited.
     idle: Mutex<Vec<(Instant, SendRequest<Body>)>>,
     lookups: Arc<Semaphore>,
 }
@@ -157,7 +158,8 @@ async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static
     // Header names ignore case, but simple servers often look for the usual spelling.
     let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
     let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-    // The task ends when `sender` is dropped, or when the sink closes the connection. Its errors reach the request.
+    // The task ends when `sender` is dropped, or when the sink closes the connection. Its result can be ignored,
+    // because a connection error also makes the request fail.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -203,7 +203,8 @@ const TYPES: [(&str, &str); 5] = [
     ("expected struct ", "expected an object"),
 ];
 
-/// serde's phrases for the type `u64` and for the kinds of enum variants, each with its replacement in JSON terms.
+/// The phrases that serde uses for the type `u64` and for the kinds of enum variants, each with its replacement in JSON
+/// terms.
 const CASES: [(&str, &str); 7] = [
     ("expected u64", "expected a whole number of at least 0, without a decimal point"),
     ("unknown variant", "unknown name"),

@@ -1,8 +1,10 @@
-//! Version 2 of the module `timer`, in which a note can go to a sink.
+//! Version 2 of the module (agent type) `timer`. A timer stores *notes*, which are JSON values that fire after a delay.
+//! In version 2, a note that fires can be sent to a *sink* (an external system).
 //!
-//! The public types of version 1, such as [`Timer`], can get no new fields, so version 2 has its own types. Both
-//! versions run the code in this file. For notes without a sink, that code must never change, because the replicas of
-//! earlier releases run the same commands during an upgrade.
+//! The types of version 1, such as [`Timer`], are public, so adding fields to them would be a breaking change. Version
+//! 2 therefore has its own types. Both versions run the code in this file. Its behavior for notes without a sink must
+//! never change. During an upgrade, replicas with earlier releases of dist-agent run the same commands, and must get
+//! the same results.
 
 use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
@@ -19,7 +21,8 @@ use crate::node::json::Json;
 const MAX_NOTE_BYTES: usize = 64 << 10;
 
 /// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The limit
-/// is half of the capacity of an agent's outbox, so that the next notes fit while these are being delivered.
+/// is half of the capacity of an agent's queue of outgoing messages. So the notes of the next tick fit into the queue
+/// while the previous notes are still being delivered.
 const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
 
 /// Like [`MAX_NOTES_PER_TICK`], but for the size of the notes.

@@ -1,4 +1,4 @@
-//! The module `topic`, which passes each published value to its listeners.
+//! The module (agent type) `topic`. A topic passes each published value to its listeners.
 
 use crate::agent::message::OUTGOING_FORMS;
 use crate::agent::telling::Tells;

@@ -8,7 +8,8 @@ const MAX_RANKED: usize = 10_000;
 /// Selects the agents whose answers have the largest numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ranking {
-    /// The names that lead to the number, joined by dots. The path is empty if the answer itself is the number.
+    /// The path to the number in an agent's JSON answer: field names, joined by dots. The path is empty if the answer
+    /// itself is the number.
     pub(crate) path: String,
     /// How many agents to select.
     pub(crate) count: usize,

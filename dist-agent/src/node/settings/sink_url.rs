@@ -1,4 +1,5 @@
-//! The URL of an HTTP sink. Its password, path and query may be secrets, so no message contains them.
+//! The URL of an HTTP *sink*, an external server to which agents send data. The URL's password, path and query may be
+//! secrets, so they never appear in errors or in the log.
 
 use std::fmt;
 

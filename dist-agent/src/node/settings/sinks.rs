@@ -1,4 +1,4 @@
-//! The settings of sinks, which pass the effects of agents to other systems.
+//! The settings of sinks, which pass the outgoing messages (*effects*) of agents to other systems.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -35,7 +35,8 @@ pub(crate) struct SinkArgs {
     pub(crate) sink_ca: Option<PathBuf>,
 }
 
-/// Values of a setting, each with the name of its sink. A value without a name is for all other sinks.
+/// Values of a setting, each with the name of its sink. A value without a name applies to each sink that has no value
+/// of its own.
 type PerSink<T> = Vec<(Option<String>, T)>;
 
 impl SinkArgs {

@@ -24,10 +24,12 @@ use crate::node::timestamp::rfc3339;
 /// How long a backup retries one block after errors, for instance while a node restarts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maximum number of attempts at a backup to a file. A new attempt is needed if a shard loses its checkpoint.
+/// The maximum number of attempts at a backup to a file. A new attempt is needed if a shard loses its *checkpoint*, the
+/// copy of its data that the backup reads.
 const MAX_BEGINNINGS: u32 = 3;
 
-/// The file is synced after this many bytes. One large sync at the end would delay the log of a node on the same disk.
+/// The file is synced after this many bytes. One large sync at the end would delay the log writes of any node that uses
+/// the same disk.
 const MAX_UNSYNCED_BYTES: usize = 2 << 20;
 
 /// The pause before each retry.
@@ -53,14 +55,14 @@ pub(super) struct Counts {
 pub(super) struct Wanted<'a> {
     /// The keyspaces to leave out.
     pub(super) without: &'a [String],
-    /// Whether the shards may be paused, for a backup of one moment.
+    /// Whether the shards may be paused, so that all of them are saved as of the same moment.
     pub(super) pauses: bool,
 }
 
 /// The content of a finished backup.
 #[derive(Debug, Default)]
 struct Saved {
-    /// The time of the backup in ms since 1970, if it is a backup of one moment.
+    /// The time of the backup in ms since 1970, if all shards were saved as of the same moment.
     moment: Option<u64>,
     counts: Counts,
     /// The agents that are too large to be restored, each with the reason.
@@ -102,7 +104,7 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
 
 /// Returns a handle to standard output if `file` is a path to standard output, such as `/dev/stdout`. The handle
 /// matters if standard output is redirected to a regular file. Writing through the handle preserves that file's
-/// existing content, whereas creating the file anew by its path would discard the content.
+/// existing content, whereas creating the file again by its path would discard the content.
 #[cfg(unix)]
 fn own_output(file: &Path) -> io::Result<Option<File>> {
     use std::os::{fd::AsFd as _, unix::fs::MetadataExt as _};

@@ -1,4 +1,5 @@
-//! `ctl dead-letters`: lists the effects that have failed permanently, sends them again, or drops them.
+//! `ctl dead-letters`: lists dead letters, sends them again, or drops them. A *dead letter* is an agent's outgoing
+//! message (effect) that has failed permanently.
 
 use serde_json::{Value, json};
 use ureq::http::Method;

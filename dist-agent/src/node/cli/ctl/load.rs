@@ -46,8 +46,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// request.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A safety margin, because idempotency keys may expire early. If the key of an unsure line has less than this time
-/// left, the line is no longer repeated.
+/// A safety margin, because idempotency keys may expire early. An unsure line is repeated only while its key has at
+/// least this much time left.
 const KEEP_MARGIN: Duration = Duration::from_secs(90);
 
 /// The maximum number of line numbers in one message.
@@ -128,7 +128,7 @@ fn check_unchanged(path: &Path, file: &File, original: &Metadata) -> Result<(), 
     Err(FileError::new(path, "it was changed during the load: undo the change, and run the command again"))
 }
 
-/// The advice for a line that was rejected when it was repeated.
+/// The advice that is printed if a node rejects the retry of a line.
 const MAY_HAVE_RUN: &str = "an earlier attempt may have run this line, so check its agent before you load it again";
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -245,7 +245,8 @@ impl Load<'_> {
                     obstacle.get_or_insert_with(|| format!("line {}: {error}: {message}", chunk.line(row)));
                 }
                 _ if is_new || error == "agent_failed" => self.fail(chunk, row, &format!("{error}: {message}")),
-                // A node may reject a line without looking up its idempotency key.
+                // An earlier attempt may have run this line, because a node may reject a line without looking up its
+                // idempotency key.
                 _ => self.fail(chunk, row, &format!("{error}: {message}; {MAY_HAVE_RUN}")),
             }
         }
@@ -255,7 +256,8 @@ impl Load<'_> {
         if is_quota_missing { Err(self.stopped(&obstacle.unwrap_or_default())) } else { Ok(obstacle) }
     }
 
-    /// Reports a failed line. This happens before the progress is saved, so that a kill cannot hide the failure.
+    /// Reports a failed line. This happens before the progress is saved, so that the failure is reported even if the
+    /// process is killed in between.
     fn fail(&mut self, chunk: &mut Chunk, row: usize, reason: &str) {
         self.bar.clear();
         lines::report(&self.args.file, chunk.line(row), reason);

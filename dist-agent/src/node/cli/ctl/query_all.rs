@@ -1,5 +1,6 @@
-//! `ctl query-all`: sends a query to all agents of a module, and prints all answers or the largest ones. Memory holds
-//! only the current page and, with `--top`, the highest-ranking rows so far.
+//! `ctl query-all`: sends a query to all agents of a module (an agent type). It prints all answers or, with `--top`,
+//! the answers that contain the largest numbers. Memory holds only the current page and, with `--top`, the
+//! highest-ranking rows so far.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -111,7 +112,8 @@ struct Top<'a> {
     ranking: &'a Ranking,
     /// The number, key and line of each row. The last row of the ranking is at the top of the heap.
     rows: BinaryHeap<(Reverse<Number>, String, String)>,
-    /// How many answers have no number at the path, and the start of the first such answer.
+    /// How many answers have no number at the path that `--top` gives. The next field holds the start of the first such
+    /// answer.
     left_out: u64,
     example: Option<String>,
 }

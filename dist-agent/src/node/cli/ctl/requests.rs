@@ -111,7 +111,7 @@ pub(super) fn request<'a>(method: &Method, path: &str, sent: Sent<'a>) -> Reques
     }
 }
 
-/// Adds the header that allows an old answer, unless the maximum age is zero.
+/// Adds the header that allows the node to answer with stale data. Does nothing if the maximum age is zero.
 pub(super) fn with_max_age(request: Request<'_>, MaxAgeArgs { max_age }: MaxAgeArgs) -> Request<'_> {
     if max_age.is_zero() { request } else { request.with(MAX_AGE_HEADER, max_age.as_millis().to_string()) }
 }

@@ -1,8 +1,9 @@
 //! `ctl restore`: restores a backup file, block by block.
 //!
-//! The agents of a backup of one moment are restored in two passes. The first pass writes them, and *holds* their
-//! timers and effects. The second pass releases them. The saved effects are sent only if the cluster had no agents
-//! that differ from the backup. Otherwise an effect may already have run, so it becomes a dead letter.
+//! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
+//! timers and their effects (outgoing messages). The second pass releases the timers and effects. If the cluster
+//! already had agents that differ from the backup, a saved effect may already have run. The saved effects are then not
+//! sent, but are kept as *dead letters*.
 
 pub(super) mod offline;
 
@@ -26,7 +27,7 @@ use crate::node::cli::table::strings;
 /// The sum of the nodes' answers to the blocks of a backup.
 #[derive(Debug, Default)]
 struct Totals {
-    /// The time of the backup in ms since 1970, if it is a backup of one moment.
+    /// The time of the backup in ms since 1970, if it is a point-in-time backup.
     moment: Option<u64>,
     restored: Counts,
     /// The items that already existed, and were left unchanged.
@@ -111,7 +112,8 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
 /// Releases the held agents (the second pass). Returns whether the saved effects are sent.
 fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
     let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
-    // These targets are not in the backup. If one exists, the saved effect may have created it.
+    // These targets are not in the backup. If one of them exists in the cluster, a saved effect may already have run
+    // and created it.
     for target in survey.targets.iter().filter_map(|target| AgentId::from_stored(target).ok()) {
         send_effects = send_effects && !exists(client, &target)?;
     }

@@ -13,7 +13,8 @@ use super::{Client, CtlError, encode, events, write_out};
 use crate::node::own_name::own_name;
 use crate::node::settings::Output;
 
-/// One line of the output. The data of an event has the same fields, except `event`.
+/// One line of the output. This type also parses the data of a server-sent event, which has all these fields except
+/// `event`.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Change {

@@ -2,8 +2,8 @@
 //! passes the same checks as a single command.
 //!
 //! The commands for one agent run one after another. If one of them fails with an error that asks for a retry, the
-//! agent's later commands do not run. So the order is kept when the client repeats the commands that have no outcome
-//! yet.
+//! agent's later commands are skipped. The client then sends the failed command and the skipped commands again, so they
+//! still run in their original order.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -145,8 +145,8 @@ impl Batch<'_> {
     /// Runs the commands of one agent. Returns the position and the result of each.
     async fn run_in_order(&self, id: AgentId, commands: Vec<Waiting<'_>>) -> Vec<(usize, String)> {
         let (mut results, mut is_held_back) = (Vec::with_capacity(commands.len()), false);
-        // If the quota is missing, all later commands get that error, too. Otherwise, they could overtake the first one
-        // if the quota is created meanwhile.
+        // If a command fails because its quota (tenant) is missing, give all later commands the same error. The quota
+        // might be created at any moment, and a later command would then overtake the failed one.
         let mut no_quota = None;
         for Waiting { index, command, key } in commands {
             let reply = match (no_quota, self.reason_not_to_run(is_held_back)) {

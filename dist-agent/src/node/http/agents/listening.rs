@@ -1,5 +1,6 @@
-//! The stream of an agent's messages, as server-sent events. The id of an event is the listener's position. When a
-//! client reconnects, it sends the id of its last event, as browsers do, and the stream continues there.
+//! The stream of an agent's messages, as server-sent events. The id of an event is the position of its message in the
+//! agent's sequence of messages. When a client reconnects, it sends the id of its last event, as browsers do, and the
+//! stream continues there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,8 +101,8 @@ impl ListenerLimit {
 }
 
 impl MessageStream {
-    /// Returns the next events. Returns `None` if the node stops or cannot read the agent. The client then reconnects,
-    /// perhaps to another node that can read the agent.
+    /// Returns the next events. Returns `None` if the node is stopping, or if it cannot read the agent. The client then
+    /// reconnects, perhaps to another node that can read the agent.
     async fn next(&mut self) -> Option<Bytes> {
         let first = tokio::select! {
             next = self.listener.next() => next.ok()?,

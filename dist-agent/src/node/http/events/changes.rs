@@ -36,7 +36,7 @@ pub(super) enum ClusterEvent {
     DrainCancelled { node: String },
     /// A node has left the cluster.
     NodeLeft { node: String },
-    /// A group was added.
+    /// A Raft group was added.
     GroupAdded { group: String },
     /// A group was removed.
     GroupRemoved { group: String },

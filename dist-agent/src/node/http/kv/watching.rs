@@ -1,5 +1,5 @@
-//! The stream of changes of the keys with a prefix, as server-sent events. Events have no ids, because each stream
-//! begins with all keys.
+//! The stream of changes of the keys with a prefix, as server-sent events. Events need no ids for resuming, because
+//! each new stream begins by sending all keys.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The progress bar of a load. It is drawn on standard error, and only if that is a terminal.
+//! The progress bar of `ctl load`. It is drawn on standard error, but only if standard error is a terminal.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Holds a *chunk*, the part of the file that is in memory during a load, and chooses the lines for each request.
+//! `ctl load` sends the commands in a file, which has one command per line. This module holds a *chunk*, the part of
+//! the file that is in memory, and chooses the lines for each request.
 //!
 //! The commands for one agent run one after another. So a request is fast only if it has lines for many agents. A
 //! chunk is much larger than a request, so that it has many agents even if the file is sorted by agent.
@@ -18,8 +19,8 @@ use crate::node::settings::{MAX_BATCH_COMMANDS, MAX_BODY_BYTES};
 const MAX_LINES: usize = 50_000;
 const MAX_BYTES: usize = 32 << 20;
 
-/// The maximum number of lines for one agent in a request. If the request is repeated, the agent must recognize all
-/// these lines. But it remembers only this many numbered idempotency keys (`CLIENT:SERIAL`) per client.
+/// The maximum number of lines for one agent in a request. It equals the number of idempotency keys (`CLIENT:SERIAL`)
+/// that an agent remembers per client. So if the request is repeated, the agent recognizes all its lines.
 const MAX_LINES_PER_AGENT: usize = 64;
 
 const BODY_START: &str = r#"{"commands":["#;

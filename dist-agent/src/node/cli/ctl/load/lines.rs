@@ -19,7 +19,8 @@ use crate::node::cli::ctl::{CtlError, input};
 use crate::node::settings::MAX_BODY_BYTES;
 use crate::node::settings::toml_file::FileError;
 
-/// The maximum length of a line in UTF-8. The rest of a request's body is left for the idempotency key.
+/// The maximum length of a line in UTF-8. It is below the maximum size of a request's body, to leave room for the
+/// idempotency key.
 const MAX_LINE_BYTES: usize = MAX_BODY_BYTES - 1_024;
 
 /// The check of a file stops after this many malformed lines.
@@ -63,8 +64,8 @@ pub(super) struct Lines<'a> {
     follows_return: bool,
 }
 
-/// Checks all lines, and reports the malformed ones. This happens before anything is sent, because a file cannot be
-/// corrected once its load has begun.
+/// Checks all lines, and reports the malformed ones. This happens before anything is sent, because the file must stay
+/// unchanged once `ctl load` has begun to send its lines.
 pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, CtlError> {
     let (mut lines, mut hash) = (Lines::new(path, file)?, Context::new(&SHA256));
     let (mut commands, mut malformed) = (0, 0);

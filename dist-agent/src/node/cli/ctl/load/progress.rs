@@ -1,4 +1,5 @@
-//! The file that records how far a load has come.
+//! The progress file of `ctl load`. It records which lines of the loaded file have an outcome, so that an interrupted
+//! load can continue.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -24,12 +25,12 @@ pub(super) struct Progress {
     pub(super) failed: u64,
     /// All lines up to this one have an outcome.
     pub(super) finished_through: u64,
-    /// One character for each non-empty line of the current chunk, which begins after `finished_through`: `x` if the
-    /// line has an outcome, and `.` otherwise.
+    /// One character for each non-empty line of the current *chunk*, the batch of lines that follows
+    /// `finished_through`. The character is `x` if the line has an outcome, and `.` otherwise.
     pub(super) finished_after: String,
     /// The numbers of the lines that may or may not have run, in ascending order.
     pub(super) unsure: Vec<u64>,
-    /// Until this time, in seconds since 1970, the cluster remembers the idempotency keys of all unsure lines.
+    /// Until this time, in seconds since 1970, the cluster remembers the idempotency keys of all lines in `unsure`.
     pub(super) safe_until: u64,
 }
 

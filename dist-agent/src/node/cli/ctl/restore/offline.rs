@@ -1,5 +1,5 @@
-//! `ctl restore --check`: checks a backup without a node. It reports what a new cluster could restore if its nodes ran
-//! this program.
+//! `ctl restore --check`: checks a backup without a node. It reports which parts of the backup a new cluster could
+//! restore, assuming that the cluster's nodes run this program.
 
 use std::collections::HashSet;
 use std::path::Path;
