@@ -92,7 +92,7 @@ pub(crate) fn decode_cluster(body: &[u8]) -> Result<ClusterId, FrameError> {
     let generation = body.last_chunk().map(|bytes| u64::from_le_bytes(*bytes));
     match (id, generation) {
         (Some(id), Some(generation)) if body.len() == CLUSTER_BYTES => Ok(ClusterId { id, generation }),
-        _ => Err(FrameError::Shape("a cluster has 24 bytes")),
+        _ => Err(FrameError::Shape("a frame with a cluster id must have 24 bytes")),
     }
 }
 
@@ -222,10 +222,10 @@ pub(crate) fn next_batch(bytes: &[u8]) -> Result<Option<Batch<'_>>, FrameError> 
     }
     match compression {
         Compression::None if wire_bytes != raw_bytes => {
-            return Err(FrameError::Shape("two sizes without compression"));
+            return Err(FrameError::Shape("an uncompressed batch has two different sizes"));
         }
         Compression::Lz4 | Compression::Zstd if wire_bytes >= raw_bytes => {
-            return Err(FrameError::Compressed("it is no shorter than its content"));
+            return Err(FrameError::Compressed("compression has not made it smaller"));
         }
         _ => {}
     }
@@ -485,8 +485,8 @@ mod tests {
             (header(100, largest + 16), "a batch of 9437504 bytes: at most 9437488 are allowed"),
             (header(u32::MAX, 1600), "a batch of 4294967295 bytes: at most 9437488 are allowed"),
             (header(100, u32::MAX), "a batch of 4294967295 bytes: at most 9437488 are allowed"),
-            (header(1600, 1600), "a compressed batch cannot be unpacked: it is no shorter than its content"),
-            (header(0, 0), "a compressed batch cannot be unpacked: it is no shorter than its content"),
+            (header(1600, 1600), "a compressed batch cannot be unpacked: compression has not made it smaller"),
+            (header(0, 0), "a compressed batch cannot be unpacked: compression has not made it smaller"),
             (header(100, 1601), "malformed batch: the size is no multiple of 16"),
         ];
         for (header, expected) in rows {
@@ -565,11 +565,11 @@ mod tests {
         let rows: [(usize, u8, &str); 13] = [
             (0, 0xff, "a batch begins with 0xbaff instead of 0xba7c"),
             (2, 9, "batch version 9 is not supported, only version 1 is"),
-            (3, 1, "a compressed batch cannot be unpacked: it is no shorter than its content"),
+            (3, 1, "a compressed batch cannot be unpacked: compression has not made it smaller"),
             (3, 3, "compression 3 is not supported"),
-            (12, 0x51, "malformed batch: two sizes without compression"),
+            (12, 0x51, "malformed batch: an uncompressed batch has two different sizes"),
             (11, 0xff, "a batch of 4278190128 bytes: at most 9437488 are allowed"),
-            (8, 0x40, "malformed batch: two sizes without compression"),
+            (8, 0x40, "malformed batch: an uncompressed batch has two different sizes"),
             (4, 0, "malformed batch: bytes after the last frame"),
             (4, 2, "malformed batch: a frame is longer than its batch"),
             (16, 0, "frame kind 0 is not known"),

@@ -36,7 +36,7 @@ pub async fn garbage_on_a_lane_ends_it_with_a_reason(scene: &mut Scene) {
         (batch(&[long_name]), "mailbox"),
         (batch(&[frame(1, "", 0, b"to nobody")]), "mailbox"),
         (batch(&[frame(99, "echo", 0, b"")]), "99"),
-        (batch(&[frame(6, "", 0, b"no cluster")]), "a cluster has 24 bytes"),
+        (batch(&[frame(6, "", 0, b"no cluster")]), "a frame with a cluster id must have 24 bytes"),
         (batch(&[ping[..32].to_vec()]), "a frame is longer than its batch"),
         (batch_of(1, 0, 2 * size, 2 * size, &ping.repeat(2)), "bytes after the last frame"),
         (batch_of(ABSURD, 0, size, size, &ping), "more than 65,536 messages"),

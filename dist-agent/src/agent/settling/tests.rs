@@ -1,4 +1,4 @@
-//! Tests claims, answers of sinks, and what an ended agent keeps.
+//! Tests how a node claims an effect for delivery, how a sink's answer runs, and what an agent keeps after its end.
 
 use raft_kv::KeyedValue as _;
 use rafted_value::{LogTime, encode_to_vec};
@@ -123,7 +123,7 @@ fn an_ended_agent_keeps_its_messages_for_a_minute_and_its_successor_does_not_inh
     assert!(key.is_kept_after(DAY));
     let effect = key.check_out();
     key.apply(AgentCommand::Settle { epoch: effect.epoch, done: vec![1], dead: Vec::new() });
-    assert_eq!(key.cell, None, "messages that are older than a minute keep no cell");
+    assert_eq!(key.cell, None, "the cell is removed once its messages are a minute old");
 }
 
 #[test]

@@ -63,7 +63,7 @@ struct QueryAnswer {
     latest: Vec<u64>,
 }
 
-/// The times between which one raffle can have been in each of its states. For each `n`, there was a period in which
+/// Bounds on the times at which a raffle had sold each number of tickets. For each `n`, there was a period in which
 /// the raffle had sold exactly `n` tickets. At index `n`, one vector holds the earliest possible start of that period,
 /// and the other holds its latest possible end.
 struct Times {
