@@ -190,6 +190,9 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
 
     // Now bob is in the backup, and the transfer to cleo is under way. Afterwards, bob changes.
     client.put_quota("default", "0");
+    // The node may still have room that it reserved under the old limit. Use it up, so that cleo cannot be created.
+    let create = |number| client.command(&format!("default/account/spare-{number}"), r#"{"credit":0}"#).status;
+    assert!((0..2_048).map(create).any(|status| status != 200));
     commands(client, [transfer("ann", "cleo", 1)].into_iter());
     ctl(client, &["backup", text(&file)]);
     commands(client, [("bob".to_owned(), json!({"credit": 1}))].into_iter());
