@@ -29,15 +29,14 @@
 //! commands on these keys then move to that group (`transfer.rs`).
 //!
 //! Most records are short-lived: once the caller has the outcome, the session's next commands raise the low-water mark,
-//! which removes the record. So the latest few thousand records are kept in an ordinary `BTreeMap` instead of a
-//! persistent map. An ordinary map is much cheaper to update than a persistent one, but must be copied for each
-//! snapshot.
+//! which removes the record. So the latest few thousand records are kept in queues (`recent.rs`) instead of a
+//! persistent map. A queue is much cheaper to update, but must be copied for each snapshot.
 //!
 //! Memory is limited by [`MAX_REMEMBERED`] and [`MAX_KEPT_REPLY_BYTES`], and a record's lifetime by [`MAX_AHEAD`].
 
 mod transfer;
+mod recent;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -45,6 +44,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 
+use self::recent::Recent;
 use self::transfer::Export;
 use crate::codec::{Coded, Malformed, Reader, Writer, coded};
 use crate::sessions::command_envelope::{CommandId, SessionId};
@@ -82,7 +82,7 @@ pub(crate) enum SessionDecision {
 pub(crate) struct Sessions {
     sessions: OrdMap<SessionId, Session>,
     /// The latest records, up to [`MAX_RECENT`]. None of them is in `records`.
-    recent: BTreeMap<(SessionId, u64), CommandRecord>,
+    recent: Recent<CommandRecord>,
     /// No record in `recent` expires before this time. If this is `None`, `recent` is empty.
     recent_until: Option<LogTime>,
     records: OrdMap<(SessionId, u64), CommandRecord>,
@@ -126,17 +126,13 @@ const SESSION_SENTINEL: u64 = u64::MAX;
 /// persistent maps. The move takes a few milliseconds. Most groups have fewer commands in flight than this.
 const MAX_RECENT: usize = 4_096;
 
-/// When a low-water mark rises, the records up to the new mark are removed. If the mark rises by at most this much, the
-/// records are looked up one by one instead of by a range scan.
-const MAX_SINGLE_REMOVALS: u64 = 16;
-
 impl Sessions {
     /// Decides whether a command may run at log time `now`. Also removes the session's records whose serials are at or
     /// below the command's low-water mark.
     pub(crate) fn check(&mut self, id: &CommandId, now: LogTime) -> SessionDecision {
         let session = self.sessions.get(&id.session);
-        let low_water = session.map_or(0, |session| session.low_water).max(id.low_water);
-        if id.serial == SESSION_SENTINEL || id.serial <= low_water {
+        let low_water = session.map_or(0, |session| session.low_water);
+        if id.serial == SESSION_SENTINEL || id.serial <= low_water.max(id.low_water) {
             return SessionDecision::Expired;
         }
         if let Some(record) = self.ran(id) {
@@ -152,7 +148,9 @@ impl Sessions {
         if now != LogTime::default() && id.not_after > now.saturating_add(MAX_AHEAD) {
             return SessionDecision::TooFarAhead;
         }
-        self.raise_low_water(id.session, id.low_water);
+        if id.low_water > low_water {
+            self.raise_low_water(id.session, id.low_water);
+        }
         if self.remembered() >= MAX_REMEMBERED { SessionDecision::Crowded } else { SessionDecision::Run }
     }
 
@@ -174,14 +172,13 @@ impl Sessions {
     }
 
     fn found(&self, session: SessionId, serial: u64) -> Option<&CommandRecord> {
-        let at = (session, serial);
-        self.recent.get(&at).or_else(|| self.records.get(&at))
+        self.recent.get(session, serial).or_else(|| self.records.get(&(session, serial)))
     }
 
     /// The records of a session from this serial on, in order.
     fn records_from(&self, id: SessionId, serial: u64) -> impl Iterator<Item = (u64, &CommandRecord)> {
         let all = (id, serial)..(id, SESSION_SENTINEL);
-        let mut recent = self.recent.range(all.clone()).map(|((_, serial), record)| (*serial, record)).peekable();
+        let mut recent = self.recent.starting_at(id, serial).peekable();
         let mut settled = self.records.range(all).map(|((_, serial), record)| (*serial, record)).peekable();
         std::iter::from_fn(move || match (recent.peek(), settled.peek()) {
             (Some((serial, _)), Some((other, _))) if other < serial => settled.next(),
@@ -281,7 +278,7 @@ impl Sessions {
         self.reply_bytes += record.reply.as_ref().map_or(0, Bytes::len);
         self.nothing_before = self.nothing_before.min(record.not_after);
         self.recent_until = Some(self.recent_until.map_or(record.not_after, |until| until.min(record.not_after)));
-        self.recent.insert((session, serial), record);
+        self.recent.insert(session, serial, record);
         if self.recent.len() > MAX_RECENT {
             self.merge_recent();
         }
@@ -290,7 +287,7 @@ impl Sessions {
     /// Moves the latest records into the persistent map.
     fn merge_recent(&mut self) {
         self.recent_until = None;
-        for ((session, serial), record) in std::mem::take(&mut self.recent) {
+        for (session, serial, record) in std::mem::take(&mut self.recent).into_records() {
             self.expire_at(record.not_after, session, serial);
             self.records.insert((session, serial), record);
         }
@@ -334,7 +331,7 @@ impl Sessions {
 
     fn forget(&mut self, session: SessionId, serial: u64) {
         let at = (session, serial);
-        let record = self.recent.remove(&at).or_else(|| {
+        let record = self.recent.remove(session, serial).or_else(|| {
             // Look the record up first. In a persistent map, `remove` is expensive even if the key is missing.
             let not_after = self.records.get(&at)?.not_after;
             self.expiry.remove(&(not_after, session, serial));
@@ -344,19 +341,15 @@ impl Sessions {
     }
 
     fn raise_low_water(&mut self, id: SessionId, low_water: u64) {
-        let before = match self.sessions.get_mut(&id) {
-            Some(session) if low_water > session.low_water => std::mem::replace(&mut session.low_water, low_water),
+        match self.sessions.get_mut(&id) {
+            Some(session) if low_water > session.low_water => session.low_water = low_water,
             _ => return,
-        };
-        // The records up to the previous mark are already removed. For a few serials, single lookups are faster than a
-        // range scan.
-        if low_water - before <= MAX_SINGLE_REMOVALS {
-            (before + 1..=low_water).for_each(|serial| self.forget(id, serial));
-            return;
         }
-        let serials = self.records_from(id, 0).map(|(serial, _)| serial);
-        let closed: Vec<u64> = serials.take_while(|serial| *serial <= low_water).collect();
-        closed.into_iter().for_each(|serial| self.forget(id, serial));
+        self.recent.remove_up_to(id, low_water, |record| self.reply_bytes -= record.reply.map_or(0, |kept| kept.len()));
+        if !self.records.is_empty() {
+            let closed: Vec<u64> = self.records.range((id, 0)..=(id, low_water)).map(|(at, _)| at.1).collect();
+            closed.into_iter().for_each(|serial| self.forget(id, serial));
+        }
     }
 
     /// Writes the sessions in pieces of about [`PIECE_BYTES`]. A session is never split, so a piece can be larger.
