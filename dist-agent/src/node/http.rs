@@ -1,5 +1,6 @@
 //! The HTTP server of a node: its routes, and the middleware that all routes share.
 
+pub(crate) mod command_route;
 pub(crate) mod own_routes;
 pub(crate) mod readiness;
 pub(crate) mod plain_page;
@@ -235,16 +236,18 @@ async fn common_layer(
     request: Request,
     next: Next,
 ) -> Response {
-    around(&shared, request, |request| admission::admit(State(admission), request, next)).await
+    around(&shared, None, request, |request| admission::admit(State(admission), request, next)).await
 }
 
 /// Runs all steps of [`common_layer`] except admission. The program's own routes use these steps, too.
+/// `route` is the pattern of the request's path. It is needed only if no router has seen the request.
 async fn around<F: Future<Output = Response>>(
     shared: &SharedState,
+    route: Option<&'static str>,
     request: Request,
     answer: impl FnOnce(Request) -> F,
 ) -> Response {
-    let mut response = unread::read_rest(request, |request| count(request, answer)).await;
+    let mut response = unread::read_rest(request, |request| count(route, request, answer)).await;
     // Make proxies and browsers revalidate every answer, because an answer may be outdated immediately. Without this
     // header, they may decide on their own to cache an answer. Some of them decide by the status code. Others cache an
     // answer if its path ends in a file extension, which can happen because a path may end in a user's key.
@@ -271,10 +274,14 @@ async fn only_when_ready(State(shared): State<Shared>, request: Request, next: N
     if is_stream { sse::retry_on_temporary_error(response) } else { response }
 }
 
-async fn count<F: Future<Output = Response>>(request: Request, answer: impl FnOnce(Request) -> F) -> Response {
+async fn count<F: Future<Output = Response>>(
+    route: Option<&str>,
+    request: Request,
+    answer: impl FnOnce(Request) -> F,
+) -> Response {
     // Label the metrics with the route's pattern instead of the path, so that the number of time series is bounded.
     let matched = request.extensions().get::<MatchedPath>().cloned();
-    let route = matched.as_ref().map_or("unknown", MatchedPath::as_str);
+    let route = route.or(matched.as_ref().map(MatchedPath::as_str)).unwrap_or("unknown");
     let method = method_name(request.method());
     let started = Instant::now();
     let span = traces::of_request(&request, method, route);

@@ -12,7 +12,9 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::certificates::{self, CertificateError};
 use super::host_names::{UnknownHost, address_of};
 use super::http::auth::follow;
+use super::http::command_route::CommandRoute;
 use super::http::connections;
+use super::http::connections::Routes;
 use super::http::own_routes::OwnRoutes;
 use super::http::peers;
 use super::http::readiness::Readiness;
@@ -113,8 +115,9 @@ impl Server {
         let shared =
             SharedState::new(parts.codecs, watch_serving, watch_not_ready, parts.metrics, args.http.max_listeners);
         let own_routes = OwnRoutes::new(shared.clone(), admission.clone());
-        let routes = router(shared.clone(), admission);
-        let routes = if parts.own.has_routes() { own_routes.beside(routes) } else { routes };
+        let router = router(shared.clone(), admission.clone());
+        let router = if parts.own.has_routes() { own_routes.beside(router) } else { router };
+        let routes = Routes { router, shortcut: Some(Arc::new(CommandRoute { shared: shared.clone(), admission })) };
         let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));
         let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
         let builder = with_attributes(builder, args, http_address);

@@ -12,6 +12,7 @@ fn every_endpoint_answers_as_the_interface_says() {
     quotas(client);
     agents(client);
     wrong_requests(client);
+    both_ways_of_a_command(client);
     idempotency(client);
     keyspaces(client);
     bytes_by_key(client);
@@ -441,4 +442,36 @@ fn deletions(client: &Client) {
         (listed["agents"].as_array().unwrap().len() == 1).then_some(())
     });
     assert_eq!(client.post(path, "{\"add\": 1}").json(), json!({"reply": 2}), "the new agent survives the cleanup");
+}
+
+/// A command bypasses the router unless its path is percent-encoded. Both ways must give the same answers.
+fn both_ways_of_a_command(client: &Client) {
+    client.put_quota("ways", "null");
+    let (add, large) = (r#"{"add":2}"#, " ".repeat(5 << 20));
+    let table: [(&str, &[_], &str, u16); 10] = [
+        ("ways/counter", &[("idempotency-key", "first")], add, 200),
+        ("ways/counter", &[("idempotency-key", "first")], r#"{"add":3}"#, 409),
+        ("ways/counter", &[("x-exact-integers", "true")], "\u{feff}{\"add\":0}", 200),
+        ("ways/counter", &[("x-timeout-ms", "soon")], add, 400),
+        ("ways/counter", &[("x-rate-limit", "fast")], add, 400),
+        ("ways/counter", &[], "{", 400),
+        ("ways/counter", &[], "", 400),
+        ("ways/counter", &[], &large, 413),
+        ("ways/nothing", &[], add, 404),
+        ("nobody/counter", &[], add, 404),
+    ];
+    for (module, headers, body, status) in table {
+        let [direct, routed] = ["a", "%61"].map(|key| {
+            let path = format!("/v1/agents/{module}/{key}/command");
+            let mut answer = client.send("POST", &path, headers, Some(body.as_bytes())).expect(status);
+            answer.headers.remove("date");
+            (answer.headers, String::from_utf8(answer.body).unwrap())
+        });
+        assert_eq!(direct, routed, "{module} {headers:?}");
+    }
+    let metrics = String::from_utf8(client.get("/metrics").body).unwrap();
+    let counted = r#"path="/v1/agents/{quota}/{module}/{key}/command",status="409"} 2"#;
+    assert!(metrics.contains(counted), "both ways count their requests under the same route");
+    client.delete("/v1/agents/ways?all=true").expect(204);
+    client.delete("/v1/quotas/ways").expect(204);
 }

@@ -41,7 +41,7 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::GET, "/", Some(Role::Read)),
     (Method::GET, "/metrics", Some(Role::Read)),
     (Method::GET, "/v1/openapi.json", Some(Role::Read)),
-    (Method::POST, "/v1/agents/{quota}/{module}/{key}/command", Some(Role::Write)),
+    (Method::POST, COMMAND, Some(ROLE_FOR_COMMANDS)),
     (Method::POST, "/v1/agents/{quota}/{module}/{key}/query", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}/watch", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Read)),
@@ -91,6 +91,9 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::POST, "/v1/restore/release", Some(Role::Admin)),
 ];
 
+pub(super) const COMMAND: &str = "/v1/agents/{quota}/{module}/{key}/command";
+const ROLE_FOR_COMMANDS: Role = Role::Write;
+
 /// The route that tells a client its own permissions. Even clients that are limited to certain quotas may use it.
 const WHO_AM_I: &str = "/v1/whoami";
 
@@ -122,6 +125,17 @@ const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 #[derive(Clone)]
 pub(super) struct Authenticated(pub(super) Result<Caller, ApiError>);
 
+/// The condition on the client of a request.
+#[derive(Clone, Copy)]
+enum Needs<'a> {
+    KnownClient,
+    /// `quota` is the quota in the request's path, if there is one.
+    Role {
+        role: Role,
+        quota: Option<&'a str>,
+    },
+}
+
 /// The state for admitting requests: the known clients, and the limit on open requests. Clones share the limit.
 #[derive(Clone)]
 pub(crate) struct Admission {
@@ -146,26 +160,52 @@ impl Admission {
         Self { has_any_host, ..self }
     }
 
-    async fn check(&self, request: &mut Request, needed: Role) -> Result<OwnedSemaphorePermit, ApiError> {
+    /// Checks every request to a route that requires a role. Returns the request's permit, and its client if the node
+    /// has a list of clients.
+    fn check(
+        &self,
+        request: &Request,
+        needs: Needs<'_>,
+    ) -> Result<(OwnedSemaphorePermit, Option<Arc<ApiClient>>), ApiError> {
         self.check_site(request, !request.method().is_safe())?;
-        if let Some(clients) = &self.clients {
-            let clients = clients.borrow().clone();
-            let names = request.extensions().get::<CertifiedNames>();
-            let client = identify(&clients, request.headers(), names)?.clone();
-            request.extensions_mut().insert(Caller::Client { name: Some(client.name.clone()), role: client.role });
-            let asks_for_itself =
-                request.extensions().get::<MatchedPath>().is_some_and(|path| path.as_str() == WHO_AM_I);
-            if asks_for_itself {
-                request.extensions_mut().insert(client);
-            } else {
-                authorize(&client, request, needed).await?;
-            }
+        let Some(clients) = &self.clients else { return Ok((self.permit()?, None)) };
+        let clients = clients.borrow().clone();
+        let client = identify(&clients, request.headers(), request.extensions().get())?;
+        if let Needs::Role { role, quota } = needs {
+            authorize(client, role, quota)?;
         }
-        self.permit()
+        Ok((self.permit()?, Some(client.clone())))
     }
 
-    /// If the request may open an event stream, returns a future that completes when its client is removed from the list
-    /// of clients, or gets other rights. The stream must then end.
+    /// Checks a request to the route [`COMMAND`] that has bypassed the router.
+    pub(super) fn check_command(
+        &self,
+        request: &Request,
+        quota: &str,
+    ) -> Result<(OwnedSemaphorePermit, Caller), ApiError> {
+        let (permit, client) = self.check(request, Needs::Role { role: ROLE_FOR_COMMANDS, quota: Some(quota) })?;
+        Ok((permit, caller(client.as_deref())))
+    }
+
+    /// Checks a request that the router has matched, and attaches its caller to it.
+    async fn check_routed(&self, request: &mut Request, role: Role) -> Result<OwnedSemaphorePermit, ApiError> {
+        let asks_for_itself = request.extensions().get::<MatchedPath>().is_some_and(|path| path.as_str() == WHO_AM_I);
+        // Read the quota from the decoded path, as the handlers do. If the path cannot be decoded, there is no quota.
+        let path = if self.clients.is_some() { request.extract_parts::<RawPathParams>().await.ok() } else { None };
+        let quota = path.iter().flatten().find(|(name, _)| *name == "quota").map(|(_, quota)| quota);
+        let needs = if asks_for_itself { Needs::KnownClient } else { Needs::Role { role, quota } };
+        let (permit, client) = self.check(request, needs)?;
+        if let Some(client) = client {
+            request.extensions_mut().insert(caller(Some(&client)));
+            if asks_for_itself {
+                request.extensions_mut().insert(client);
+            }
+        }
+        Ok(permit)
+    }
+
+    /// If the request may open an event stream, returns a future that completes when its client is removed from the
+    /// list of clients, or gets other rights. The stream must then end.
     fn revocation(&self, request: &Request) -> Option<BoxFuture<'static, ()>> {
         let path = self.clients.as_ref().and(request.extensions().get::<MatchedPath>())?.as_str();
         let mut clients = self.clients.clone().filter(|_| STREAMS.contains(&path))?;
@@ -201,14 +241,14 @@ impl Admission {
     }
 
     fn caller_of_public(&self, request: &Request, needed: Role) -> Result<Caller, ApiError> {
-        let Some(clients) = &self.clients else { return Ok(Caller::Client { name: None, role: Role::Admin }) };
+        let Some(clients) = &self.clients else { return Ok(caller(None)) };
         let clients = clients.borrow().clone();
         let client = identify(&clients, request.headers(), request.extensions().get())?;
         require_role(client, needed)?;
         if client.quotas.is_some() {
             return Err(forbidden(client, ONLY_QUOTAS));
         }
-        Ok(Caller::Client { name: Some(client.name.clone()), role: client.role })
+        Ok(caller(Some(client)))
     }
 
     /// Refuses requests that a web page of another site may have caused.
@@ -245,13 +285,13 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
         return next.run(request).await;
     };
     let revoked = admission.revocation(&request);
-    match admission.check(&mut request, needed).await {
+    match admission.check_routed(&mut request, needed).await {
         Ok(permit) => {
             let mut answer = next.run(request).await;
             if let Some(revoked) = revoked {
                 answer = sse::until(answer, revoked);
             }
-            if is_listener { answer } else { answer.map(|body| Body::new(OpenRequestBody { body, _permit: permit })) }
+            if is_listener { answer } else { until_sent(answer, permit) }
         }
         Err(error) => {
             let asks_for_password = is_page && error.code == Code::UNAUTHENTICATED;
@@ -272,7 +312,7 @@ pub(super) async fn admit_public<F: Future<Output = Response>>(
     answer: impl FnOnce(Request) -> F,
 ) -> Response {
     match admission.check_public(&mut request) {
-        Ok(permit) => answer(request).await.map(|body| Body::new(OpenRequestBody { body, _permit: permit })),
+        Ok(permit) => until_sent(answer(request).await, permit),
         Err(error) => error.into_response(),
     }
 }
@@ -372,14 +412,19 @@ fn token(value: &[u8]) -> Option<Cow<'_, [u8]>> {
     Some(pair.split_off(colon + 1).into())
 }
 
-async fn authorize(client: &ApiClient, request: &mut Request, needed: Role) -> Result<(), ApiError> {
+/// Without a client, the node has no list of clients. Every caller is then an admin.
+fn caller(client: Option<&ApiClient>) -> Caller {
+    Caller::Client {
+        name: client.map(|client| client.name.clone()),
+        role: client.map_or(Role::Admin, |client| client.role),
+    }
+}
+
+fn authorize(client: &ApiClient, needed: Role, quota: Option<&str>) -> Result<(), ApiError> {
     require_role(client, needed)?;
     if client.quotas.is_none() {
         return Ok(());
     }
-    // Read the quota from the decoded path, as the handlers do. If the path cannot be decoded, the request is denied.
-    let path = request.extract_parts::<RawPathParams>().await.ok();
-    let quota = path.iter().flatten().find(|(name, _)| *name == "quota").map(|(_, quota)| quota);
     match quota {
         Some(quota) if client.has_quota(quota) => Ok(()),
         Some(quota) => Err(forbidden(client, &format!("which may not use the quota {quota:?}"))),
@@ -400,7 +445,11 @@ fn forbidden(client: &ApiClient, reason: &str) -> ApiError {
     ApiError::new(Code::FORBIDDEN, format!("access is denied to the client {:?}, {reason}", client.name))
 }
 
-/// The body of an answer. The request counts as open until this body has been sent completely.
+/// Makes the request count as open until the body of its answer has been sent completely.
+pub(super) fn until_sent(answer: Response, permit: OwnedSemaphorePermit) -> Response {
+    answer.map(|body| Body::new(OpenRequestBody { body, _permit: permit }))
+}
+
 struct OpenRequestBody {
     body: Body,
     _permit: OwnedSemaphorePermit,

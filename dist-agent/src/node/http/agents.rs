@@ -12,15 +12,17 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse as _, Json, Response};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{Json, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Shared;
 use super::error::{ApiError, Code};
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor, paged};
+use super::state::Serving;
 use crate::agents::{Cost, DeadLetterSummary, QueryOptions};
+use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::json::codec::Codec;
@@ -34,10 +36,11 @@ pub(super) use self::watching::{MAX_WATCHES, watch};
 
 /// The answer to a command or query: an object with one member, whose value is JSON text.
 fn answer(member: &str, json: &str) -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], format!("{{\"{member}\":{json}}}")).into_response()
+    let mut response = Response::new(["{\"", member, "\":", json, "}"].concat().into());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
-/// Runs a command. Checks the module, the body, the rate limit and the quota, in this order.
 pub(super) async fn command(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
@@ -46,13 +49,24 @@ pub(super) async fn command(
     body: Body,
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
-    let id = id?;
-    let codec = codec(&shared, id.module())?;
+    run_command(&shared, &serving, &id?, caller, options, body).await
+}
+
+/// Runs a command. Checks the module, the body, the rate limit and the quota, in this order.
+pub(super) async fn run_command(
+    shared: &Shared,
+    serving: &Serving,
+    id: &AgentId,
+    caller: Caller,
+    options: Options,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let codec = codec(shared, id.module())?;
     let command = codec.command(&options.json(body).await?, options.integers);
-    let command = command.map_err(|error| malformed("command", &id, &error))?;
-    serving.agents.admit(&id, options.rate_limit, Cost::Command, options.timeout()).await?;
+    let command = command.map_err(|error| malformed("command", id, &error))?;
+    serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
-    let reply = serving.agents.command_from(caller, &id, command, options.idempotency, timeout).await?;
+    let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
     let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
     Ok(answer("reply", &reply))
 }

@@ -21,10 +21,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::http::Request;
+use axum::response::Response;
 use batched_comm::NodeName;
 use batched_comm::tls::names_in;
-use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Either};
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -78,6 +81,18 @@ const BACKLOG: i32 = 16_384;
 #[derive(Debug, Clone)]
 pub(crate) struct CertifiedNames(pub(crate) Arc<[NodeName]>);
 
+/// Answers certain requests without the router.
+pub(crate) trait Shortcut: Send + Sync {
+    /// Returns the future of the answer. If the router must answer, returns the request as the error.
+    fn answer(self: Arc<Self>, request: Request<Body>) -> Result<BoxFuture<'static, Response>, Box<Request<Body>>>;
+}
+
+#[derive(Clone)]
+pub(crate) struct Routes {
+    pub(crate) router: Router,
+    pub(crate) shortcut: Option<Arc<dyn Shortcut>>,
+}
+
 /// Opens the HTTP port.
 pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(address).await?;
@@ -90,7 +105,7 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 pub(crate) async fn serve(
     listener: TcpListener,
     tls: Option<watch::Receiver<TlsAcceptor>>,
-    router: Router,
+    routes: Routes,
     stopped_by: watch::Receiver<bool>,
 ) {
     let mut stopping = stopped_by.clone();
@@ -98,7 +113,7 @@ pub(crate) async fn serve(
     let mut connections = JoinSet::new();
     let begin = |connections: &mut JoinSet<()>, stream| {
         let tls = tls.as_ref().map(|tls| tls.borrow().clone());
-        connections.spawn(connection(stream, tls, router.clone(), stopped_by.clone()));
+        connections.spawn(connection(stream, tls, routes.clone(), stopped_by.clone()));
     };
     loop {
         tokio::select! {
@@ -158,10 +173,10 @@ async fn wait_after(error: &io::Error) {
     }
 }
 
-async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, router: Router, stopping: watch::Receiver<bool>) {
+async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, routes: Routes, stopping: watch::Receiver<bool>) {
     let (socket, watch, dropped) = Socket::new(stream);
     let served = async {
-        encrypt((socket, watch.clone()), tls, router, stopping).await;
+        encrypt((socket, watch.clone()), tls, routes, stopping).await;
         // After an upgrade, such as to a WebSocket, a handler owns the socket. Wait until the handler drops it, so that
         // the connection counts towards the limit, and a stopping node waits for it.
         let _ = dropped.await;
@@ -175,10 +190,10 @@ async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, router: Router,
 async fn encrypt(
     (stream, watch): (Socket, SocketWatch),
     tls: Option<TlsAcceptor>,
-    router: Router,
+    routes: Routes,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let Some(tls) = tls else { return serve_http((stream, watch), None, router, stopping).await };
+    let Some(tls) = tls else { return serve_http((stream, watch), None, routes, stopping).await };
     let handshake = tokio::select! {
         handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
         () = stopped(&mut stopping) => return,
@@ -187,7 +202,7 @@ async fn encrypt(
         Ok(Ok(stream)) => {
             let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
             let names = certificate.map(|certificate| CertifiedNames(names_in(certificate).into()));
-            serve_http((stream, watch), names, router, stopping).await;
+            serve_http((stream, watch), names, routes, stopping).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake of an HTTP client failed"),
         Err(_) => tracing::debug!("TLS handshake of an HTTP client timed out"),
@@ -197,16 +212,23 @@ async fn encrypt(
 async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     (stream, watch): (S, SocketWatch),
     names: Option<CertifiedNames>,
-    router: Router,
+    routes: Routes,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let router = TowerToHyperService::new(router);
+    let router = TowerToHyperService::new(routes.router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         if let Some(names) = &names {
             request.extensions_mut().insert(names.clone());
         }
-        let (answer, watch) = (router.call(request), watch.clone());
-        async move { answer.await.map(|answer| sse::until(answer, watch.write_half_closed())) }
+        let request = match &routes.shortcut {
+            Some(shortcut) => match shortcut.clone().answer(request.map(Body::new)) {
+                Ok(answer) => return Either::Left(answer.map(Ok)),
+                Err(request) => *request,
+            },
+            None => request.map(Body::new),
+        };
+        let watch = watch.clone();
+        Either::Right(router.call(request).map_ok(move |answer| sse::until(answer, watch.write_half_closed())))
     });
     let timer = IdleTimer::new();
     let stream = TokioIo::new(timer.count_reads(stream));
@@ -241,7 +263,6 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use axum::body::Body;
     use axum::routing::get;
     use batched_comm::Identity;
     use bytes::Bytes;
@@ -261,7 +282,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (stop, stopping) = watch::channel(false);
         let tls = tls.map(|tls| watch::channel(tls).1);
-        tokio::spawn(serve(listener, tls, router, stopping));
+        tokio::spawn(serve(listener, tls, Routes { router, shortcut: None }, stopping));
         (address, stop)
     }
 

@@ -130,7 +130,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Options {
 }
 
 impl Options {
-    fn read(headers: &HeaderMap, now: Instant) -> Result<Self, ApiError> {
+    pub(super) fn read(headers: &HeaderMap, now: Instant) -> Result<Self, ApiError> {
         let timeout = text(headers, &TIMEOUT_HEADER)?.map_or(Ok(DEFAULT_TIMEOUT), read_timeout)?;
         let key = text(headers, &IDEMPOTENCY_HEADER)?;
         let refusals = if key.is_some() { text(headers, &REFUSALS_HEADER)? } else { None };

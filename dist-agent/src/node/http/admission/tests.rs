@@ -16,8 +16,9 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::node::http::auth::follow;
-use crate::node::http::connections;
-use crate::node::http::{SharedState, router};
+use crate::node::http::command_route::CommandRoute;
+use crate::node::http::connections::{self, Routes, Shortcut as _};
+use crate::node::http::{Shared, SharedState, router};
 use crate::node::json::codec::Codecs;
 
 const CLIENTS: &str = r#"
@@ -44,8 +45,31 @@ certificate = "n1"
 role = "write"
 "#;
 
-/// Returns the router of a node that is not serving yet, so admitted requests get 503.
-async fn routes(clients: Option<&str>) -> (Fleet, Router) {
+/// The two ways on which a node answers requests.
+struct Ways {
+    router: Router,
+    shortcut: Arc<CommandRoute>,
+}
+
+impl Ways {
+    fn new(shared: Shared, admission: Admission) -> Self {
+        Self {
+            router: router(shared.clone(), admission.clone()),
+            shortcut: Arc::new(CommandRoute { shared, admission }),
+        }
+    }
+}
+
+impl std::ops::Deref for Ways {
+    type Target = Router;
+
+    fn deref(&self) -> &Router {
+        &self.router
+    }
+}
+
+/// Returns the routes of a node that is not serving yet, so admitted requests get 503.
+async fn routes(clients: Option<&str>) -> (Fleet, Ways) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("clients.toml");
     let clients = clients.map(|clients| {
@@ -59,11 +83,27 @@ async fn routes(clients: Option<&str>) -> (Fleet, Router) {
     let fleet = builder.start().await.unwrap();
     let shared = SharedState::new(Codecs::default(), watch::channel(None).1, watch::channel(None).1, None, 1);
     shared.set_fleet(fleet.clone());
-    (fleet, router(shared, Admission::new(clients, 10)))
+    (fleet, Ways::new(shared, Admission::new(clients, 10)))
 }
 
-async fn send(router: &Router, request: Request) -> StatusCode {
-    TowerToHyperService::new(router.clone()).call(request).await.unwrap().status()
+/// Sends a request without a body to the router. If the shortcut accepts the request too, checks that both answers are
+/// the same.
+async fn send(ways: &Ways, request: Request) -> StatusCode {
+    let (head, _) = request.into_parts();
+    let request = || Request::from_parts(head.clone(), Body::empty());
+    let content = async |answer: Response| {
+        let (mut head, body) = answer.into_parts();
+        // The router sets this header itself. For the shortcut, hyper sets it.
+        head.headers.remove(header::CONTENT_LENGTH);
+        (head.status, head.headers, axum::body::to_bytes(body, usize::MAX).await.unwrap())
+    };
+    let routed = content(TowerToHyperService::new(ways.router.clone()).call(request()).await.unwrap()).await;
+    let is_command = head.method == Method::POST && head.uri.path().ends_with("/counter/a/command");
+    match ways.shortcut.clone().answer(request()) {
+        Ok(answer) => assert_eq!(content(answer.await).await, routed, "{head:?}"),
+        Err(_) => assert!(!is_command || head.uri.path().contains('%'), "the shortcut must take {head:?}"),
+    }
+    routed.0
 }
 
 fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {
@@ -150,6 +190,8 @@ async fn clients_are_admitted_by_their_role_and_quotas() {
         ("OPTIONS", "/v1/nodes", "", 401),
         // The client `tenant` may use only the quota `acme`. It makes no difference how the path is percent-encoded.
         ("POST", command, "Bearer token-of-the-tenant", 503),
+        ("POST", "/v1/agents/other/counter/a/command", "Bearer token-of-the-tenant", 403),
+        ("POST", "/v1/agents/other/../acme/counter/b/command", "Bearer token-of-the-tenant", 403),
         ("POST", "/v1/agents/%61cme/counter/a/command", "Bearer token-of-the-tenant", 503),
         ("PUT", "/v1/quotas/acme", "Bearer token-of-the-tenant", 503),
         ("GET", "/v1/agents/other", "Bearer token-of-the-tenant", 403),
@@ -196,16 +238,18 @@ async fn clients_are_admitted_by_their_role_and_quotas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_send_everything_before_they_read_receive_the_refusal() {
+    const TARGETS: [&str; 2] = ["PUT /v1/kv/k/a", "POST /v1/agents/q/counter/a/command"];
     let (fleet, router) = routes(Some(CLIENTS)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_stop, stopping) = watch::channel(false);
-    tokio::spawn(connections::serve(listener, None, router, stopping));
-    let ask = move |headers: &str, body: &[u8]| {
+    let routes = Routes { router: router.router, shortcut: Some(router.shortcut) };
+    tokio::spawn(connections::serve(listener, None, routes, stopping));
+    let ask = move |target: &str, headers: &str, body: &[u8]| {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
-        let head = "PUT /v1/kv/k/a HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Length: 900000\r\n";
-        write!(stream, "{head}{headers}\r\n").unwrap();
+        let head = "HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Length: 900000\r\n";
+        write!(stream, "{target} {head}{headers}\r\n").unwrap();
         stream.write_all(body).expect("the node reads the whole body");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).map(|_| answer)
@@ -213,14 +257,16 @@ async fn clients_that_send_everything_before_they_read_receive_the_refusal() {
     let sending = tokio::task::spawn_blocking(move || {
         let body = vec![7; 900_000];
         for (token, status) in [("writer", 503), ("reader", 403), ("nobody", 401)] {
-            for _ in 0..30 {
-                let answer = ask(&format!("Authorization: Bearer token-of-the-{token}\r\n"), &body).unwrap();
+            for target in TARGETS.repeat(15) {
+                let answer = ask(target, &format!("Authorization: Bearer token-of-the-{token}\r\n"), &body).unwrap();
                 assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{answer}");
             }
         }
         // A client that waits for `100 Continue` gets the error immediately.
-        let answer = ask("Expect: 100-continue\r\n", &[]).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 401 "), "{answer}");
+        for target in TARGETS {
+            let answer = ask(target, "Expect: 100-continue\r\n", &[]).unwrap();
+            assert!(answer.starts_with("HTTP/1.1 401 "), "{answer}");
+        }
     });
     sending.await.unwrap();
     fleet.shutdown().await;
@@ -230,7 +276,7 @@ async fn clients_that_send_everything_before_they_read_receive_the_refusal() {
 async fn a_certificate_proves_its_name_unless_there_is_a_token() {
     let (fleet, router) = routes(Some(CLIENTS)).await;
     let with = |name: &str, headers: &[(&str, &str)]| {
-        let mut request = request("PUT", "/v1/kv/k/a", headers);
+        let mut request = request("POST", "/v1/agents/q/counter/a/command", headers);
         request.extensions_mut().insert(CertifiedNames([name.parse().unwrap()].into()));
         send(&router, request)
     };
@@ -276,9 +322,10 @@ async fn cross_site_writes_are_refused_even_without_authentication() {
 #[tokio::test]
 async fn a_request_needs_exactly_one_host_header() {
     let (fleet, router) = routes(None).await;
-    assert_eq!(send(&router, request("GET", "/v1/nodes", &[("host", "a"), ("host", "b")])).await, 400);
+    let command = "/v1/agents/q/counter/a/command";
+    assert_eq!(send(&router, request("POST", command, &[("host", "a"), ("host", "b")])).await, 400);
     let without = |version| {
-        let mut request = request("GET", "/v1/nodes", &[]);
+        let mut request = request("POST", command, &[]);
         request.headers_mut().clear();
         *request.version_mut() = version;
         send(&router, request)
@@ -292,7 +339,7 @@ async fn a_request_needs_exactly_one_host_header() {
 async fn public_host_names_need_a_client_list_or_insecure_http() {
     let (fleet, closed) = routes(None).await;
     let shared = SharedState::new(Codecs::default(), watch::channel(None).1, watch::channel(None).1, None, 1);
-    let open = router(shared, Admission::new(None, 10).with_any_host(true));
+    let open = Ways::new(shared, Admission::new(None, 10).with_any_host(true));
     let names = [
         ("n1.example.org:8101", false),
         ("dist-agent.default.svc.cluster.local", false),
@@ -303,7 +350,7 @@ async fn public_host_names_need_a_client_list_or_insecure_http() {
     ];
     for (name, is_nobodys) in names {
         for (router, is_let_in) in [(&closed, is_nobodys), (&open, true)] {
-            let found = send(router, request("GET", "/v1/nodes", &[("host", name)])).await;
+            let found = send(router, request("POST", "/v1/agents/q/counter/a/command", &[("host", name)])).await;
             assert_eq!(found.as_u16(), if is_let_in { 503 } else { 403 }, "{name}");
         }
     }
@@ -340,6 +387,18 @@ async fn requests_beyond_the_bound_are_refused_until_an_answer_is_sent_but_healt
     assert_eq!(ask("/v1/nodes").await.unwrap().status(), StatusCode::TOO_MANY_REQUESTS, "an unsent body holds a slot");
     assert_eq!(axum::body::to_bytes(answer.into_body(), 10).await.unwrap(), "done");
     assert_eq!(ask("/v1/nodes").await.unwrap().status(), StatusCode::OK);
+}
+
+#[tokio::test]
+async fn both_ways_of_a_command_share_the_limit_on_open_requests() {
+    let (fleet, ways) = routes(None).await;
+    let command = || request("POST", "/v1/agents/q/counter/a/command", &[]);
+    let answers = (0..10).map(|_| ways.shortcut.clone().answer(command()).unwrap());
+    let unsent = futures_util::future::join_all(answers).await;
+    assert_eq!(send(&ways, command()).await, StatusCode::TOO_MANY_REQUESTS);
+    drop(unsent);
+    assert_eq!(send(&ways, command()).await, StatusCode::SERVICE_UNAVAILABLE);
+    fleet.shutdown().await;
 }
 
 #[test]

@@ -1,0 +1,64 @@
+//! Answers `POST /v1/agents/QUOTA/MODULE/KEY/command` without axum's router, because it is the most frequent request.
+//! On each request, the router and its layers clone their services and box several futures.
+//!
+//! The router still has this route, and gets the unusual requests, such as those with a percent-encoded path. Both ways
+//! call the same functions to admit, run and count a request.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::Request;
+use axum::http::Method;
+use axum::response::{IntoResponse as _, Response};
+use futures_util::future::BoxFuture;
+
+use super::admission::{self, Admission, COMMAND};
+use super::connections::Shortcut;
+use super::error::ApiError;
+use super::request::Options;
+use super::{Shared, agents, around, sse};
+use crate::caller::Caller;
+use crate::id::AgentId;
+
+pub(crate) struct CommandRoute {
+    pub(crate) shared: Shared,
+    pub(crate) admission: Admission,
+}
+
+impl Shortcut for CommandRoute {
+    fn answer(self: Arc<Self>, request: Request) -> Result<BoxFuture<'static, Response>, Box<Request>> {
+        let Some(id) = usual_agent(&request) else { return Err(Box::new(request)) };
+        Ok(Box::pin(
+            async move { around(&self.shared, Some(COMMAND), request, |request| self.admit(&id, request)).await },
+        ))
+    }
+}
+
+impl CommandRoute {
+    async fn admit(&self, id: &AgentId, request: Request) -> Response {
+        match self.admission.check_command(&request, id.quota()) {
+            Ok((permit, caller)) => admission::until_sent(self.run(id, caller, request).await.into_response(), permit),
+            Err(error) => error.into_response(),
+        }
+    }
+
+    async fn run(&self, id: &AgentId, caller: Caller, request: Request) -> Result<Response, ApiError> {
+        let serving = self.shared.serving()?;
+        let options = Options::read(request.headers(), Instant::now())?;
+        agents::run_command(&self.shared, &serving, id, caller, options, request.into_body()).await
+    }
+}
+
+/// If the request is a usual command, returns its agent.
+fn usual_agent(request: &Request) -> Option<AgentId> {
+    let path = request.uri().path().strip_prefix("/v1/agents/")?.strip_suffix("/command")?;
+    if request.method() != Method::POST || path.contains('%') || sse::is_requested(request.headers()) {
+        return None;
+    }
+    let mut parts = path.split('/');
+    let (quota, module, key) = (parts.next()?, parts.next()?, parts.next()?);
+    if parts.next().is_some() || key.is_empty() {
+        return None;
+    }
+    AgentId::of(quota, module, key).ok()
+}
