@@ -184,7 +184,7 @@ impl RaftLogStorage<Types> for LogStore {
             })
             .collect();
         self.wal.wait_for_queue_space().await;
-        self.wal.append(self.replica, entries, Box::new(move |result| callback.io_completed(result)));
+        self.wal.append_with_others(self.replica, entries, Box::new(move |result| callback.io_completed(result)));
         Ok(())
     }
 

@@ -30,6 +30,7 @@
 
 #[cfg(any(test, feature = "test-store"))]
 mod in_task;
+mod wake;
 mod appender;
 mod inspect;
 mod recovery;
@@ -78,6 +79,7 @@ use self::config::MAX_QUEUED_BYTES;
 use self::index::Index;
 use self::queue::{Backing, LogPhase, QueueState};
 pub(crate) use self::record::Record;
+use self::wake::Wake;
 use crate::disk::{Disk, DiskLock};
 use crate::stats::{self, TimeCounts};
 use crate::status::LogPosition;
@@ -235,8 +237,19 @@ impl Wal {
     /// Appends entries. They must not leave a gap after the replica's last entry. They are readable when this function
     /// returns, and durable when `done` is called. The `done` callbacks of one replica are called in order. If the log
     /// already has an entry at the first new index, that entry and all later entries are dropped first.
+    #[cfg(test)]
     pub(crate) fn append(&self, replica: u64, entries: Vec<LogEntry>, done: Done) {
-        self.submit(Some(done), |state| {
+        self.append_with(Wake::Now, replica, entries, done);
+    }
+
+    /// Like `append`, but the write may begin only after the runtime's other ready tasks have run. So the entries of
+    /// many groups share one sync. Call this in a task.
+    pub(crate) fn append_with_others(&self, replica: u64, entries: Vec<LogEntry>, done: Done) {
+        self.append_with(Wake::AfterReadyTasks, replica, entries, done);
+    }
+
+    fn append_with(&self, wake: Wake, replica: u64, entries: Vec<LogEntry>, done: Done) {
+        self.submit_with(wake, Some(done), |state| {
             check_entries(state, replica, &entries)?;
             let last = state.index.bounds(replica).and_then(|(_, last)| last);
             if let (Some(first), Some(last)) = (entries.first(), last)
@@ -421,6 +434,12 @@ impl Wal {
     }
 
     fn submit(&self, done: Option<Done>, queue: impl FnOnce(&mut QueueState) -> io::Result<()>) {
+        // A record for which no caller waits must not end the delay of `Wake::AfterReadyTasks`.
+        let wake = if done.is_some() { Wake::Now } else { Wake::UnlessPending };
+        self.submit_with(wake, done, queue);
+    }
+
+    fn submit_with(&self, wake: Wake, done: Option<Done>, queue: impl FnOnce(&mut QueueState) -> io::Result<()>) {
         let urgent = done.is_some();
         let mut state = self.state_lock();
         let result = match &state.phase {
@@ -431,14 +450,7 @@ impl Wal {
             let open = state.open();
             open.urgent |= urgent;
             open.waiting.extend(done);
-            let wakes = state.has_work() && std::mem::take(&mut state.appender_waits);
-            // Release the lock before the appender is woken, because the first step of the appender is to take this
-            // lock.
-            drop(state);
-            if wakes {
-                self.handle.shared.wake_appender();
-            }
-            return;
+            return wake.appender(&self.handle.shared, state);
         }
         drop(state);
         match done {

@@ -130,6 +130,8 @@ pub(super) struct QueueState {
     pub(super) queued_bytes: usize,
     /// Whether the appender is waiting to be woken. While this is `false`, callers skip the system call that wakes it.
     pub(super) appender_waits: bool,
+    /// Whether a task is about to wake the appender (`wake.rs`).
+    pub(super) is_wake_pending: bool,
     /// Whether the disk is too full to preallocate the spare segments.
     pub(super) full: bool,
     pub(super) counters: Counters,
@@ -164,6 +166,7 @@ impl QueueState {
             oldest_use,
             queued_bytes: 0,
             appender_waits: false,
+            is_wake_pending: false,
             full: false,
             counters: Counters::default(),
             pins: BTreeMap::new(),

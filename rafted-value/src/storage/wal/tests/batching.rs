@@ -83,3 +83,24 @@ fn check_syncs(coming_first: &[u64]) {
         disk.during_sync(|| {});
     }
 }
+
+#[tokio::test]
+async fn the_entries_of_all_ready_groups_wake_the_appender_once() {
+    let (wal, mut appender) = open(&FaultyDisk::default());
+    (1..=20).for_each(|id| wal.create(replica(id), no_callback()));
+    step_all(&mut appender);
+    wal.state_lock().appender_waits = true;
+    let groups = (1..=20).map(|id| (id, wal.clone())).map(|(id, wal)| {
+        tokio::spawn(async move {
+            wal.append_with_others(id, vec![entry(1, 0, b"x")], no_callback());
+            wal.save_committed(id, position(1, 0));
+            wal.state_lock().appender_waits
+        })
+    });
+    let slept = futures_util::future::try_join_all(groups).await.unwrap();
+    assert_eq!(slept, [true; 20], "the appender must sleep until all groups have queued their entries");
+    tokio::time::timeout(DEADLINE, wal.handle.shared.work_for_task.notified()).await.unwrap();
+    let before = wal.stats().syncs;
+    step_all(&mut appender);
+    assert_eq!(wal.stats().syncs - before, 1);
+}
