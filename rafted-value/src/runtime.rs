@@ -13,6 +13,8 @@
 //! but that queue would have to understand openraft's messages and create the answers to them.
 
 pub(crate) mod threads;
+mod job_queue;
+mod watch_channel;
 
 use std::future::Future;
 use std::sync::{Arc, LazyLock};
@@ -177,10 +179,7 @@ impl AsyncRuntime for Runtime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = StdRng;
     type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
-    #[cfg(not(test))]
-    type Watch = <Tokio as AsyncRuntime>::Watch;
-    #[cfg(test)]
-    type Watch = watch::OrderedWatch;
+    type Watch = watch_channel::OrderedWatch;
     type Oneshot = <Tokio as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::Mutex<T>;
 
@@ -230,12 +229,15 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// Watch channels. These are tokio's channels, except in tests, where waiting tasks must wake in a deterministic order.
+/// The watch channels of this crate's own code. These are tokio's channels, except in tests, where waiting tasks must
+/// wake in a deterministic order.
 #[cfg(not(test))]
 pub(crate) use tokio::sync::watch;
 
 #[cfg(test)]
-pub(crate) mod watch;
+pub(crate) mod watch {
+    pub(crate) use super::watch_channel::{Receiver, Sender};
+}
 
 #[cfg(test)]
 mod tests {

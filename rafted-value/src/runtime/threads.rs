@@ -9,11 +9,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use super::job_queue::JobQueue;
+
 /// Threads for blocking work. Clones share the threads.
 #[derive(Debug, Clone)]
 pub(crate) enum Threads {
     /// The blocking threads of a runtime.
-    Pool(tokio::runtime::Handle),
+    Pool(JobQueue),
     /// No threads: work runs as tasks of the simulated node.
     #[cfg(any(test, feature = "test-store"))]
     Simulated {
@@ -29,6 +31,10 @@ const MAX_SIMULATED_WAIT: Duration = Duration::from_millis(4);
 const WORK_PER_WAIT: u32 = 4;
 
 impl Threads {
+    pub(crate) fn of(runtime: tokio::runtime::Handle) -> Self {
+        Self::Pool(JobQueue::new(runtime))
+    }
+
     /// Starts work. The work runs to completion, even if no task waits for it any more.
     pub(crate) fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         self.spawn_boxed(Box::new(work))
@@ -38,7 +44,7 @@ impl Threads {
     /// once per closure type.
     fn spawn_boxed<T: Send + 'static>(&self, work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
         match self {
-            Self::Pool(handle) => handle.spawn_blocking(work),
+            Self::Pool(pool) => pool.runtime.spawn_blocking(work),
             #[cfg(any(test, feature = "test-store"))]
             &Self::Simulated { are_free } => crate::runtime::spawn(async move {
                 if !are_free && crate::runtime::random_range(0..WORK_PER_WAIT) == 0 {
@@ -54,6 +60,19 @@ impl Threads {
         self.spawn(work).await.map_err(io::Error::other)
     }
 
+    /// Like [`Threads::run`], for frequent work that is usually short. The work may share a thread with that of other
+    /// groups (`job_queue.rs`).
+    pub(crate) async fn run_short<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        match self {
+            Self::Pool(pool) => pool.run(work).await,
+            #[cfg(any(test, feature = "test-store"))]
+            Self::Simulated { .. } => self.run(work).await,
+        }
+    }
+
     /// Runs long work that is not urgent, and waits for it. The work runs on a thread with a low priority, if the
     /// system supports priorities per thread. So the work hardly delays commands, even when all processors are busy
     /// with commands.
@@ -62,8 +81,8 @@ impl Threads {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            Self::Pool(runtime) => {
-                let (runtime, (done, result)) = (runtime.clone(), oneshot::channel());
+            Self::Pool(pool) => {
+                let (runtime, (done, result)) = (pool.runtime.clone(), oneshot::channel());
                 self.start_in_background(Box::new(move || {
                     // Enter the runtime, so that the user's code can use it just as on the pool's threads.
                     let _entered = runtime.enter();
@@ -144,7 +163,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_in_the_background_gives_its_result_and_its_panic_is_an_error() {
-        let pool = Threads::Pool(tokio::runtime::Handle::current());
+        let pool = Threads::of(tokio::runtime::Handle::current());
         for threads in [&pool, &Threads::Simulated { are_free: false }] {
             assert_eq!(threads.run_in_background(|| 7).await.unwrap(), 7);
             assert!(threads.run_in_background(|| -> u64 { panic!("deliberate panic in a test") }).await.is_err());
@@ -156,7 +175,7 @@ mod tests {
     #[tokio::test]
     async fn only_work_in_the_background_has_a_low_priority() {
         const LOWEST: i32 = 19;
-        let threads = Threads::Pool(tokio::runtime::Handle::current());
+        let threads = Threads::of(tokio::runtime::Handle::current());
         let nice = || rustix::process::getpriority_process(None).unwrap();
         let usual = nice();
         assert_eq!(threads.run_in_background(nice).await.unwrap(), LOWEST.min(usual + NICE));

@@ -111,7 +111,7 @@ impl StoreEnvironment {
     fn system() -> Self {
         disk::allow_open_files();
         let apply_threads = ApplyThreads::start();
-        let threads = Threads::Pool(apply_threads.handle.clone());
+        let threads = Threads::of(apply_threads.handle.clone());
         Self { clock: Arc::new(SystemClock::default()), threads, apply_threads: Some(apply_threads) }
     }
 }

@@ -80,7 +80,7 @@ impl Mode {
             }
         };
         create(&wal).await?;
-        let threads = Threads::Pool(tokio::runtime::Handle::current());
+        let threads = Threads::of(tokio::runtime::Handle::current());
         let snapshots = SnapshotStore::new(REPLICA, wal.clone(), files, threads.clone());
         let (factory, clock) = (ValueFactory::of::<Numbers>(None), Arc::new(SystemClock::default()));
         let shared = Shared::new("group".into(), REPLICA, factory, clock, GroupConfig::default());
@@ -140,7 +140,7 @@ async fn only_uncached_entries_are_read_from_disk_and_on_a_blocking_thread() {
         create(&wal).await.unwrap();
         until_written(|done| wal.append(REPLICA, entries(), done)).await.unwrap();
         disk.readers();
-        let mut store = LogStore::new(wal, REPLICA, Threads::Pool(tokio::runtime::Handle::current()));
+        let mut store = LogStore::new(wal, REPLICA, Threads::of(tokio::runtime::Handle::current()));
         assert_eq!(store.try_get_log_entries(10..20).await.unwrap().len(), 10);
         assert_eq!(store.limited_get_log_entries(10, 50).await.unwrap().len(), 40);
         let streamed: Vec<_> = store.entries_stream(0..50).await.try_collect().await.unwrap();

@@ -225,7 +225,7 @@ mod tests {
     }
 
     fn spool(bytes: usize) -> Spool {
-        let mut spool = Spool::new(Threads::Pool(tokio::runtime::Handle::current()), None, "name".into());
+        let mut spool = Spool::new(Threads::of(tokio::runtime::Handle::current()), None, "name".into());
         spool.write_all(&vec![0; bytes]).unwrap();
         spool
     }

@@ -73,7 +73,7 @@ async fn store(dir: &Path) -> SnapshotStore {
         wal.create(record, Box::new(move |result| drop(done.send(result))));
         created.await.unwrap().unwrap();
     }
-    let threads = Threads::Pool(tokio::runtime::Handle::current());
+    let threads = Threads::of(tokio::runtime::Handle::current());
     SnapshotStore::new(REPLICA, wal, Some((disk, snapshots)), threads)
 }
 

@@ -116,7 +116,7 @@ async fn snapshots() -> SnapshotStore {
     let record = ReplicaRecord { replica: SENDER, group: "g".into(), incarnation: 0, detail: Bytes::new() };
     wal.create(record, Box::new(move |result| drop(done.send(result))));
     created.await.unwrap().unwrap();
-    let store = SnapshotStore::new(SENDER, wal, None, Threads::Pool(tokio::runtime::Handle::current()));
+    let store = SnapshotStore::new(SENDER, wal, None, Threads::of(tokio::runtime::Handle::current()));
     let value = ValueFactory::of::<Large>(None).create();
     let (log_time, sessions) = (LogTime::default(), Sessions::default());
     store.save(Content { meta: meta(), log_time, sessions, config: None, value }).await.unwrap();

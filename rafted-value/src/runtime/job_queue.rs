@@ -1,0 +1,185 @@
+//! Hands the short jobs of many groups to a thread together, such as applying a few commands. Waking a thread often
+//! costs more than such a job.
+//!
+//! ```text
+//!   first job --> wait until the runtime's other ready tasks have run --> wake a thread, which empties the queue
+//!   a job that is still queued after MAX_WAIT ------------------------> wake one more thread
+//! ```
+//!
+//! The second rule keeps a slow job of one group from delaying the jobs of other groups.
+
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+/// How long a job waits for the jobs before it, until it gets another thread.
+const MAX_WAIT: Duration = Duration::from_millis(2);
+
+#[derive(Clone)]
+pub(crate) struct JobQueue {
+    /// The runtime whose blocking threads run the jobs.
+    pub(super) runtime: Handle,
+    /// The maximum number of threads that are woken together.
+    max_threads: usize,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    jobs: VecDeque<Box<dyn FnOnce() + Send>>,
+    /// The number of jobs that have left the queue.
+    started: u64,
+    /// Whether a task is about to wake threads for the queued jobs.
+    is_wake_pending: bool,
+    /// How often a thread was woken.
+    wakes: u64,
+}
+
+/// Wakes threads for the queued jobs when it is dropped. So they run even if the task that holds this is cancelled.
+struct PendingWake<'a>(&'a JobQueue);
+
+impl Drop for PendingWake<'_> {
+    fn drop(&mut self) {
+        let queued = {
+            let mut state = self.0.state.lock();
+            state.is_wake_pending = false;
+            state.jobs.len()
+        };
+        (0..queued.min(self.0.max_threads)).for_each(|_| drop(self.0.wake_thread()));
+    }
+}
+
+impl JobQueue {
+    pub(crate) fn new(runtime: Handle) -> Self {
+        // Leave half of the cores to the threads of Raft and the network.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Self { runtime, max_threads: (cores / 2).max(1), state: Arc::default() }
+    }
+
+    /// Runs a job, and waits for it. An error means that it panicked, or that the runtime has shut down.
+    pub(crate) async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        let (done, result) = oneshot::channel();
+        let (number, wake) = self.push(Box::new(move || drop(done.send(job()))));
+        if wake.is_some() {
+            tokio::task::yield_now().await;
+        }
+        drop(wake);
+        let mut result = pin!(async { result.await.map_err(|_| io::Error::other("the job panicked")) });
+        // A new thread may first take an earlier job that is slow, too. So repeat this until the job has started.
+        let mut thread = None;
+        loop {
+            if let Ok(result) = tokio::time::timeout(MAX_WAIT, &mut result).await {
+                return result;
+            }
+            if self.state.lock().started > number {
+                return result.await;
+            }
+            if let Some(Some(Err(shut_down))) = thread.replace(self.wake_thread()).map(FutureExt::now_or_never) {
+                return Err(io::Error::other(shut_down));
+            }
+        }
+    }
+
+    /// Queues a job, and returns how many jobs were queued before it. Also returns the duty to wake the threads, unless
+    /// another task already has it.
+    fn push(&self, job: Box<dyn FnOnce() + Send>) -> (u64, Option<PendingWake<'_>>) {
+        let mut state = self.state.lock();
+        let number = state.started + state.jobs.len() as u64;
+        state.jobs.push_back(job);
+        let is_first = !std::mem::replace(&mut state.is_wake_pending, true);
+        (number, is_first.then(|| PendingWake(self)))
+    }
+
+    fn wake_thread(&self) -> JoinHandle<()> {
+        self.state.lock().wakes += 1;
+        let state = self.state.clone();
+        let next = move || {
+            let mut state = state.lock();
+            state.jobs.pop_front().inspect(|_| state.started += 1)
+        };
+        // A panic drops the job's sender, which reports the panic to the waiting task.
+        self.runtime
+            .spawn_blocking(|| std::iter::from_fn(next).for_each(|job| drop(catch_unwind(AssertUnwindSafe(job)))))
+    }
+}
+
+impl std::fmt::Debug for JobQueue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobQueue").field("wakes", &self.state.lock().wakes).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    fn queue() -> JobQueue {
+        JobQueue { max_threads: 1, ..JobQueue::new(Handle::current()) }
+    }
+
+    /// Virtual time stands still while a thread runs, so no job reaches `MAX_WAIT`.
+    #[tokio::test(start_paused = true)]
+    async fn the_jobs_of_forty_ready_tasks_wake_one_thread() {
+        let (queue, mut tasks) = (queue(), JoinSet::new());
+        for number in 0..40 {
+            let queue = queue.clone();
+            tasks.spawn(async move { queue.run(move || number).await.unwrap() });
+        }
+        assert_eq!(tasks.join_all().await.iter().sum::<u32>(), 780);
+        assert_eq!(queue.state.lock().wakes, 1);
+    }
+
+    #[tokio::test]
+    async fn blocked_jobs_do_not_hold_up_the_jobs_behind_them() {
+        let (queue, barrier) = (queue(), Arc::new(Barrier::new(5)));
+        // Each job ends only when all five run at the same time.
+        let jobs = (0..5).map(|_| barrier.clone()).map(|barrier| queue.run(move || barrier.wait().is_leader()));
+        let ended = futures_util::future::try_join_all(jobs).await.unwrap();
+        assert_eq!(ended.iter().filter(|is_leader| **is_leader).count(), 1);
+    }
+
+    #[tokio::test]
+    async fn blocked_jobs_of_cancelled_tasks_do_not_hold_up_the_job_behind_them() {
+        let (queue, barrier) = (queue(), Arc::new(Barrier::new(4)));
+        let wait = |barrier: Arc<Barrier>| {
+            move || {
+                barrier.wait();
+            }
+        };
+        let blocked: Vec<_> = (0..3).map(|_| queue.push(Box::new(wait(barrier.clone())))).collect();
+        drop(blocked);
+        queue.run(wait(barrier)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_runs_after_an_earlier_one_has_panicked_or_was_cancelled() {
+        let queue = queue();
+        let (failed, next) =
+            tokio::join!(queue.run(|| -> u8 { panic!("deliberate panic in a test") }), queue.run(|| 1));
+        assert_eq!((failed.is_err(), next.unwrap()), (true, 1));
+        assert!(queue.run(|| 2).now_or_never().is_none());
+        let start = tokio::time::Instant::now();
+        assert_eq!((queue.run(|| 3).await.unwrap(), start.elapsed()), (3, Duration::ZERO));
+    }
+
+    #[tokio::test]
+    async fn a_job_fails_if_the_threads_have_shut_down() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let queue = JobQueue::new(runtime.handle().clone());
+        runtime.shutdown_background();
+        assert!(queue.run(|| ()).await.is_err());
+    }
+}
