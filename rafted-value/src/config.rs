@@ -107,7 +107,8 @@ impl GroupConfig {
         self.checked()
     }
 
-    /// Sets the maximum number of log entries between two snapshots: 1 to 1,000,000,000 (default 1,000,000).
+    /// Sets the maximum number of log entries between two snapshots: 1 to 1,000,000,000 (default 1,000,000). An entry
+    /// with several commands counts once for each of them.
     ///
     /// A snapshot is taken earlier if the total size of the new entries reaches
     /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes. Each
@@ -176,9 +177,14 @@ impl GroupConfig {
 
     pub(crate) fn to_openraft(&self, group: &str) -> openraft::Config {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1);
+        let heartbeat = millis(self.heartbeat);
+        // Skip a heartbeat if the follower has just acknowledged a request. That time is shorter than the interval, so
+        // that one heartbeat does not suppress the next. And the next one must still arrive before an election timeout.
+        let skipped_within = (heartbeat * 3 / 4).min(millis(self.election_min).saturating_sub(2 * heartbeat + 1));
         openraft::Config {
             cluster_name: group.to_owned(),
-            heartbeat_interval: millis(self.heartbeat),
+            heartbeat_interval: heartbeat,
+            heartbeat_min_interval: Some(skipped_within),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
             install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
@@ -325,6 +331,10 @@ mod tests {
     #[test]
     fn openraft_accepts_the_extreme_settings() {
         let ms = Duration::from_millis;
+        for (heartbeat, election) in [(1, 3), (2, 5), (50, 101), (50, 150), (200, 1_000)] {
+            let config = GroupConfig::default().with_timing(ms(heartbeat), ms(election), ms(2 * election)).unwrap();
+            config.to_openraft("g").validate().unwrap();
+        }
         let longest = GroupConfig::default().with_timing(ms(1_799_999), ms(3_599_999), LONGEST_ELECTION).unwrap();
         let shortest = GroupConfig::default().with_timing(ms(1), ms(2), ms(3)).unwrap();
         for config in [longest, shortest] {

@@ -15,24 +15,32 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
+use tokio::time::Instant;
 
 use crate::raft_types::Types;
 
-/// The maximum time that a commit index waits for the next entries. The actual wait may be slightly longer, because of
-/// the timer's granularity. If the members are near each other, the wait is long enough for a single client to receive
-/// its reply and send its next command. The wait must stay short, because it delays the moment when followers learn of
-/// the commit, and so delays reads from followers.
-const MAX_WAIT: Duration = Duration::from_millis(1);
+/// The minimum time that a commit index waits for the next entries. If the members are near each other, this is long
+/// enough for a single client to receive its reply and send its next command.
+const MIN_WAIT: Duration = Duration::from_millis(1);
+/// The wait delays the moment when followers learn of a commit, and so delays reads from followers. This limits it.
+const MAX_WAIT: Duration = Duration::from_millis(50);
 
-/// Forwards the requests of one stream. Skips a request without entries if the next request follows within
-/// [`MAX_WAIT`].
+/// Returns how long a commit index waits, if the last request with entries took `round_trip`. A long round trip means
+/// that the follower is busy or far away. In both cases, an extra request costs more.
+fn wait_after(round_trip: Duration) -> Duration {
+    round_trip.saturating_mul(2).clamp(MIN_WAIT, MAX_WAIT)
+}
+
+/// Forwards the requests of one stream. Skips a request without entries if the next request follows soon. The caller
+/// must take a request only after it has got the answer to the previous one.
 pub(super) fn with_next_entries(
     requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 ) -> impl Stream<Item = AppendEntriesRequest<Types>> {
-    stream::unfold(requests.fuse(), |mut requests| async move {
+    stream::unfold((requests.fuse(), None), |(mut requests, entries_sent_at): (_, Option<Instant>)| async move {
+        let wait = entries_sent_at.map_or(MIN_WAIT, |at| wait_after(at.elapsed()));
         let mut request = requests.next().await?;
         if request.entries.is_empty() {
-            let mut waited = std::pin::pin!(tokio::time::sleep(MAX_WAIT));
+            let mut waited = std::pin::pin!(tokio::time::sleep(wait));
             while request.entries.is_empty() {
                 tokio::select! {
                     biased;
@@ -45,7 +53,8 @@ pub(super) fn with_next_entries(
                 }
             }
         }
-        Some((request, requests))
+        let entries_sent_at = (!request.entries.is_empty()).then(Instant::now);
+        Some((request, (requests, entries_sent_at)))
     })
 }
 
@@ -53,7 +62,6 @@ pub(super) fn with_next_entries(
 mod tests {
     use futures_util::FutureExt;
     use tokio::sync::mpsc;
-    use tokio::time::Instant;
 
     use super::*;
     use crate::raft_types::{entry, log_id, vote};
@@ -86,11 +94,25 @@ mod tests {
         let start = Instant::now();
         sender.send(request(6, false, 6)).unwrap();
         assert_eq!(sent.next().await, Some((0, 6)), "without a next entry, the commit index is sent alone");
-        assert_eq!(start.elapsed(), MAX_WAIT);
+        assert_eq!(start.elapsed(), MIN_WAIT);
         sender.send(request(6, false, 7)).unwrap();
         assert_eq!(sent.next().now_or_never(), None);
         sender.send(request(6, false, 8)).unwrap();
         assert_eq!(sent.next().await, Some((0, 8)), "a later commit index replaces the pending one");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_index_waits_longer_for_a_slow_follower() {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let mut sent = std::pin::pin!(of(receiver));
+        for (round_trip, wait) in [(10, 20), (1_000, 50)] {
+            sender.send(request(5, true, 4)).unwrap();
+            sent.next().await;
+            tokio::time::sleep(Duration::from_millis(round_trip)).await;
+            sender.send(request(5, false, 5)).unwrap();
+            let start = Instant::now();
+            assert_eq!((sent.next().await, start.elapsed()), (Some((0, 5)), Duration::from_millis(wait)));
+        }
     }
 
     #[tokio::test(start_paused = true)]
