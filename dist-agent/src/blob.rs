@@ -66,6 +66,10 @@ impl KeyedValue for Blob {
     type Query = ();
     type Answer = Vec<u8>;
 
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
     fn version_in(forms: u32) -> u32 {
         if forms < EXPIRY_FORMS { 1 } else { Self::VERSION }
     }

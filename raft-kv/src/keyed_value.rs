@@ -142,6 +142,13 @@ pub trait KeyedValue: Wire + Clone {
         false
     }
 
+    /// Whether commands that were written with this [`KeyedValue::VERSION`] may share a log entry, which makes a busy
+    /// shard faster. The rules of [`rafted_value::Value::shares_entries`] apply.
+    fn shares_entries(version: u32) -> bool {
+        let _ = version;
+        false
+    }
+
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
 

@@ -249,6 +249,10 @@ impl<K: KeyedValue> Value for Shard<K> {
         matches!(command, ShardCommand::Run(run) if K::may_be_large(&run.command))
     }
 
+    fn shares_entries(version: u32) -> bool {
+        version >> SCHEMA_BITS >= SHARED_ENTRIES_SINCE && K::shares_entries(version & SCHEMA_MASK)
+    }
+
     /// After a `Moved` reply, the command has not run. It may still run at the new owner, or here if the key moves
     /// back.
     fn ran(reply: &Self::Reply) -> bool {
@@ -617,6 +621,9 @@ const RECEIPTS_SINCE: u32 = 6;
 
 /// The first `FORMAT` with checkpoints (`checkpoints.rs`).
 const CHECKPOINTS_SINCE: u32 = 6;
+
+/// The first `FORMAT` whose commands may share a log entry.
+const SHARED_ENTRIES_SINCE: u32 = 6;
 
 /// The `FORMAT` of the first published version of this crate.
 const FIRST_FORMAT: u32 = 4;

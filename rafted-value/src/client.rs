@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::config::{GroupConfig, LARGEST_COMMAND_BYTES};
@@ -29,7 +30,7 @@ use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
 use crate::replica::decisions::MAX_DECIDED_BYTES;
 use crate::replica::{UntypedReplica, check_length};
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
-use crate::sessions::command_envelope::CommandId;
+use crate::sessions::command_envelope::{CommandId, HEADER_BYTES, has_id};
 use crate::sessions::encoding::{encode_config_change, send_readable};
 use crate::status::Member;
 use crate::transport::{Transport, TransportError, transfer_time};
@@ -67,6 +68,8 @@ pub struct GroupClient {
 /// time for its transfer.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONGEST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Commands up to this size are sent without comparing them with the group's size limit. The leader checks them anyway.
+const MAX_UNCHECKED_BYTES: usize = 16 << 10;
 /// About thirty years. Replaces a timeout that would overflow when it is added to an `Instant`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
 /// The pause before all nodes are tried again: about a third of the time that an election takes.
@@ -118,65 +121,108 @@ impl GroupClient {
         command: Bytes,
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, CommandError>> + Send {
-        async move {
-            // Refuse an oversized command before sending it. The leader would also refuse it, but only after receiving
-            // all of it.
-            let max_bytes =
-                self.route.local(group).map_or(LARGEST_COMMAND_BYTES, |replica| replica.max_command_bytes());
-            // Without a local replica, the value's type is unknown. The leader then decides whether to accept a large
-            // command.
-            let may_be_large = async || match self.route.local(group) {
-                Some(replica) => replica.accepts_large(&command).await,
-                None => command.len() <= MAX_DECIDED_BYTES,
-            };
-            if command.len() > max_bytes + crate::sessions::command_envelope::HEADER_BYTES && !may_be_large().await {
-                let bytes = command.len() - crate::sessions::command_envelope::HEADER_BYTES;
-                return Err(NotHappened::TooLarge { bytes, max_bytes }.into());
-            }
-            let has_id = crate::sessions::command_envelope::has_id(&command);
+        self.boxed_command(group, command, timeout)
+    }
+
+    /// Like [`GroupClient::command`], for callers that would otherwise box the future a second time.
+    #[doc(hidden)]
+    pub fn boxed_command<'a>(
+        &'a self,
+        group: &'a str,
+        command: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, CommandError>> {
+        // Nearly every command is small, and is answered by the last known leader. So this future has only that first
+        // attempt. Any retry sends the same bytes, and therefore has the same id.
+        Box::pin(async move {
             let deadline = deadline_in(timeout);
-            let mut search = Search::new(self, group, deadline);
-            let (mut may_have_run, mut unable) = (None, None);
-            let transfers = command_transfer_time(command.len());
-            while let Some((node, attempt_timeout)) = search.next().await {
-                // A command without an id cannot be sent again after a timeout, so each attempt gets all the time that
-                // is left.
-                let left = deadline.saturating_duration_since(Instant::now());
-                let attempt_timeout = if has_id { left.min(attempt_timeout + transfers) } else { left };
-                match self.attempt(group, &node, RequestBody::Command(command.clone()), attempt_timeout).await {
-                    Outcome::Done(reply) => {
-                        self.route.set_leader(group, Some(&node));
-                        return Ok(reply);
-                    }
-                    Outcome::Failed(message) => return Err(CommandError::Failed(message)),
-                    Outcome::Refused(reason) => {
-                        // An earlier attempt may have run, although this one was refused.
-                        return Err(may_have_run.map_or(CommandError::NotHappened(reason), CommandError::Unknown));
-                    }
-                    Outcome::TryOtherNode { leader } => search.try_other_node(&node, leader),
-                    Outcome::Unable(reason) => {
-                        unable = Some(reason);
-                        search.try_other_node(&node, None);
-                    }
-                    Outcome::MayHaveRun(UnknownOutcome::ReplyGone) => return Err(UnknownOutcome::ReplyGone.into()),
-                    // `Expired` promises the caller that no attempt of this call ran. If an earlier attempt may have
-                    // run, return the error of that attempt instead.
-                    Outcome::MayHaveRun(reason @ UnknownOutcome::Expired { .. }) => {
-                        return Err(may_have_run.unwrap_or(reason).into());
-                    }
-                    Outcome::MayHaveRun(reason) if !has_id => return Err(reason.into()),
-                    Outcome::MayHaveRun(reason) => {
-                        may_have_run = Some(reason);
-                        search.mark_silent(&node);
-                    }
+            let mut first = None;
+            if command.len() <= MAX_UNCHECKED_BYTES
+                && !timeout.is_zero()
+                && let Some(leader) = self.route.leader(group)
+            {
+                let attempt_timeout = if has_id(&command) { timeout.min(FIRST_ATTEMPT_TIMEOUT) } else { timeout };
+                match self.attempt_command(group, &leader, &command, attempt_timeout).await {
+                    Outcome::Done(reply) => return Ok(reply),
+                    outcome => first = Some(Box::new((leader, outcome))),
                 }
             }
-            Err(match may_have_run {
-                Some(_) => UnknownOutcome::Timeout(timeout).into(),
-                None => unable.unwrap_or(NotHappened::NoLeader { group: group.to_owned(), waited: timeout }).into(),
-            })
+            Box::pin(self.search_and_send(group, command, (timeout, deadline), first)).await
+        })
+    }
+
+    /// Sends a command to one node after another. If an attempt was already made, `first` has its node and its outcome.
+    async fn search_and_send(
+        &self,
+        group: &str,
+        command: Bytes,
+        (timeout, deadline): (Duration, Instant),
+        mut first: Option<Box<(String, Outcome)>>,
+    ) -> Result<Bytes, CommandError> {
+        // This lookup also wakes a hibernating group that has lost its leader.
+        let local = self.route.local(group);
+        let mut search = Search::new(self, group, deadline);
+        match first {
+            Some(_) => search.hint = None,
+            None => check_size(local.as_ref(), &command).await?,
         }
-        .boxed()
+        drop(local);
+        let (has_id, transfers) = (has_id(&command), command_transfer_time(command.len()));
+        let (mut may_have_run, mut unable) = (None, None);
+        loop {
+            let (node, outcome) = match first.take() {
+                Some(first) => *first,
+                None => {
+                    let Some((node, attempt_timeout)) = search.next().await else { break };
+                    // A command without an id cannot be sent again after a timeout, so each attempt gets all the time
+                    // that is left.
+                    let left = deadline.saturating_duration_since(Instant::now());
+                    let attempt_timeout = if has_id { left.min(attempt_timeout + transfers) } else { left };
+                    let outcome = self.attempt_command(group, &node, &command, attempt_timeout).await;
+                    (node, outcome)
+                }
+            };
+            match outcome {
+                Outcome::Done(reply) => {
+                    self.route.set_leader(group, Some(&node));
+                    return Ok(reply);
+                }
+                Outcome::Failed(message) => return Err(CommandError::Failed(message)),
+                Outcome::Refused(reason) => {
+                    // An earlier attempt may have run, although this one was refused.
+                    return Err(may_have_run.map_or(CommandError::NotHappened(reason), CommandError::Unknown));
+                }
+                Outcome::TryOtherNode { leader } => search.try_other_node(&node, leader),
+                Outcome::Unable(reason) => {
+                    unable = Some(reason);
+                    search.try_other_node(&node, None);
+                }
+                Outcome::MayHaveRun(UnknownOutcome::ReplyGone) => return Err(UnknownOutcome::ReplyGone.into()),
+                // `Expired` promises the caller that no attempt of this call ran. If an earlier attempt may have run,
+                // return the error of that attempt instead.
+                Outcome::MayHaveRun(reason @ UnknownOutcome::Expired { .. }) => {
+                    return Err(may_have_run.unwrap_or(reason).into());
+                }
+                Outcome::MayHaveRun(reason) if !has_id => return Err(reason.into()),
+                Outcome::MayHaveRun(reason) => {
+                    may_have_run = Some(reason);
+                    search.mark_silent(&node);
+                }
+            }
+        }
+        Err(match may_have_run {
+            Some(_) => UnknownOutcome::Timeout(timeout).into(),
+            None => unable.unwrap_or(NotHappened::NoLeader { group: group.to_owned(), waited: timeout }).into(),
+        })
+    }
+
+    async fn attempt_command(&self, group: &str, node: &str, command: &Bytes, timeout: Duration) -> Outcome {
+        if node == self.route.here() {
+            let Some(replica) = self.route.local(group) else { return Outcome::TryOtherNode { leader: None } };
+            return outcome_of(replica.answer_command(command.clone(), timeout).await);
+        }
+        let Some(identity) = self.route.identity(group) else { return Outcome::TryOtherNode { leader: None } };
+        outcome_of_call(self.transport.call(node, Request::encode_command(identity, group, command), timeout).await)
     }
 
     /// Sends a typed command in the same way as [`GroupClient::command`], and returns the encoded reply. A member of
@@ -304,14 +350,7 @@ impl GroupClient {
                 None => Outcome::TryOtherNode { leader: None },
             };
         }
-        match self.send(group, node, body, attempt_timeout).await {
-            Ok(answer) => match Answer::decode(answer) {
-                Ok(answer) => outcome_of(answer),
-                Err(error) => Outcome::MayHaveRun(UnknownOutcome::Interrupted(error.to_string())),
-            },
-            Err(TransportError::NotSent(_)) => Outcome::TryOtherNode { leader: None },
-            Err(TransportError::Lost(reason)) => Outcome::MayHaveRun(UnknownOutcome::Interrupted(reason)),
-        }
+        outcome_of_call(self.send(group, node, body, attempt_timeout).await)
     }
 
     async fn send(
@@ -332,6 +371,29 @@ impl GroupClient {
 impl std::fmt::Debug for GroupClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("GroupClient").field("here", &self.route.here()).finish_non_exhaustive()
+    }
+}
+
+/// Refuses an oversized command before it is sent. The leader would also refuse it, but only after receiving all of it.
+/// `local` is this node's replica of the group.
+async fn check_size(local: Option<&UntypedReplica>, command: &Bytes) -> Result<(), NotHappened> {
+    let max_bytes = local.map_or(LARGEST_COMMAND_BYTES, UntypedReplica::max_command_bytes);
+    let bytes = command.len().saturating_sub(HEADER_BYTES);
+    let is_allowed = match local {
+        _ if bytes <= max_bytes => true,
+        Some(replica) => replica.accepts_large(command).await,
+        // Without a local replica, the value's type is unknown. The leader then decides whether to accept the command.
+        None => command.len() <= MAX_DECIDED_BYTES,
+    };
+    if is_allowed { Ok(()) } else { Err(NotHappened::TooLarge { bytes, max_bytes }) }
+}
+
+fn outcome_of_call(answer: Result<Bytes, TransportError>) -> Outcome {
+    match answer.map(Answer::decode) {
+        Ok(Ok(answer)) => outcome_of(answer),
+        Ok(Err(error)) => Outcome::MayHaveRun(UnknownOutcome::Interrupted(error.to_string())),
+        Err(TransportError::NotSent(_)) => Outcome::TryOtherNode { leader: None },
+        Err(TransportError::Lost(reason)) => Outcome::MayHaveRun(UnknownOutcome::Interrupted(reason)),
     }
 }
 

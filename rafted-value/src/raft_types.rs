@@ -19,7 +19,7 @@ openraft::declare_raft_types!(
     /// The type config that all groups share.
     pub(crate) Types:
         D = EntryData,
-        R = Applied,
+        R = Vec<Applied>,
         NodeId = u64,
         Node = Member,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
@@ -35,7 +35,7 @@ pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 type Payload = openraft::EntryPayload<EntryData, u64, Member>;
 
-/// A command's bytes in the log: the envelope that `sessions/command_envelope.rs` defines.
+/// The bytes of an entry with one command (`sessions/command_envelope.rs`), or with several (`shared_entry.rs`).
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EntryData(pub(crate) Bytes);
 
@@ -51,11 +51,9 @@ impl fmt::Display for EntryData {
     }
 }
 
-/// The result of applying an entry.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Applied {
-    /// The entry was blank or a membership change, so it has no reply.
-    Nothing,
     /// The encoded reply.
     Reply(Bytes),
     /// The command did not run now, but may have run before. Either its `not_after` deadline has passed, or its
@@ -199,8 +197,8 @@ pub(crate) fn decode_payload(bytes: Bytes) -> Result<Payload, Malformed> {
     }
 }
 
-/// The command in an encoded payload, if there is one. The result shares the buffer of `payload`, without a copy.
-pub(crate) fn command_of(payload: &Bytes) -> Option<Bytes> {
+/// The bytes of the commands in an encoded payload, if it has any. They share the buffer of `payload`, without a copy.
+pub(crate) fn data_of(payload: &Bytes) -> Option<Bytes> {
     (payload.first() == Some(&PAYLOAD_COMMAND)).then(|| payload.slice(1..))
 }
 

@@ -17,11 +17,13 @@ mod queries;
 mod config_change;
 mod status;
 mod request_handler;
+mod commands;
 mod rejoin_state;
 mod sleep_wake;
 mod status_watch;
 pub(crate) mod version_gate;
 pub(crate) mod proposer;
+mod delivery;
 pub(crate) mod decisions;
 pub(crate) mod proposal;
 pub(crate) mod batch_policy;
@@ -44,7 +46,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use self::queries::Queries;
@@ -57,18 +59,17 @@ pub(crate) use self::standalone_membership::Changed;
 use self::standalone_membership::Standalone;
 pub use self::status_watch::StatusChanges;
 use crate::config::GroupConfig;
-use crate::error::{InitializeError, MembersError, NotHappened, StartError, UnknownOutcome};
+use crate::error::{InitializeError, MembersError, StartError};
 use crate::membership::plan;
 use crate::raft::membership_change;
 use crate::raft::state_machine::{Raft, Shared};
 use crate::replica::hibernation::Sleeper;
-use crate::replica::proposal::{Limits, Proposal, ProposeError, Reply, refused, unknown};
+use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::snapshot_receiver::SnapshotReceiver;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, ClusterTag};
 use crate::runtime::watch;
-use crate::sessions::command_envelope::{self, Command, HEADER_BYTES};
-use crate::status::{LogPosition, Member, ReplicaId, Role};
+use crate::status::{LogPosition, Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
 use crate::transport::{Body, BoxFuture, Handler, Transport};
 use crate::value::erased_value::ValueFactory;
@@ -216,69 +217,6 @@ impl UntypedReplica {
         self.inner.shared.with_value(|value, context| value.as_any().downcast_ref().map(|value| read(value, context)))
     }
 
-    /// The maximum size of an encoded command that the group may accept, not counting the command's header. This is the
-    /// larger of two limits: the current one, and the one with which this replica was started. The group may have
-    /// switched back to the latter limit, in an entry that this replica has not applied yet.
-    pub(crate) fn max_command_bytes(&self) -> usize {
-        self.inner.shared.config().max_command_bytes().max(self.inner.spec.config.max_command_bytes())
-    }
-
-    /// Whether the value exempts this encoded command from the group's size limit.
-    ///
-    /// Decoding a large command takes long, so it must not block a network thread. Otherwise other nodes would report
-    /// this node as silent, and retry the command. Each retry would block the thread again.
-    pub(crate) async fn accepts_large(&self, command: &Bytes) -> bool {
-        if command.len() > decisions::MAX_DECIDED_BYTES {
-            return false;
-        }
-        let Ok(Command { schema, payload, .. }) = Command::decode(command.clone()) else { return false };
-        let factory = self.inner.shared.factory().clone();
-        self.inner.store.threads().run(move || factory.may_be_large(schema, &payload)).await.unwrap_or(false)
-    }
-
-    /// Proposes an encoded command. Only the leader accepts it. The reply comes once the command is durable on a
-    /// majority and applied on this replica.
-    pub fn propose(
-        &self,
-        command: Bytes,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, ProposeError>> + Send {
-        async move {
-            self.inner.sleeper.wake_leader_for_command();
-            let config = self.inner.shared.config();
-            let max_bytes = config.max_command_bytes();
-            let bytes = command.len().saturating_sub(HEADER_BYTES);
-            // Exempt a settings change from the size limit, so that even a very low limit can be raised again. A valid
-            // settings change is always short.
-            if bytes > max_bytes && command_envelope::schema(&command).is_some() && !self.accepts_large(&command).await
-            {
-                return Err(refused(NotHappened::TooLarge { bytes, max_bytes }));
-            }
-            // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's
-            // core.
-            if self.inner.store.wal().is_full() {
-                return Err(refused(NotHappened::DiskFull { group: self.inner.spec.group.clone() }));
-            }
-            let malformed = |error: String| refused(NotHappened::Malformed(error));
-            let decoded = Command::decode(command.clone()).map_err(|error| malformed(error.to_string()))?;
-            self.check_readable(&decoded).await?;
-            let queued = config.max_queued_commands();
-            let overloaded = || refused(NotHappened::Overloaded { group: self.inner.spec.group.clone(), queued });
-            let room = self.inner.limits.take(command.len(), queued).ok_or_else(overloaded)?;
-            let (caller, replied) = oneshot::channel();
-            let reply = Reply { caller, _reservation: room, decision_bytes: None };
-            let proposal = Proposal::new(command, reply);
-            let stopped = |_| refused(NotHappened::stopped(&self.inner.spec.group, "the replica was stopped"));
-            self.inner.proposals.send(proposal).map_err(stopped)?;
-            match tokio::time::timeout(timeout, replied).await {
-                Ok(Ok(outcome)) => outcome,
-                Ok(Err(_)) => Err(unknown(UnknownOutcome::Interrupted("the replica stopped".into()))),
-                Err(_) => Err(unknown(UnknownOutcome::Timeout(timeout))),
-            }
-        }
-        .boxed()
-    }
-
     /// Adds a replica that does not vote yet. Fails unless the current membership has the log position `expected`.
     pub fn add_learner(
         &self,
@@ -348,6 +286,12 @@ impl UntypedReplica {
         .boxed()
     }
 
+    /// Whether the member `id` is close enough to this leader to become a voter or the leader. Unlike
+    /// [`is_close`](crate::is_close), this also limits the number of missing commands, because an entry may hold many.
+    pub fn is_caught_up(&self, status: &Status, id: ReplicaId) -> bool {
+        plan::is_close_in_commands(status, id, self.inner.shared.commands_per_entry())
+    }
+
     /// Starts a transfer of the leadership to `to`. This replica must be the leader.
     pub fn transfer_leader(&self, to: ReplicaId) -> impl Future<Output = Result<(), MembersError>> + Send {
         async move {
@@ -361,7 +305,7 @@ impl UntypedReplica {
             if !status.members.is_voter(to) {
                 return Err(MembersError::NotAllowed(format!("{to} is not a voter of the group")));
             }
-            if !plan::is_close(&status, to) {
+            if !self.is_caught_up(&status, to) {
                 return Err(MembersError::NotAllowed(format!(
                     "{to} does not answer, or is missing entries; wait until it has caught up"
                 )));
@@ -411,12 +355,6 @@ impl UntypedReplica {
             self.inner.shared.build_requests().ask();
         }
         .boxed()
-    }
-
-    /// Answers a request from another node or from a client.
-    pub fn handle(&self, request: Bytes, timeout: Duration) -> BoxFuture<Bytes> {
-        let this = self.clone();
-        Box::pin(async move { this.answer(request, timeout).await.encode() })
     }
 
     /// Answers a request that is followed by a body: a snapshot, or a large log entry.

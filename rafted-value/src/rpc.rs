@@ -304,14 +304,18 @@ impl Request {
             _ => 64,
         };
         let mut writer = Writer::with_capacity(size + 160 + self.envelope.group.len());
-        let envelope = &self.envelope;
-        writer.u8(FORMAT);
-        envelope.cluster.write(&mut writer);
-        writer.u64(envelope.incarnation);
-        writer.u64(envelope.from.map_or(0, ReplicaId::get));
-        writer.u64(envelope.to.map_or(0, ReplicaId::get));
-        writer.str(&envelope.group);
+        let Envelope { cluster, incarnation, from, to, group } = &self.envelope;
+        write_envelope(&mut writer, (*cluster, *incarnation), (*from, *to), group);
         self.body.write(&mut writer);
+        writer.into_bytes()
+    }
+
+    /// Encodes a client's command with a single allocation. `identity` is the cluster and the group's incarnation.
+    pub(crate) fn encode_command(identity: (ClusterTag, u64), group: &str, command: &[u8]) -> Bytes {
+        let mut writer = Writer::with_capacity(TO_AT.end + 4 + group.len() + 1 + command.len());
+        write_envelope(&mut writer, identity, (None, None), group);
+        writer.u8(COMMAND);
+        writer.raw(command);
         writer.into_bytes()
     }
 
@@ -321,6 +325,20 @@ impl Request {
         reader.end()?;
         Ok(request)
     }
+}
+
+fn write_envelope(
+    writer: &mut Writer,
+    (cluster, incarnation): (ClusterTag, u64),
+    (from, to): (Option<ReplicaId>, Option<ReplicaId>),
+    group: &str,
+) {
+    writer.u8(FORMAT);
+    cluster.write(writer);
+    writer.u64(incarnation);
+    writer.u64(from.map_or(0, ReplicaId::get));
+    writer.u64(to.map_or(0, ReplicaId::get));
+    writer.str(group);
 }
 
 fn read_envelope(reader: &mut Reader) -> Result<Envelope, Malformed> {
@@ -415,8 +433,8 @@ impl Coded for Append {
 
 impl Answer {
     pub(crate) fn encode(&self) -> Bytes {
-        let size = if let Self::Reply(bytes) = self { bytes.len() } else { 64 };
-        let mut writer = Writer::with_capacity(size + 8);
+        // Reserve the exact size of a reply, because spare capacity costs `Bytes` a second allocation.
+        let mut writer = Writer::with_capacity(if let Self::Reply(bytes) = self { 2 + bytes.len() } else { 64 });
         writer.u8(FORMAT);
         self.write(&mut writer);
         writer.into_bytes()

@@ -6,12 +6,14 @@
 //! sends the request again. For that case, `raft-kv` lets the caller attach an idempotency key to a request
 //! (`shard/idempotency.rs`). If a command has both a number and a key, the group checks the number first.
 //!
-//! This folder also has the encoding of commands (`command_envelope`, `encoding`), and the requests that a command can
-//! make to its group while it runs (`command_requests`). `client.rs` finds the leader and retries commands.
+//! This folder also has the encoding of commands (`command_envelope`, `shared_entry`, `encoding`), and the requests
+//! that a command can make to its group while it runs (`command_requests`). `client.rs` finds the leader and retries
+//! commands.
 
 pub(crate) mod encoding;
 pub(crate) mod command_requests;
 pub(crate) mod client_session;
 pub(crate) mod session_table;
+pub(crate) mod shared_entry;
 pub(crate) mod command_envelope;
 mod packing;

@@ -145,6 +145,17 @@ pub trait Value: Wire + Clone + Default {
         false
     }
 
+    /// Whether commands that were written with `version` may share a log entry. The leader then writes the commands
+    /// that arrive together as one entry, which makes a busy group faster. The default is `false`.
+    ///
+    /// To turn this on for a value that is already in use, raise [`Value::VERSION`], and return `true` from that
+    /// version on. Never change the result for a version that you have deployed. After a group's first command of such
+    /// a version, [`Context::index`] is no longer a log index.
+    fn shares_entries(version: u32) -> bool {
+        let _ = version;
+        false
+    }
+
     /// Decodes a command that was written with another [`Value::VERSION`]. Such commands may still be in the log. The
     /// default returns an error for every other version. A replica that finds such a command then stops, because
     /// skipping the command would make its value diverge from the other replicas.
@@ -300,6 +311,9 @@ impl<'a> Context<'a> {
     }
 
     /// The command's log index. In a query, this is the index of the last applied entry.
+    ///
+    /// If commands share entries ([`Value::shares_entries`]), this is `1,024 * log index + position in the entry`. A
+    /// query then has the position 1,023. In both cases, each command has a higher index than the previous one.
     pub fn index(&self) -> u64 {
         self.index
     }

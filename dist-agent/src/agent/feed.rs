@@ -92,7 +92,7 @@ impl FromStr for Position {
 }
 
 impl Feed {
-    /// Creates an empty feed, whose epoch is derived from the current log entry.
+    /// Creates an empty feed, whose epoch is derived from the current command.
     pub(crate) fn new(context: &Context<'_>) -> Self {
         let entry = [context.log_time().as_millis().to_le_bytes(), context.index().to_le_bytes()];
         Self { epoch: fingerprint(entry.as_flattened()).max(1), first: 1, next: 1, told_at: 0, records: Vec::new() }

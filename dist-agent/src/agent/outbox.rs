@@ -35,8 +35,8 @@ const FORMER_MAX_DEAD: usize = 16;
 pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
 /// How long an agent that has ended keeps its dead letters.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// An outbox whose epoch has this log index is *held*: its effects wait until a restore ends (`restoring.rs`). No log
-/// entry has this index.
+/// An outbox whose epoch has this index is *held*: its effects wait until a restore ends (`restoring.rs`). No command
+/// has this index.
 const HELD_INDEX: u64 = u64::MAX;
 /// In a held outbox, the effects from the backup have serial numbers up to this value. Newer effects have higher ones.
 const LAST_SAVED_SERIAL: u64 = MAX_EFFECTS as u64;
@@ -54,7 +54,7 @@ rafted_value::messages! {
         pub(crate) dead: Vec<DeadLetter>,
     }
 
-    /// Identifies the log entry at which an outbox started numbering its effects from 1.
+    /// Identifies the command at which an outbox started numbering its effects from 1.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
     pub(crate) struct OutboxEpoch { pub(crate) log_time: u64, pub(crate) index: u64 }
 

@@ -90,6 +90,10 @@ impl KeyedValue for AgentCell {
         matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_))
     }
 
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
     const DECIDES: bool = true;
 
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {

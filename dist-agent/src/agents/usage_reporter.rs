@@ -63,7 +63,7 @@ pub(crate) struct QuotaReporter {
 /// The last report on a shard, and the work that is pending there.
 #[derive(Debug, Default)]
 struct ReportState {
-    /// The log index of the last report, and the shard's counts per quota at that index.
+    /// The command index of the last report, and the shard's counts per quota at that index.
     reported: Option<(u64, BTreeMap<String, u64>)>,
     pending: PendingWork,
     /// When the shard may be counted again.
@@ -76,7 +76,7 @@ struct ShardCheck {
     /// `ReportState::waits_for_an_entry`.
     needs_entry: bool,
     /// Set if a report is due: the data for the report (`Survey`), and the shard's number of agents per quota. Both are
-    /// from the same log index.
+    /// from the same command index.
     survey: Option<(Survey, BTreeMap<String, u64>)>,
 }
 
@@ -202,10 +202,10 @@ impl ReportState {
     }
 
     /// Whether the shard needs a new log entry before a report can contain new information. Each report carries the
-    /// shard's log index and the shard's *log time*, a clock that advances only with log entries. A new entry is needed
-    /// in two cases. If a reservation has expired, the quota group waits for a report whose log time is after the
-    /// expiry. If a quota was deleted, the last report may predate the deletion, so the group waits for a report with a
-    /// higher index.
+    /// shard's command index and the shard's *log time*, a clock that advances only with log entries. A new entry is
+    /// needed in two cases. If a reservation has expired, the quota group waits for a report whose log time is after
+    /// the expiry. If a quota was deleted, the last report may predate the deletion, so the group waits for a report
+    /// with a higher index.
     fn waits_for_an_entry(&self, context: &Context<'_>, log_time: u64) -> bool {
         let mut use_bys = self.pending.reservations.iter().map(|(_, use_by)| *use_by);
         let passes = |use_by: u64| {

@@ -328,3 +328,26 @@ async fn a_watch_answers_when_the_answer_has_changed_and_not_after_other_writes(
         node.stop().await;
     }
 }
+
+/// An agent numbers its effects from 1 again when it is created again. Those numbers must not be mistaken for
+/// duplicates, even if the agent ends and returns within one log entry.
+#[tokio::test(start_paused = true)]
+async fn the_effects_of_commands_in_one_log_entry_all_arrive() {
+    let mail = Mailbox::default();
+    let nodes = bank(Site::new(1, 1).with_free_threads(), &mail, &Notes::default()).await;
+    let node = &nodes[0];
+    for key in ["a", "b"] {
+        command(node, key, AccountCommand::Deposit(100)).await.unwrap();
+    }
+    let transfer = |cents| AccountCommand::Transfer { to: "b".into(), cents };
+    let close = || AccountCommand::Close { to: "b".into() };
+    let entries = || node.kv.fleet().store().log_stats().entries;
+    let before = entries();
+    let sent = [transfer(1), transfer(2), transfer(4), close(), AccountCommand::Deposit(50), close()];
+    let count = sent.len() as u64;
+    let replies = futures_util::future::try_join_all(sent.map(|sent| command(node, "a", sent))).await.unwrap();
+    assert!(entries() - before < count, "the commands must share entries: {replies:?}");
+    let total = async || balance(node, "a").await + balance(node, "b").await;
+    eventually("all money has arrived", 250, total).await;
+    eventually("each mail has its own id", 2, async || mail.0.lock().len()).await;
+}

@@ -58,7 +58,7 @@ pub(crate) struct Cell<K> {
     pub(super) keys: Keys<K>,
     pub(super) requests: NamedRequests,
     recent_load: RecentLoad,
-    /// The log index of the last command that changed the cell or its hash range (`change_clock.rs`).
+    /// The index of the last command that changed the cell or its hash range (`change_clock.rs`).
     pub(super) changed_at: u64,
 }
 

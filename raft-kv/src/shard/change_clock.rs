@@ -1,6 +1,6 @@
 //! Records when the keys of a shard last changed, so that a client that watches the keys reads only the changed cells
 //! (`changed_cells.rs`). A *cell* is a group of keys with adjacent hashes. The records are in memory only, and no
-//! command depends on them.
+//! command depends on them. A *command index* is the result of `Context::index`, which rises with each command.
 
 use rafted_value::Context;
 
@@ -10,7 +10,7 @@ pub(super) struct ChangeClock {
     /// The term of the command; `None` if the replica has run no command since it started or installed a snapshot.
     term: Option<u64>,
     index: u64,
-    /// A reader whose copy is older than this log index must read all cells again.
+    /// A reader whose copy is older than this command index must read all cells again.
     all_changed_at: u64,
 }
 
@@ -18,7 +18,7 @@ rafted_value::messages! {
     /// The point in a shard's history at which a reader has read the keys.
     #[derive(Copy, Eq)]
     pub struct ReadAt {
-        /// The number of the shard. Log indexes of different shards cannot be compared.
+        /// The number of the shard. Command indexes of different shards cannot be compared.
         shard: u64,
         term: Option<u64>,
         index: u64,
@@ -30,14 +30,14 @@ impl ChangeClock {
     pub(super) fn advance(&mut self, context: &Context<'_>) {
         self.index = context.index();
         // Before its first command, a replica does not know when its cells changed. So mark all cells as changed. Do
-        // the same in each new term, because log indexes may then repeat. They can repeat if the group has lost its
+        // the same in each new term, because command indexes may then repeat. They can repeat if the group has lost its
         // majority and was recovered.
         if self.term.replace(context.term()) != Some(context.term()) {
             self.mark_all();
         }
     }
 
-    /// Returns the log index of the current command.
+    /// Returns the index of the current command.
     pub(super) fn index(self) -> u64 {
         self.index
     }
@@ -52,7 +52,7 @@ impl ChangeClock {
         ReadAt { shard, term: self.term, index: if self.term.is_some() { self.index } else { context.index() } }
     }
 
-    /// Returns the log index up to which a reader knows all changes, if the reader last read the keys at `then`.
+    /// Returns the command index up to which a reader knows all changes, if the reader last read the keys at `then`.
     /// Returns `None` if the reader must read all cells again.
     pub(super) fn known_index(self, then: ReadAt, now: ReadAt) -> Option<u64> {
         let is_same_history = (then.shard, then.term) == (now.shard, now.term) && self.term.is_some();

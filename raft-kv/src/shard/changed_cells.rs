@@ -1,7 +1,7 @@
 //! Answers the queries of a reader that watches all keys with a given prefix. The reader asks which of these keys are
 //! in cells that have changed since its last query.
 //!
-//! A *cell* holds up to 1,024 keys with adjacent hashes, and remembers the log index of its last change. The answer has
+//! A *cell* holds up to 1,024 keys with adjacent hashes, and remembers the index of its last command. The answer has
 //! all keys with the prefix in each changed cell. The reader finds removed keys by comparing the answer with its own
 //! copy, so the shard need not record removals.
 
@@ -34,7 +34,7 @@ impl<K: KeyedValue> Shard<K> {
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
         self.fill_page(&mut page, &asked.prefix, range, asked.since);
-        // The reader's query waits at the leader, and returns as soon as its answer changes. The current log index
+        // The reader's query waits at the leader, and returns as soon as its answer changes. The current command index
         // changes with every command. If `Unchanged` contained that index, every command would end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
             return ShardAnswer::Unchanged;

@@ -34,11 +34,11 @@ use super::message::{DueKey, Run, ShardCommand};
 use super::{Shard, clamp_limit};
 use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next};
 
-/// One log entry holds the timeouts of several keys. This constant limits the total size of the keys and values that
-/// those timeouts write. The entry's last timeout may push the total over the limit.
+/// One command holds the timeouts of several keys. This constant limits the total size of the keys and values that
+/// those timeouts write. The command's last timeout may push the total over the limit.
 const MAX_TIMEOUT_BYTES: u64 = 256 << 10;
 
-/// The time limit for deciding the timeouts of one log entry. The remaining timeouts wait for the next entry.
+/// The time limit for deciding the timeouts of one command. The remaining timeouts wait for the next command.
 const MAX_TIMEOUT_TIME: Duration = Duration::from_millis(50);
 
 /// How long a late result is kept for the retry of its command. The retry may never come, because the caller may have
@@ -203,7 +203,7 @@ impl<K: KeyedValue> ShardDecider<K> {
         })
     }
 
-    /// Decides the timeouts that are due, and combines them into one log entry.
+    /// Decides the timeouts that are due, and combines them into one command.
     fn decide_timeouts(
         &self,
         round: &Round<'_, Shard<K>>,
@@ -217,8 +217,8 @@ impl<K: KeyedValue> ShardDecider<K> {
         let mut has_late = false;
         for (key, record) in due {
             // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used.
-            // That result has left the plan, and now exists only in this log entry. If the next key's decision were
-            // slow, the round would continue without the entry, and the late result would be lost.
+            // That result has left the plan, and now exists only in this command. If the next key's decision were
+            // slow, the round would continue without the command, and the late result would be lost.
             if has_late || bytes >= MAX_TIMEOUT_BYTES || round.monotonic().saturating_sub(started) > MAX_TIMEOUT_TIME {
                 more = true;
                 break;

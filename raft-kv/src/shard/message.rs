@@ -479,7 +479,7 @@ rafted_value::messages! {
         pub range: HashRange,
         /// The number of keys by account. Accounts without keys have no entry.
         pub counts: BTreeMap<String, u64>,
-        /// The log index up to which the keys were counted.
+        /// The `Context::index` up to which the keys were counted.
         pub index: u64,
     }
 

@@ -19,7 +19,7 @@
 //! new entries.
 //!
 //! A snapshot is also due when the number of entries since the last snapshot reaches a limit in the group's settings.
-//! This bounds the number of entries that a restart must replay.
+//! This bounds the work of a restart. So an entry with several commands counts as one entry per command.
 //!
 //! After a restart, the entries since the last snapshot are applied again, and so they are counted again.
 //!
@@ -47,6 +47,7 @@ const JITTER_SCALE: u64 = 256;
 /// A number of applied entries, and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Amount {
+    /// The number of entries. An entry with several commands counts once for each of them.
     pub(crate) entries: u64,
     /// The total size of the entries' commands.
     pub(crate) bytes: u64,
@@ -87,6 +88,8 @@ pub(crate) struct Backlog {
     snapshot_bytes: u64,
     /// The index of the mark: the entries up to it are removed when the next snapshot is taken.
     mark: Option<u64>,
+    /// The index of the last snapshot; 0 if there is no snapshot.
+    snapshot_index: u64,
 }
 
 impl Backlog {
@@ -99,6 +102,7 @@ impl Backlog {
             copied_bytes: 0,
             snapshot_bytes: 0,
             mark: None,
+            snapshot_index: 0,
         }
     }
 
@@ -141,7 +145,10 @@ impl Backlog {
     /// Records a new snapshot of `bytes` bytes that ends at `index`. `covered` is the amount that had been applied when
     /// the state was copied for the snapshot. Returns the index up to which the log may be purged.
     pub(crate) fn snapshotted(&mut self, covered: Amount, index: u64, bytes: u64, max_entries: u64) -> Option<u64> {
-        let by_entries = index.checked_sub(max_entries / KEPT_ENTRIES_SHARE);
+        // The limit counts commands, so keep fewer entries if an average entry holds several commands.
+        let (commands, indexes) = (covered.since(self.covered).entries, index.saturating_sub(self.snapshot_index));
+        let commands_per_entry = commands.checked_div(indexes).unwrap_or(1).max(1);
+        let by_entries = index.checked_sub(max_entries / KEPT_ENTRIES_SHARE / commands_per_entry);
         let gone = by_entries.max(self.mark.take().filter(|&mark| mark <= index));
         // Never decrease `self.covered`: the leader may have sent a newer snapshot while this one was being written.
         self.covered =
@@ -158,7 +165,7 @@ impl Backlog {
 
     fn reset_after_snapshot(&mut self, index: u64, bytes: u64) {
         self.copied_bytes = 0;
-        self.snapshot_bytes = bytes;
+        (self.snapshot_index, self.snapshot_bytes) = (index, bytes);
         // `kept_bytes` is how many bytes of entries must stay in the log after a snapshot. If that is at least the
         // distance, all entries between this snapshot and the next one must stay. So set the mark now. The next
         // snapshot then purges only the entries up to this snapshot.

@@ -14,6 +14,7 @@
 //! Each command also has a *version*, which identifies its encoding and rises with upgrades of the user's program. The
 //! *version in use* is the newest version of any applied command.
 
+mod applying;
 mod effective_config;
 mod builder;
 mod processor_time;
@@ -27,8 +28,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
+use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
@@ -37,23 +38,21 @@ use self::effective_config::EffectiveConfig;
 use self::snapshot_permit::BuildRequests;
 pub(crate) use self::snapshot_permit::Built;
 use crate::clock::{Clock, next_stamp};
-use crate::codec::Malformed;
-use crate::config::{GroupConfig, MAX_ANSWER_BYTES, UnreadableConfig};
+use crate::config::{GroupConfig, MAX_ANSWER_BYTES};
 use crate::disk::is_transient;
 use crate::error::{NotHappened, QueryError};
 use crate::raft::snapshot_schedule::{Amount, Backlog};
-use crate::raft_types::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, Types, decode_payload, entry};
+use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, Types};
 use crate::runtime::threads::Threads;
 use crate::runtime::watch;
-use crate::sessions::command_envelope::{Command, CommandId, Recipient};
-use crate::sessions::command_requests::{ChangeCheck, CommandRequests, QueryRequests};
-use crate::sessions::session_table::{SessionDecision, Sessions};
+use crate::sessions::command_envelope::CommandId;
+use crate::sessions::command_requests::{ChangeCheck, QueryRequests};
+use crate::sessions::session_table::Sessions;
+use crate::sessions::shared_entry;
 use crate::stats;
-use crate::status::LogPosition;
 use crate::storage::snapshot::{Content, FILE_RETRY, SnapshotBody, SnapshotError, SnapshotStore};
-use crate::storage::wal::LogEntry;
-use crate::value::erased_value::{AnyValue, CommandFault, ValueFactory, discard};
-use crate::value::hook::{Call, HookQueue, ReadValue};
+use crate::value::erased_value::{AnyValue, ValueFactory, discard};
+use crate::value::hook::{HookQueue, ReadValue};
 use crate::value::{Context, LogTime};
 
 /// This alias is not in `raft_types.rs`, because it names [`Machine`], which uses the types of that file.
@@ -65,18 +64,6 @@ pub(crate) type Snapshot = openraft::storage::Snapshot<
     crate::status::Member,
     SnapshotBody,
 >;
-
-/// The maximum number of entries that are applied in one batch. The lock on the state is released between two batches.
-const MAX_APPLY_BATCH: usize = 512;
-/// The maximum number of entries in one batch while a starting replica replays its log.
-const MAX_REPLAY_BATCH: usize = 64;
-
-fn command_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        EntryPayload::Normal(data) => data.0.len(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-    }
-}
 
 /// The last applied stamp, and the monotonic time at which it was applied. The task that proposes commands reads the
 /// stamp on a network thread, which must not block. A slow command may hold the lock on the state for a long time. So
@@ -124,6 +111,7 @@ pub(crate) struct Shared {
     was_member: AtomicBool,
     /// The result of [`Shared::processor_time`], in nanoseconds.
     processor_nanos: AtomicU64,
+    commands_per_entry: AtomicU64,
 }
 
 impl Shared {
@@ -161,6 +149,7 @@ impl Shared {
             replica,
             was_member: AtomicBool::new(false),
             processor_nanos: AtomicU64::new(0),
+            commands_per_entry: AtomicU64::new(1),
         })
     }
 
@@ -264,7 +253,7 @@ impl Shared {
     /// Runs a query for a caller that waits until the answer changes. The result is used only to detect the change.
     pub(crate) fn query_for_change_check(&self, query: &[u8]) -> Result<Bytes, String> {
         let state = self.state.read();
-        let index = state.meta.last_log_id.map_or(0, |id| id.index);
+        let index = self.query_index(&state);
         let context = Context::new(state.log_time, index, self.factory.environment()).with_host(&ChangeCheck);
         state.value.query(&context, query)
     }
@@ -303,198 +292,35 @@ impl Shared {
         &self.build_requests
     }
 
+    /// Returns the [`Context::index`] of the command at `position` in the entry with the log index `entry`.
+    fn context_index(&self, state: &Content, entry: u64, position: usize) -> u64 {
+        let is_shared = state.sessions.version_in_use().is_some_and(|version| self.factory.shares_entries(version));
+        if is_shared { shared_entry::command_index(entry, position) } else { entry }
+    }
+
+    fn query_index(&self, state: &Content) -> u64 {
+        state.meta.last_log_id.map_or(0, |id| self.context_index(state, id.index, shared_entry::MAX_COMMANDS - 1))
+    }
+
+    /// The number of commands in the last applied entry, or 1 if it had none.
+    pub(crate) fn commands_per_entry(&self) -> u64 {
+        self.commands_per_entry.load(Ordering::Relaxed)
+    }
+
     fn context<'a>(&'a self, state: &'a Content) -> Context<'a> {
-        let index = state.meta.last_log_id.map_or(0, |id| id.index);
+        let index = self.query_index(state);
         let keeps_log = self.needs_log.load(Ordering::Acquire) && self.factory.forms().has_way_back();
         let context = Context::new(state.log_time, index, self.factory.environment());
         let version = self.factory.snapshot_version(state.sessions.version_in_use());
         context.with_host(&state.sessions).with_written(version, keeps_log)
     }
 
-    fn apply_batch(&self, batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
-        let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(()) };
-        let started = self.clock.monotonic();
-        {
-            let mut state = self.state.write();
-            let mut amount = Amount::default();
-            for (entry, responder) in batch {
-                amount = amount.plus(Amount::of_entry(command_bytes(&entry)));
-                let applied = self.apply(&mut state, entry)?;
-                if let Some(responder) = responder {
-                    responder.send(applied);
-                }
-            }
-            self.backlog.lock().add(amount, last);
-        }
-        if self.is_snapshot_due() {
-            self.build_requests.wake();
-        }
-        let took = self.clock.monotonic().saturating_sub(started);
-        metrics::histogram!(stats::APPLY_SECONDS, "type" => self.factory.type_name().clone())
-            .record(took.as_secs_f64());
-        self.applied.send_replace(last + 1);
-        Ok(())
-    }
-
-    /// Replays `entries`, the next part of the log, while the replica starts. Stops after the last entry that is known
-    /// to be committed.
-    ///
-    /// The entries are applied in small batches. After the next snapshot, the log is purged up to an index that
-    /// `snapshot_schedule.rs` chooses. That index is always the end of a batch, so with large batches, far more entries
-    /// than intended could be purged.
-    pub(crate) fn replay(&self, entries: Vec<LogEntry>, committed: Option<LogPosition>) -> io::Result<()> {
-        let is_next = entries.first().is_some_and(|first| first.index == *self.applied.borrow());
-        let committed = committed.filter(|_| is_next).map(|position| position.index);
-        let read = |found: LogEntry| Ok((entry(found.term, found.index, decode_payload(found.payload)?), None));
-        let known = entries.into_iter().filter(|found| Some(found.index) <= committed);
-        let mut known = known.map(read).peekable();
-        while known.peek().is_some() {
-            let batch = known.by_ref().take(MAX_REPLAY_BATCH).collect::<Result<_, Malformed>>();
-            let started = self.clock.monotonic();
-            self.apply_batch(batch.map_err(io::Error::other)?)?;
-            let took = self.clock.monotonic().saturating_sub(started);
-            if took > SLOW_APPLY {
-                stats::count(stats::SLOW_APPLIES, self.factory.type_name());
-                tracing::warn!(group = %self.group, ?took, "replaying the log is slow and delays the start of the replica");
-            }
-        }
-        Ok(())
-    }
-
-    fn apply(&self, state: &mut Content, entry: Entry) -> io::Result<Applied> {
-        let applied = match entry.payload {
-            EntryPayload::Blank => Applied::Nothing,
-            EntryPayload::Membership(membership) => {
-                state.meta.last_membership = StoredMembership::new(Some(entry.log_id), membership);
-                self.note_membership(&state.meta.last_membership);
-                Applied::Nothing
-            }
-            EntryPayload::Normal(data) => match Command::decode(data.0) {
-                Ok(command) => self.apply_command(state, entry.log_id, command)?,
-                Err(error) => Applied::Failed(error.to_string()),
-            },
-        };
-        state.meta.last_log_id = Some(entry.log_id);
-        if let Some(hooks) = self.hooks.get() {
-            hooks.note_entry(**entry.log_id.committed_leader_id());
-        }
-        Ok(applied)
-    }
-
-    fn apply_command(&self, state: &mut Content, at: LogId, command: Command) -> io::Result<Applied> {
-        let index = at.index;
-        if command.stamp > state.log_time {
-            state.log_time = command.stamp;
-            self.remember_stamp(command.stamp);
-        }
-        let now = state.log_time;
-        if command.to == Recipient::Value {
-            self.use_version(state, command.schema);
-        }
-        state.sessions.expire(now);
-        if let Some(id) = &command.id {
-            match state.sessions.check(id, now) {
-                SessionDecision::Run => {}
-                SessionDecision::Ran(kept) => return Ok(kept.map_or(Applied::ReplyGone, Applied::from_kept)),
-                SessionDecision::Expired => return Ok(Applied::Expired { log_time: now }),
-                SessionDecision::TooFarAhead => {
-                    return Ok(Applied::TooFarAhead { log_time: now, not_after: id.not_after });
-                }
-                SessionDecision::Crowded => return Ok(Applied::Crowded),
-            }
-        }
-        let (applied, ran) = match command.to {
-            Recipient::Value => self.run(state, at, &command)?,
-            Recipient::Group => (self.apply_config(state, index, &command)?, true),
-        };
-        if let Some(id) = &command.id
-            && applied != Applied::Undecided
-        {
-            state.sessions.record(id, command.key_hash, applied.to_kept(), ran);
-        }
-        Ok(applied)
-    }
-
-    /// Raises the version in use to at least `version`, the version of the command that is being applied.
-    fn use_version(&self, state: &mut Content, version: u32) {
-        let before = state.sessions.version_in_use();
-        let in_use = before.map_or(version, |before| self.factory.version_parts().newer(before, version));
-        if before != Some(in_use) {
-            state.sessions.use_version(in_use);
-            self.remember_version(state);
-        }
-    }
-
-    /// Runs a command on the value. Returns the result, and whether the sessions must record the command as having run.
-    fn run(&self, state: &mut Content, at: LogId, command: &Command) -> io::Result<(Applied, bool)> {
-        let (term, index, now) = (**at.committed_leader_id(), at.index, state.log_time);
-        let hooks = self.hooks.get().filter(|hooks| hooks.leading_term() == term);
-        let group_requests = CommandRequests::new(hooks.is_some());
-        let context = Context::new(now, index, self.factory.environment()).with_term(term);
-        let context = context.with_host(&group_requests).with_version(command.schema);
-        let result = state.value.command(&context, command.schema, &command.payload);
-        let asked = group_requests.take();
-        if let Some(reason) = asked.unsupported_reason {
-            return Err(self.unsupported(index, "run a command", &reason));
-        }
-        if asked.is_undecided {
-            return Ok((Applied::Undecided, false));
-        }
-        let (applied, ran) = match result {
-            Ok((reply, ran)) => {
-                self.needs_log.fetch_or(asked.keeps_log, Ordering::AcqRel);
-                asked.sessions.into_iter().for_each(|moved| state.sessions.adopt(moved));
-                if asked.log_time > state.log_time {
-                    state.log_time = asked.log_time;
-                    self.remember_stamp(asked.log_time);
-                }
-                (Applied::Reply(reply), ran)
-            }
-            Err(CommandFault::Unreadable(error)) => return Err(self.unsupported(index, "read a command", &error)),
-            Err(CommandFault::Failed(message)) => {
-                tracing::error!(group = %self.group, index, message, "command failed in the value's code");
-                stats::count(stats::FAILED_COMMANDS, self.factory.type_name());
-                (Applied::Failed(message), true)
-            }
-        };
-        if let (Some(hooks), Applied::Reply(reply)) = (hooks, &applied) {
-            let Command { schema, payload, .. } = command;
-            let (schema, command, reply) = (*schema, payload.clone(), reply.clone());
-            let (messages, message_bytes) = (asked.hook_messages, asked.hook_message_bytes);
-            hooks.push(Call::Applied { term, index, log_time: now, schema, command, reply, messages, message_bytes });
-        }
-        Ok((applied, ran))
-    }
-
-    /// Creates the error that stops this replica when its program cannot apply an entry. If the replica continued, its
-    /// value would diverge from the replicas whose program can apply the entry.
-    fn unsupported(&self, index: u64, what: &str, error: &dyn std::fmt::Display) -> io::Error {
-        tracing::error!(group = %self.group, index, %error, "replica stopped: this program cannot {what} in the log");
-        io::Error::new(io::ErrorKind::Unsupported, format!("entry {index}: {error}"))
-    }
-
-    /// Applies new settings. If the settings are invalid, the command fails but the replica continues, because every
-    /// replica rejects them in the same way. If their version is unknown, this replica stops. Otherwise it would
-    /// diverge from the replicas that can apply them.
-    fn apply_config(&self, state: &mut Content, index: u64, command: &Command) -> io::Result<Applied> {
-        match GroupConfig::decode(command.schema, &command.payload) {
-            Ok(config) => {
-                tracing::info!(group = %self.group, index, ?config, "group settings changed");
-                self.effective_config.set_agreed(Some(&config));
-                state.config = Some(config);
-                Ok(Applied::Reply(Bytes::new()))
-            }
-            Err(error @ UnreadableConfig::Version(_)) => {
-                Err(self.unsupported(index, "read the group settings", &error))
-            }
-            Err(error) => Ok(Applied::Failed(error.to_string())),
-        }
-    }
-
     /// Imitates a bug by discarding the sessions. Tests use this to check that a simulation notices such a bug.
     #[cfg(test)]
     pub(crate) fn forget_sessions(&self) {
-        self.state.write().sessions = Sessions::default();
+        let sessions = &mut self.state.write().sessions;
+        let in_use = std::mem::take(sessions).version_in_use();
+        in_use.into_iter().for_each(|version| sessions.use_version(version));
     }
 
     /// Copies the state, so that it can be written while commands continue. Commands wait only while the state is
@@ -612,18 +438,19 @@ impl RaftStateMachine<Types> for Machine {
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
         loop {
-            let mut batch = Vec::new();
-            while batch.len() < MAX_APPLY_BATCH {
-                match entries.next().await {
-                    Some(entry) => batch.push(entry?),
-                    None => break,
-                }
+            let (mut batch, mut commands) = (Vec::new(), 0);
+            while commands < applying::FULL_BATCH
+                && let Some(next) = entries.next().await
+            {
+                let next = next?;
+                commands += applying::max_commands(&next.0);
+                batch.push(next);
             }
             if batch.is_empty() {
                 return Ok(());
             }
             let shared = self.shared.clone();
-            let applying = self.threads.run(move || shared.count_processor_time(|| shared.apply_batch(batch)));
+            let applying = self.threads.run_short(move || shared.count_processor_time(|| shared.apply_batch(batch)));
             self.watch(applying).await??;
         }
     }

@@ -14,15 +14,16 @@
 
 use std::time::Duration;
 
-/// The maximum time that a command waits for the previous batch. A round may take longer if the members are far apart
-/// or their disks are slow. Several batches are then in flight at once.
-pub(crate) const MAX_WAIT: Duration = Duration::from_millis(5);
+/// The maximum time that a command waits until the previous batch is applied. An earlier proposal would gain little,
+/// because a follower gets one request at a time, and batches are applied one after another. And on a busy node, where
+/// rounds are slow, smaller batches would only add load.
+pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);
 /// The number of waiting commands at which a batch is proposed even if another batch is in flight.
 const FULL_BATCH_COMMANDS: usize = 64;
 
-/// Whether the `gathered` commands should be proposed now. The oldest of them has waited for `waited`.
-pub(crate) fn is_due(batches_in_flight: usize, gathered: usize, waited: Duration) -> bool {
-    gathered > 0 && (batches_in_flight == 0 || gathered >= FULL_BATCH_COMMANDS || waited >= MAX_WAIT)
+/// Whether the `gathered` commands should be proposed now. `is_overdue` is set if the oldest must not wait any longer.
+pub(crate) fn is_due(batches_in_flight: usize, gathered: usize, is_overdue: bool) -> bool {
+    gathered > 0 && (batches_in_flight == 0 || gathered >= FULL_BATCH_COMMANDS || is_overdue)
 }
 
 #[cfg(test)]
@@ -31,18 +32,17 @@ mod tests {
 
     #[test]
     fn a_batch_waits_for_the_previous_one_until_it_is_old_or_full() {
-        let ms = Duration::from_millis;
         let table = [
-            ("nothing to propose", 0, 0, ms(9), false),
-            ("an idle group's command is proposed immediately", 0, 1, ms(0), true),
-            ("a command waits for the batch in flight", 1, 1, ms(0), false),
-            ("63 commands still wait", 1, 63, ms(4), false),
-            ("64 commands do not wait", 1, 64, ms(0), true),
-            ("64 commands do not wait even with many batches in flight", 7, 64, ms(0), true),
-            ("after 5 ms, rounds overlap", 1, 1, ms(5), true),
+            ("nothing to propose", 0, 0, true, false),
+            ("an idle group's command is proposed immediately", 0, 1, false, true),
+            ("a command waits for the batch in flight", 1, 1, false, false),
+            ("63 commands still wait", 1, 63, false, false),
+            ("64 commands do not wait", 1, 64, false, true),
+            ("64 commands do not wait even with many batches in flight", 7, 64, false, true),
+            ("after the maximum wait, rounds overlap", 1, 1, true, true),
         ];
-        for (name, under_way, gathered, waited, expected) in table {
-            assert_eq!(is_due(under_way, gathered, waited), expected, "{name}");
+        for (name, under_way, gathered, is_overdue, expected) in table {
+            assert_eq!(is_due(under_way, gathered, is_overdue), expected, "{name}");
         }
     }
 }

@@ -7,9 +7,10 @@ use std::io;
 use bytes::Bytes;
 
 use crate::config::{GroupConfig, UnreadableConfig};
-use crate::raft_types::command_of;
+use crate::raft_types::data_of;
 use crate::runtime::threads::Threads;
 use crate::sessions::command_envelope::{self, Command, Recipient};
+use crate::sessions::shared_entry;
 use crate::storage::wal::{LogEntry, Wal};
 use crate::value::UpgradeError;
 use crate::value::erased_value::ValueFactory;
@@ -46,12 +47,14 @@ pub(crate) async fn entries(
 ) -> io::Result<Result<(), UnreadableEntry>> {
     let mut others = Vec::new();
     for (_, index, payload) in entries {
-        match command_of(payload).and_then(|command| command_envelope::schema(&command)) {
-            Some(schema) if schema == factory.version() => {}
-            Some(_) => others.push((*index, payload.clone())),
-            None => {
-                if let Err(unreadable) = entry(factory, *index, payload) {
-                    return Ok(Err(unreadable));
+        for command in commands_of(payload) {
+            match command_envelope::schema(&command) {
+                Some(schema) if schema == factory.version() => {}
+                Some(_) => others.push((*index, command)),
+                None => {
+                    if let Err(unreadable) = check(factory, *index, command) {
+                        return Ok(Err(unreadable));
+                    }
                 }
             }
         }
@@ -60,11 +63,15 @@ pub(crate) async fn entries(
         return Ok(Ok(()));
     }
     let factory = factory.clone();
-    threads.run(move || others.iter().try_for_each(|(index, payload)| entry(&factory, *index, payload))).await
+    threads.run(move || others.into_iter().try_for_each(|(index, command)| check(&factory, index, command))).await
 }
 
-fn entry(factory: &ValueFactory, index: u64, payload: &Bytes) -> Result<(), UnreadableEntry> {
-    settings_in(factory, payload).map(drop).map_err(|error| UnreadableEntry { index, error })
+fn commands_of(payload: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
+    data_of(payload).into_iter().flat_map(shared_entry::commands)
+}
+
+fn check(factory: &ValueFactory, index: u64, command: Bytes) -> Result<(), UnreadableEntry> {
+    settings_in(factory, command).map(drop).map_err(|error| UnreadableEntry { index, error })
 }
 
 /// Checks a replica's log from the index `next` to the end, and passes each checked chunk to `on_checked`. If any of
@@ -83,18 +90,20 @@ pub(crate) fn log(
         let Some(last) = entries.last() else { return Ok(Ok(settings)) };
         next = last.index + 1;
         for found in &entries {
-            match settings_in(factory, &found.payload) {
-                Ok(newer) => settings = newer.or(settings),
-                Err(error) => return Ok(Err(UnreadableEntry { index: found.index, error })),
+            for command in commands_of(&found.payload) {
+                match settings_in(factory, command) {
+                    Ok(newer) => settings = newer.or(settings),
+                    Err(error) => return Ok(Err(UnreadableEntry { index: found.index, error })),
+                }
             }
         }
         on_checked(entries)?;
     }
 }
 
-/// Checks an entry, and returns the new group settings if the entry changes them.
-fn settings_in(factory: &ValueFactory, payload: &Bytes) -> Result<Option<GroupConfig>, UnreadableContent> {
-    let Some(command) = command_of(payload).and_then(|bytes| Command::decode(bytes).ok()) else { return Ok(None) };
+/// Checks a command, and returns the new group settings if the command changes them.
+fn settings_in(factory: &ValueFactory, command: Bytes) -> Result<Option<GroupConfig>, UnreadableContent> {
+    let Ok(command) = Command::decode(command) else { return Ok(None) };
     match command.to {
         Recipient::Value => Ok(factory.can_read(command.schema, &command.payload).map(|()| None)?),
         Recipient::Group => match GroupConfig::decode(command.schema, &command.payload) {

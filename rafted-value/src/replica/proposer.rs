@@ -10,30 +10,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::Fuse;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal};
-use openraft::raft::WriteResult;
 use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::config::MAX_ANSWER_BYTES;
-use crate::error::{CommandError, NotHappened, UnknownOutcome};
+use crate::error::NotHappened;
 use crate::raft::state_machine::{Raft, Shared};
-use crate::raft_types::{Applied, EntryData, Types};
 use crate::replica::batch_policy;
 use crate::replica::decisions::{Decisions, Leadership, Undecided};
+use crate::replica::delivery::{deliver, interrupted, into_entries};
 use crate::replica::peer_info::PeerInfo;
 use crate::replica::peers::known_leader;
-use crate::replica::proposal::{Proposal, ProposeError, Reply, refused, unknown};
+use crate::replica::proposal::{Proposal, ProposeError};
 use crate::sessions::command_envelope;
-use crate::sessions::session_table::MAX_REMEMBERED;
-use crate::status::ReplicaId;
-use crate::value::LogTime;
 
 /// The maximum number of commands in one message to openraft's core.
 const MAX_BATCH: usize = 1_024;
@@ -41,6 +34,8 @@ const MAX_BATCH: usize = 1_024;
 /// separately, before they enter the proposer's queue.
 const MAX_BATCHES_IN_FLIGHT: usize = 256;
 
+/// The maximum pause before retrying commands that the decider has postponed until earlier commands are applied.
+const POSTPONED_PAUSE: Duration = Duration::from_millis(5);
 /// The initial backoff before retrying commands that wait for slow code in the decider. The backoff doubles as long as
 /// such commands remain.
 const FIRST_BUSY_PAUSE: Duration = Duration::from_millis(5);
@@ -102,9 +97,8 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
     let mut busy_pause = FIRST_BUSY_PAUSE;
     let mut busy_again = pin!(tokio::time::sleep(busy_pause));
     let mut rounds = Rounds::default();
-    // The arrival time of the batch's first command, and a timer that fires after the maximum wait.
-    let mut since = Instant::now();
-    let mut waited_long = pin!(tokio::time::sleep_until(since));
+    // Fires when the waiting commands must be proposed, even if another batch is still in flight.
+    let mut waited_long = pin!(tokio::time::sleep(Duration::ZERO));
     let mut is_open = true;
     while is_open
         || !batch.is_empty()
@@ -136,8 +130,7 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
                 }
                 if !undecided.later.is_empty() {
                     later = undecided.later;
-                    since = Instant::now();
-                    waited_long.as_mut().reset(since + batch_policy::MAX_WAIT);
+                    waited_long.as_mut().reset(Instant::now() + POSTPONED_PAUSE);
                 }
                 if !undecided.busy.is_empty() && busy.is_empty() {
                     busy_again.as_mut().reset(Instant::now() + busy_pause);
@@ -155,6 +148,7 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
             () = &mut busy_again, if may_propose && !busy.is_empty() => {
                 busy_pause = (busy_pause * 2).min(LONGEST_BUSY_PAUSE);
                 batch.splice(0..0, busy.drain(..));
+                waited_long.as_mut().reset(Instant::now());
             }
             () = &mut waited_long, if may_propose && !(batch.is_empty() && later.is_empty()) => {
                 batch.splice(0..0, later.drain(..));
@@ -162,8 +156,7 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
             count = queue.recv_many(&mut batch, room), if room > 0 && is_open => {
                 is_open = count > 0;
                 if count == batch.len() && later.is_empty() {
-                    since = Instant::now();
-                    waited_long.as_mut().reset(since + batch_policy::MAX_WAIT);
+                    waited_long.as_mut().reset(Instant::now() + batch_policy::MAX_WAIT);
                 }
             }
         }
@@ -173,7 +166,8 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
                 proposal.reply.refuse(NotHappened::stopped(shared.group(), "the replica was stopped"));
             }
         }
-        let is_due = || !is_open || batch_policy::is_due(in_flight.len(), batch.len(), since.elapsed());
+        let is_overdue = || waited_long.deadline() <= Instant::now();
+        let is_due = || !is_open || batch_policy::is_due(in_flight.len(), batch.len(), is_overdue());
         if !batch.is_empty()
             && in_flight.len() < MAX_BATCHES_IN_FLIGHT
             && is_due()
@@ -236,20 +230,20 @@ impl Proposer {
             }
         }
         let round = self.round();
-        let (commands, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|proposal| stamped(proposal, now)).unzip();
-        if commands.is_empty() {
+        if batch.is_empty() {
             return self.proposed(None, undecided);
         }
-        let delivery = match self.raft.client_write_many(commands).await {
+        let (entries, sent) = into_entries(batch, now, |version| self.shared.factory().shares_entries(version));
+        let delivery = match self.raft.client_write_many(entries).await {
             Ok(results) => {
                 let (shared, again) = (self.shared.clone(), self.again.clone());
                 Some(async move {
-                    deliver(&shared, results, replies, (round, &again)).await;
+                    deliver(&shared, results, sent, (round, &again)).await;
                     round
                 })
             }
             Err(fatal) => {
-                stopped(&fatal, replies);
+                sent.fail(&interrupted(&fatal));
                 None
             }
         };
@@ -367,91 +361,4 @@ pub(crate) fn has_applied_own_term(raft: &Raft) -> Option<bool> {
     let metrics = metrics.borrow_watched();
     let applied = metrics.last_applied.map(|id| **id.committed_leader_id());
     metrics.state.is_leader().then(|| applied == Some(metrics.vote.leader_id.term))
-}
-
-fn stamped(proposal: Proposal, now: LogTime) -> (EntryData, Sent) {
-    let Proposal { command, reply, original, .. } = proposal;
-    (EntryData(command_envelope::stamped(command, now)), Sent { reply, original })
-}
-
-/// A command that was passed to openraft, and whose outcome is not known yet.
-struct Sent {
-    reply: Reply,
-    /// The command that the caller sent, if the decider has replaced it with a command that contains its result.
-    original: Option<Bytes>,
-}
-
-async fn deliver(
-    shared: &Shared,
-    mut results: impl futures_util::Stream<Item = Result<WriteResult<Types>, Fatal<Types>>> + Unpin,
-    sent: Vec<Sent>,
-    (round, again): (u64, &mpsc::WeakUnboundedSender<Proposal>),
-) {
-    let mut sent = sent.into_iter();
-    while let Some(Sent { reply, original }) = sent.next() {
-        let outcome = match results.next().await {
-            Some(Ok(Ok(written))) => match (written.response, original, again.upgrade()) {
-                (Applied::Undecided, Some(command), Some(again)) => {
-                    let Reply { caller, _reservation, .. } = reply;
-                    let reply = Reply { caller, _reservation, decision_bytes: None };
-                    let proposal = Proposal { rejected_in: Some(round), ..Proposal::new(command, reply) };
-                    // Sending fails only while the replica is stopping. The caller then gets an error that reports the
-                    // stop.
-                    let _ = again.send(proposal);
-                    continue;
-                }
-                (applied, ..) => outcome_of(shared, applied),
-            },
-            Some(Ok(Err(error))) => Err(write_error(error)),
-            Some(Err(fatal)) => {
-                reply.send(Err(interrupted(&fatal)));
-                return stopped(&fatal, sent.collect());
-            }
-            None => Err(unknown(UnknownOutcome::Interrupted("the replica stopped".into()))),
-        };
-        reply.send(outcome);
-    }
-}
-
-fn outcome_of(shared: &Shared, applied: Applied) -> Result<Bytes, ProposeError> {
-    match applied {
-        // The reply is too large to send to another node. For consistency, callers on the leader's node get the same
-        // error as remote callers.
-        Applied::Reply(reply) if reply.len() > MAX_ANSWER_BYTES => Err(unknown(UnknownOutcome::ReplyGone)),
-        Applied::Reply(reply) => Ok(reply),
-        Applied::Nothing => Ok(Bytes::new()),
-        Applied::Expired { log_time } => Err(unknown(UnknownOutcome::Expired { log_time: Some(log_time) })),
-        Applied::ReplyGone => Err(unknown(UnknownOutcome::ReplyGone)),
-        Applied::TooFarAhead { log_time, not_after } => {
-            Err(refused(NotHappened::TooFarAhead { group: shared.group().to_owned(), log_time, not_after }))
-        }
-        Applied::Crowded => {
-            let (group, queued) = (shared.group().to_owned(), MAX_REMEMBERED);
-            Err(refused(NotHappened::Overloaded { group, queued }))
-        }
-        Applied::Failed(message) => Err(CommandError::Failed(message).into()),
-        Applied::Undecided => {
-            Err(refused(NotHappened::stopped(shared.group(), "the replica stopped before a decision")))
-        }
-    }
-}
-
-fn write_error(error: ClientWriteError<Types>) -> ProposeError {
-    match error {
-        ClientWriteError::ForwardToLeader(to) => {
-            let leader = to.leader_id.and_then(ReplicaId::new).zip(to.leader_node);
-            ProposeError::NotLeader { leader }
-        }
-        other => unknown(UnknownOutcome::Interrupted(other.to_string())),
-    }
-}
-
-fn interrupted(fatal: &Fatal<Types>) -> ProposeError {
-    unknown(UnknownOutcome::Interrupted(format!("the replica stopped: {fatal}")))
-}
-
-fn stopped(fatal: &Fatal<Types>, sent: Vec<Sent>) {
-    for Sent { reply, .. } in sent {
-        reply.send(Err(interrupted(fatal)));
-    }
 }

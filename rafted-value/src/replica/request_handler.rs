@@ -10,6 +10,7 @@ use openraft::raft::{
 };
 
 use super::{SERVE_TIMEOUT, UntypedReplica};
+use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
 use crate::raft_types::{LogId, Types, Vote, commit_known_to, decode_payload, entry};
 use crate::replica::bounded_staleness;
@@ -19,7 +20,7 @@ use crate::replica::read_index::ReadError;
 use crate::rpc::{Answer, Append, Envelope, Request, RequestBody};
 use crate::stats;
 use crate::status::{Member, ReplicaId};
-use crate::transport::Body;
+use crate::transport::{Body, BoxFuture};
 
 /// The maximum size of a request that is sent as a body. It equals the limit for an ordinary request.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
@@ -34,8 +35,22 @@ impl UntypedReplica {
             && envelope.to.is_none_or(|to| to == spec.replica)
     }
 
-    pub(super) async fn answer(&self, request: Bytes, timeout: Duration) -> Answer {
-        let mut request = match Request::decode(request) {
+    /// Answers a request from another node or from a client.
+    pub fn handle(&self, request: Bytes, timeout: Duration) -> BoxFuture<Bytes> {
+        let this = self.clone();
+        match Request::decode(request) {
+            // A client's command gets its own future, which is much smaller than the one for all requests.
+            Ok(Request { envelope, body: RequestBody::Command(command) })
+                if envelope.to.is_none() && self.is_for_me(&envelope) =>
+            {
+                Box::pin(async move { this.answer_command(command, timeout).await.encode() })
+            }
+            request => Box::pin(async move { this.answer(request, timeout).await.encode() }),
+        }
+    }
+
+    async fn answer(&self, request: Result<Request, Malformed>, timeout: Duration) -> Answer {
+        let mut request = match request {
             Ok(request) => request,
             Err(error) => return Answer::NotHappened(NotHappened::Malformed(error.to_string())),
         };
@@ -55,11 +70,14 @@ impl UntypedReplica {
             | RequestBody::QueryChanged { .. }
             | RequestBody::QueryAny(_)
             | RequestBody::QueryWithStaleness { .. }) => self.answer_client(body, timeout).await,
-            // Box this future, because it is ten times as large as the future of a command. Without the box, every
-            // future of `answer` would be that large. That would waste memory, because thousands of commands wait in
-            // `answer`.
+            // Box this future, because it is ten times as large as the future of a query. Thousands of queries may wait
+            // in `answer`.
             body => Box::pin(self.answer_node(request.envelope, body, timeout)).await,
         }
+    }
+
+    pub(crate) async fn answer_command(&self, command: Bytes, timeout: Duration) -> Answer {
+        from_proposal(self.run_command(command, timeout).await)
     }
 
     /// Answers a command or a query.
@@ -224,7 +242,7 @@ impl UntypedReplica {
             }
             // The body is the whole request, with its entries; see `raft/network/large_append.rs`.
             RequestBody::Append(_) => match read_request(body).await {
-                Ok(request) => self.answer(request, SERVE_TIMEOUT).await,
+                Ok(request) => self.answer(Request::decode(request), SERVE_TIMEOUT).await,
                 Err(error) => malformed(error.to_string()),
             },
             _ => malformed("this kind of request must not have a body".into()),

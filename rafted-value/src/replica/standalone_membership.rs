@@ -223,7 +223,7 @@ impl UntypedReplica {
                 return Ok(None);
             }
             let is_near =
-                lag <= MAX_SUCCESSOR_LAG || (Instant::now() >= near_enough && plan::is_close(&status, successor));
+                lag <= MAX_SUCCESSOR_LAG || (Instant::now() >= near_enough && self.is_caught_up(&status, successor));
             if is_near {
                 return Ok(Some(successor));
             }

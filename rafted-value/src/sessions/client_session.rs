@@ -141,6 +141,14 @@ impl ClientSession {
         self.open_by(Some(group), now, LogTime::default(), timeout)
     }
 
+    /// Like [`ClientSession::open_for`], but returns `None` instead of waiting.
+    #[doc(hidden)]
+    pub fn try_open_for(&self, group: &str, now: LogTime, timeout: Duration) -> Option<RequestId> {
+        let slot = self.inner.slots.clone().try_acquire_owned().ok()?;
+        let opened = self.try_open(Some(group))?;
+        Some(self.request_id(slot, opened, (now, LogTime::default()), timeout.min(MAX_REPEATABLE)))
+    }
+
     /// Like [`ClientSession::open`], but corrects `now` by the clock offset of the group `corrected_for`, if one is
     /// given. `earliest` is a known lower bound of the group's log time. If the corrected time is before `earliest`,
     /// `earliest` is used instead.
@@ -159,7 +167,7 @@ impl ClientSession {
                     break slot;
                 }
             };
-            let (serial, low_water, ahead) = loop {
+            let opened = loop {
                 let closed = self.inner.closed.notified();
                 if let Some(opened) = self.try_open(corrected_for) {
                     break opened;
@@ -167,14 +175,24 @@ impl ClientSession {
                 closed.await;
             };
             // `now` was read before the waits above, so add the time that has passed since then.
-            let repeatable =
-                started.elapsed().saturating_add(timeout.min(MAX_REPEATABLE)).saturating_add(RECORD_MARGIN);
-            let now = LogTime::from_millis(now.as_millis().saturating_add_signed(ahead)).max(earliest);
-            let not_after = now.saturating_add(repeatable);
-            let id = CommandId { session: self.inner.id, serial, low_water, not_after, attempt: 0 };
-            RequestId { id, session: self.inner.clone(), _slot: slot }
+            let repeatable = started.elapsed().saturating_add(timeout.min(MAX_REPEATABLE));
+            self.request_id(slot, opened, (now, earliest), repeatable)
         }
         .boxed()
+    }
+
+    /// Makes the id from a result of `try_open`. The command may be retried until `repeatable` after `now`.
+    fn request_id(
+        &self,
+        slot: OwnedSemaphorePermit,
+        (serial, low_water, ahead): (u64, u64, i64),
+        (now, earliest): (LogTime, LogTime),
+        repeatable: Duration,
+    ) -> RequestId {
+        let now = LogTime::from_millis(now.as_millis().saturating_add_signed(ahead)).max(earliest);
+        let not_after = now.saturating_add(repeatable.saturating_add(RECORD_MARGIN));
+        let id = CommandId { session: self.inner.id, serial, low_water, not_after, attempt: 0 };
+        RequestId { id, session: self.inner.clone(), _slot: slot }
     }
 
     /// If `error` reports a group's log time, records the offset between that time and `now`. `now` is the current time
@@ -242,7 +260,10 @@ impl ClientSession {
         }
         let mut serials = 1;
         loop {
-            let open = tokio::time::timeout(left(), self.open_for(group, now(), left())).await;
+            let open = match self.try_open_for(group, now(), left()) {
+                Some(open) => Ok(open),
+                None => Box::pin(tokio::time::timeout(left(), self.open_for(group, now(), left()))).await,
+            };
             // Too many commands of this process are open, so this one was not sent.
             let open =
                 open.map_err(|_| NotHappened::Overloaded { group: group.to_owned(), queued: MAX_OPEN_SERIALS })?;

@@ -103,7 +103,12 @@ pub(crate) struct Command {
 
 impl Command {
     pub(crate) fn encode(&self) -> BytesMut {
-        let mut bytes = BytesMut::with_capacity(HEADER_BYTES + self.payload.len());
+        self.encode_with(&self.payload)
+    }
+
+    /// Like [`Command::encode`], but with `payload` in place of the command's own payload.
+    pub(crate) fn encode_with(&self, payload: &[u8]) -> BytesMut {
+        let mut bytes = BytesMut::with_capacity(HEADER_BYTES + payload.len());
         let kind = if self.id.is_some() { KIND_ONCE } else { KIND_PLAIN };
         let id = self.id.unwrap_or(CommandId {
             session: SessionId(0),
@@ -125,7 +130,7 @@ impl Command {
         bytes.extend_from_slice(&id.not_after.as_millis().to_le_bytes());
         bytes.extend_from_slice(&self.key_hash.to_le_bytes());
         bytes.extend_from_slice(&id.attempt.to_le_bytes());
-        bytes.extend_from_slice(&self.payload);
+        bytes.extend_from_slice(payload);
         bytes
     }
 
@@ -167,8 +172,13 @@ pub(crate) fn stamped(encoded: Bytes, now: LogTime) -> Bytes {
         return encoded;
     }
     let mut bytes = BytesMut::from(encoded);
-    bytes[STAMP_AT].copy_from_slice(&stamp);
+    set_stamp(&mut bytes, now);
     bytes.freeze()
+}
+
+/// Sets the stamp of an encoded command, which must have a complete header.
+pub(crate) fn set_stamp(encoded: &mut [u8], now: LogTime) {
+    encoded[STAMP_AT].copy_from_slice(&now.as_millis().to_le_bytes());
 }
 
 /// Returns the version of the payload's format, or `None` if the command is for the group itself.
@@ -183,7 +193,7 @@ pub(crate) fn schema(encoded: &[u8]) -> Option<u32> {
 pub(crate) fn with_payload(encoded: &[u8], schema: u32, now: LogTime, payload: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len());
     bytes.extend_from_slice(&encoded[..HEADER_BYTES]);
-    bytes[STAMP_AT].copy_from_slice(&now.as_millis().to_le_bytes());
+    set_stamp(&mut bytes, now);
     if payload.len() <= packing::MAX_PAYLOAD_BYTES {
         bytes[SCHEMA_AT].copy_from_slice(&PACKED.to_le_bytes());
         bytes.extend_from_slice(&schema.to_le_bytes());

@@ -7,7 +7,7 @@ use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
 use crate::forms::Forms;
 use crate::sessions::command_envelope::{Command, CommandId, Recipient};
 use crate::value::version_parts::VersionParts;
-use crate::value::wire::{WireError, decode, encode_to_vec};
+use crate::value::wire::{WireError, decode, encode_to_vec, with_encoded};
 use crate::value::{LogTime, Value};
 
 /// Encodes a command. With an id, it runs once, however often it arrives. Without an id, it must be safe to run twice.
@@ -17,9 +17,9 @@ pub fn encode_command<V: Value>(
     id: Option<CommandId>,
     key_hash: u32,
 ) -> Result<Bytes, WireError> {
-    let payload = Bytes::from(encode_to_vec(command)?);
-    let (to, stamp) = (Recipient::Value, LogTime::default());
-    Ok(Command { id, to, schema: V::VERSION, stamp, key_hash, payload }.encode().freeze())
+    let (to, stamp, payload) = (Recipient::Value, LogTime::default(), Bytes::new());
+    let header = Command { id, to, schema: V::VERSION, stamp, key_hash, payload };
+    with_encoded(command, |payload| header.encode_with(payload).freeze())
 }
 
 /// Encodes a command in an older `version` of the value's format. Returns `None` if the command does not exist in that

@@ -13,12 +13,12 @@
 //! ```
 //!
 //! `RAFTED_VALUE_SEEDS=1000 cargo test --release -p rafted-value simulation` runs 1,000 seeds instead of the default
-//! few. `RAFTED_VALUE_SEED=17` runs one seed and prints its events.
+//! few. They begin at `RAFTED_VALUE_FIRST_SEED`, or at 0. `RAFTED_VALUE_SEED=17` runs one seed and prints its events.
 //!
 //! The simulation runs the crate's production code, including openraft. It replaces only the parts that depend on the
 //! machine: time (`clock.rs`), tasks and randomness (`runtime.rs`), threads (`runtime/threads.rs`) and the disk
 //! (`disk.rs`). To get the same trace from the same seed, the crate's `select!` calls poll their branches in a fixed
-//! order, and its watch channels wake their receivers in a fixed order (`runtime/watch.rs`).
+//! order, and its watch channels wake their receivers in a fixed order (`runtime/watch_channel.rs`).
 
 mod world;
 mod members;
@@ -54,7 +54,8 @@ fn variable(name: &str) -> Option<u64> {
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_runs_twice() {
     let one = variable("RAFTED_VALUE_SEED").map(|seed| seed..seed + 1);
-    run_all(one.or(variable("RAFTED_VALUE_SEEDS").map(|seeds| 0..seeds)).unwrap_or(SEEDS));
+    let first = variable("RAFTED_VALUE_FIRST_SEED").unwrap_or(0);
+    run_all(one.or(variable("RAFTED_VALUE_SEEDS").map(|seeds| first..first + seeds)).unwrap_or(SEEDS));
 }
 
 #[test]

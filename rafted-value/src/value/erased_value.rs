@@ -69,6 +69,7 @@ pub struct ValueFactory {
     decider: fn() -> Option<Box<dyn AnyDecider>>,
     decides: bool,
     may_be_large: fn(&[u8]) -> bool,
+    shares_entries: fn(u32) -> bool,
 }
 
 impl ValueFactory {
@@ -101,6 +102,7 @@ impl ValueFactory {
             may_be_large: |bytes| {
                 catch_panic(|| decode(bytes).is_ok_and(|command| V::may_be_large(&command))).unwrap_or(false)
             },
+            shares_entries: V::shares_entries,
             decider: || V::decider().map(|decider| Box::new(TypedDecider(decider)) as Box<dyn AnyDecider>),
         }
     }
@@ -166,6 +168,11 @@ impl ValueFactory {
     /// Whether an encoded command may exceed the group's size limit; see [`Value::may_be_large`].
     pub(crate) fn may_be_large(&self, version: u32, bytes: &[u8]) -> bool {
         version == self.version && (self.may_be_large)(bytes)
+    }
+
+    /// See [`Value::shares_entries`].
+    pub(crate) fn shares_entries(&self, version: u32) -> bool {
+        (self.shares_entries)(version)
     }
 
     /// Makes the decider of a replica, if the type has one.

@@ -97,7 +97,7 @@ pub trait LeaderHook<V: Value>: Send + Sync + 'static {
 /// An applied command, which a hook receives.
 #[derive(Debug)]
 pub struct AppliedCommand<V: Value> {
-    /// Its index in the log.
+    /// Its [`Context::index`].
     pub index: u64,
     /// Its log time.
     pub log_time: LogTime,

@@ -53,10 +53,15 @@ pub fn encode<T: Wire>(value: &T) -> Result<AlignedVec, WireError> {
 
 /// Encodes `value` into a vector without spare capacity. The encoding reuses a thread-local buffer.
 pub fn encode_to_vec<T: Wire>(value: &T) -> Result<Vec<u8>, WireError> {
+    with_encoded(value, <[u8]>::to_vec)
+}
+
+/// Encodes `value` into a thread-local buffer, and passes the bytes to `read`.
+pub(crate) fn with_encoded<T: Wire, R>(value: &T, read: impl FnOnce(&[u8]) -> R) -> Result<R, WireError> {
     let buffer = encode_into(value, take_buffer())?;
-    let bytes = buffer.to_vec();
+    let result = read(&buffer);
     keep_buffer(buffer);
-    Ok(bytes)
+    Ok(result)
 }
 
 thread_local! {

@@ -27,6 +27,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "replica/batch_policy.rs",
             "raft/snapshot_schedule.rs",
             "raft_types.rs",
+            "sessions/shared_entry.rs",
             "membership/plan.rs",
             "membership/rollback_check.rs",
             "membership/boot_history.rs",

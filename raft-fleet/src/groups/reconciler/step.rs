@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rafted_value::{Member, Members, MembersError, ReplicaId, Role, Status, is_close};
+use rafted_value::{Member, Members, MembersError, ReplicaId, Role, Status};
 use tokio::time::Instant;
 
 use crate::cluster::replica_report::LogEnd;
@@ -94,7 +94,7 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
         return outcome;
     }
     let Some(desired) = desired(node, &hosted, &view) else { return StepOutcome::Idle };
-    let mut observed = observe(node, &status, &view);
+    let mut observed = observe(node, &hosted, &status, &view);
     observed.lose(&lost_replicas(node, &status, &observed).await);
     let step = next_step(&desired, &observed);
     match step {
@@ -188,7 +188,7 @@ fn is_reachable(node: &Node, view: &Cluster, name: &str, node_id: u64) -> bool {
     view.reaches(name, node_id) && !node.peers.is_silent(name)
 }
 
-fn observe(node: &Node, status: &Status, view: &Cluster) -> Observed {
+fn observe(node: &Node, hosted: &Hosted, status: &Status, view: &Cluster) -> Observed {
     let replica = |(&id, member): (&ReplicaId, &Member)| {
         let replica = Replica {
             node: member.name.clone(),
@@ -196,7 +196,7 @@ fn observe(node: &Node, status: &Status, view: &Cluster) -> Observed {
             voter: status.members.is_voter(id),
             lost: false,
             reachable: is_reachable(node, view, &member.name, member.node),
-            caught_up: is_close(status, id),
+            caught_up: hosted.replica.is_caught_up(status, id),
         };
         (id, replica)
     };

@@ -161,3 +161,14 @@ fn only_a_responsive_voter_becomes_the_successor() {
     assert_eq!(successor(&status, "n4"), Err(MembershipError::NotVoter { name: "n4".into() }));
     assert!(matches!(successor(&status, "n9"), Err(MembershipError::NotMember { .. })));
 }
+
+#[test]
+fn a_lag_of_few_entries_is_too_much_if_they_hold_many_commands() {
+    let mut status = group(3);
+    for (lag, commands_per_entry, expected) in
+        [(1_000, 1, true), (1_001, 1, false), (16, 1_024, true), (500, 100, false)]
+    {
+        status.matched.insert(id(2), Some(LAST - lag));
+        assert_eq!(is_close_in_commands(&status, id(2), commands_per_entry), expected, "{lag} x {commands_per_entry}");
+    }
+}

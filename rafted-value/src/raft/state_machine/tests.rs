@@ -1,8 +1,12 @@
 //! Tests which entries of the log are applied when a replica starts, before openraft runs.
 
+use openraft::EntryPayload;
+
 use super::*;
 use crate::clock::SystemClock;
 use crate::raft_types::encode_payload;
+use crate::status::LogPosition;
+use crate::storage::wal::LogEntry;
 use crate::value::Value;
 
 crate::messages! {

@@ -14,6 +14,7 @@ use super::ledger::Ledger;
 use super::plant::Plant;
 use super::value::{ChainChange, ChainDecision};
 use crate::runtime::random_range;
+use crate::sessions::shared_entry::MAX_COMMANDS;
 use crate::status::ReplicaId;
 
 /// The records of everything that the nodes of a simulation did.
@@ -184,6 +185,7 @@ impl Observer {
     }
 
     pub(crate) fn applied(&self, index: u64, change: ChainChange, length: u64, hash: u64) {
+        self.checker.count_many(Event::SharedEntry, u64::from(index % MAX_COMMANDS as u64 == 1));
         self.checker.check(&self.node, |ledger, _| ledger.runs(index, change, length, hash));
     }
 }

@@ -10,6 +10,8 @@ pub(crate) enum Event {
     Appended,
     /// A replica ran a *decided* command: the leader had computed the command's result in advance (see `decider.rs`).
     Decided,
+    /// A replica ran the second command of a log entry.
+    SharedEntry,
     /// A linearizable read was answered.
     Read,
     /// A read with bounded staleness was answered.
@@ -70,7 +72,7 @@ pub(crate) enum Event {
 
 /// The minimum total count of each event when 1,000 seeds are run. The minimums are much lower than the observed
 /// counts. For fewer seeds, they are scaled down, with a margin for random variation.
-const AT_LEAST: [(Event, u64); 30] = [
+const AT_LEAST: [(Event, u64); 31] = [
     (Event::Appended, 60_000),
     (Event::Decided, 120_000),
     (Event::Read, 20_000),
@@ -90,6 +92,7 @@ const AT_LEAST: [(Event, u64); 30] = [
     (Event::Killed, 1_600),
     (Event::Stopped, 300),
     (Event::PowerLost, 1_600),
+    (Event::SharedEntry, 5_000),
     (Event::DiskLost, 40),
     (Event::AllEnded, 300),
     (Event::DiskFault, 400),

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::value::{ChainChange, chained};
+use crate::sessions::shared_entry::MAX_COMMANDS;
 
 /// The commands and answers of one simulation run.
 #[derive(Debug, Default)]
@@ -126,10 +127,11 @@ impl Ledger {
     /// Checks that the leader with the highest term has every entry that ever ran. `last` is the last index in the
     /// leader's log.
     pub(crate) fn sees_newest_leader(&self, last: Option<u64>) -> Result<(), String> {
-        if self.ran.is_empty() || last >= Some(self.last_index()) {
+        let entry = self.last_index() / MAX_COMMANDS as u64;
+        if self.ran.is_empty() || last >= Some(entry) {
             return Ok(());
         }
-        Err(format!("the leader's log ends at {last:?}, but entry {} has already run", self.last_index()))
+        Err(format!("the leader's log ends at {last:?}, but entry {entry} has already run"))
     }
 
     /// Checks the settings of a replica that has applied all entries up to `index`.

@@ -80,6 +80,10 @@ impl Value for Chain {
         length
     }
 
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
     fn decider() -> Option<Box<dyn Decider<Self>>> {
         Some(Box::new(ChainDecider::default()))
     }

@@ -39,6 +39,10 @@ impl Value for Table {
     type Query = u64;
     type Answer = Option<Vec<u8>>;
 
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
     fn command(&mut self, put: Put) -> bool {
         self.rows.insert(put.key, put.bytes).is_some()
     }

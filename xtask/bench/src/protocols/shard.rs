@@ -45,6 +45,10 @@ impl KeyedValue for Blob {
     type Query = ();
     type Answer = Vec<u8>;
 
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
     fn command(current: Option<&Self>, _key: &str, bytes: Vec<u8>) -> Outcome<Self, bool> {
         Outcome::set(Self { bytes }, current.is_some())
     }

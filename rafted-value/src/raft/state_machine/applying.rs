@@ -1,0 +1,246 @@
+//! Applies committed entries to the value, command by command. This code runs on the threads for user code.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use openraft::storage::EntryResponder;
+
+use super::{SLOW_APPLY, Shared};
+use crate::codec::Malformed;
+use crate::config::{GroupConfig, UnreadableConfig};
+use crate::raft::snapshot_schedule::Amount;
+use crate::raft_types::{Applied, Entry, LogId, StoredMembership, Types, decode_payload, entry};
+use crate::sessions::command_envelope::{Command, HEADER_BYTES, Recipient};
+use crate::sessions::command_requests::CommandRequests;
+use crate::sessions::session_table::SessionDecision;
+use crate::sessions::shared_entry;
+use crate::stats;
+use crate::status::LogPosition;
+use crate::storage::snapshot::Content;
+use crate::storage::wal::LogEntry;
+use crate::value::Context;
+use crate::value::erased_value::CommandFault;
+use crate::value::hook::Call;
+
+/// A batch ends once it has this many commands. The lock on the state is released between two batches.
+pub(super) const FULL_BATCH: usize = 512;
+/// Replaces [`FULL_BATCH`] while a starting replica replays its log.
+const FULL_REPLAY_BATCH: usize = 64;
+
+/// Returns an upper bound on the number of commands in an entry, without reading them. The result is at least 1.
+pub(super) fn max_commands(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(data) if shared_entry::is_shared(&data.0) => data.0.len() / HEADER_BYTES,
+        _ => 1,
+    }
+}
+
+impl Shared {
+    pub(super) fn apply_batch(&self, batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
+        let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(()) };
+        let started = self.clock.monotonic();
+        {
+            let mut state = self.state.write();
+            let mut amount = Amount::default();
+            for (entry, responder) in batch {
+                let mut results = Vec::new();
+                let keep = |applied| results.extend(responder.is_some().then_some(applied));
+                let applied = self.apply(&mut state, entry, keep)?;
+                self.commands_per_entry.store(applied.entries, Ordering::Relaxed);
+                amount = amount.plus(applied);
+                if let Some(responder) = responder {
+                    responder.send(results);
+                }
+            }
+            self.backlog.lock().add(amount, last);
+        }
+        if self.is_snapshot_due() {
+            self.build_requests.wake();
+        }
+        let took = self.clock.monotonic().saturating_sub(started);
+        metrics::histogram!(stats::APPLY_SECONDS, "type" => self.factory.type_name().clone())
+            .record(took.as_secs_f64());
+        self.applied.send_replace(last + 1);
+        Ok(())
+    }
+
+    /// Replays `entries`, the next part of the log, while the replica starts. Stops after the last entry that is known
+    /// to be committed.
+    ///
+    /// The entries are applied in small batches. After the next snapshot, the log is purged up to an index that
+    /// `snapshot_schedule.rs` chooses. That index is always the end of a batch, so with large batches, far more entries
+    /// than intended could be purged.
+    pub(crate) fn replay(&self, entries: Vec<LogEntry>, committed: Option<LogPosition>) -> io::Result<()> {
+        let is_next = entries.first().is_some_and(|first| first.index == *self.applied.borrow());
+        let committed = committed.filter(|_| is_next).map(|position| position.index);
+        let read = |found: LogEntry| Ok((entry(found.term, found.index, decode_payload(found.payload)?), None));
+        let known = entries.into_iter().filter(|found| Some(found.index) <= committed);
+        let mut known = known.map(read).peekable();
+        while known.peek().is_some() {
+            let (mut batch, mut commands) = (Vec::new(), 0);
+            while commands < FULL_REPLAY_BATCH
+                && let Some(next) = known.next()
+            {
+                let next = next.map_err(|error: Malformed| io::Error::other(error))?;
+                commands += max_commands(&next.0);
+                batch.push(next);
+            }
+            let started = self.clock.monotonic();
+            self.apply_batch(batch)?;
+            let took = self.clock.monotonic().saturating_sub(started);
+            if took > SLOW_APPLY {
+                stats::count(stats::SLOW_APPLIES, self.factory.type_name());
+                tracing::warn!(group = %self.group, ?took, "replaying the log is slow and delays the start of the replica");
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies one entry, and passes the result of each of its commands to `report`.
+    fn apply(&self, state: &mut Content, entry: Entry, mut report: impl FnMut(Applied)) -> io::Result<Amount> {
+        let mut amount = Amount::of_entry(0);
+        match entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(membership) => {
+                state.meta.last_membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.note_membership(&state.meta.last_membership);
+            }
+            EntryPayload::Normal(data) => {
+                amount = Amount::default();
+                for (position, command) in shared_entry::commands(data.0).enumerate() {
+                    amount = amount.plus(Amount::of_entry(command.len()));
+                    report(match Command::decode(command) {
+                        Ok(command) => self.apply_command(state, (entry.log_id, position), command)?,
+                        Err(error) => Applied::Failed(error.to_string()),
+                    });
+                }
+            }
+        }
+        state.meta.last_log_id = Some(entry.log_id);
+        if let Some(hooks) = self.hooks.get() {
+            hooks.note_entry(**entry.log_id.committed_leader_id());
+        }
+        Ok(amount)
+    }
+
+    /// `at` is the command's entry, and its position in that entry.
+    fn apply_command(&self, state: &mut Content, at: (LogId, usize), command: Command) -> io::Result<Applied> {
+        let index = at.0.index;
+        if command.stamp > state.log_time {
+            state.log_time = command.stamp;
+            self.remember_stamp(command.stamp);
+        }
+        let now = state.log_time;
+        if command.to == Recipient::Value {
+            self.use_version(state, command.schema);
+        }
+        state.sessions.expire(now);
+        if let Some(id) = &command.id {
+            match state.sessions.check(id, now) {
+                SessionDecision::Run => {}
+                SessionDecision::Ran(kept) => return Ok(kept.map_or(Applied::ReplyGone, Applied::from_kept)),
+                SessionDecision::Expired => return Ok(Applied::Expired { log_time: now }),
+                SessionDecision::TooFarAhead => {
+                    return Ok(Applied::TooFarAhead { log_time: now, not_after: id.not_after });
+                }
+                SessionDecision::Crowded => return Ok(Applied::Crowded),
+            }
+        }
+        let (applied, ran) = match command.to {
+            Recipient::Value => self.run(state, at, &command)?,
+            Recipient::Group => (self.apply_config(state, index, &command)?, true),
+        };
+        if let Some(id) = &command.id
+            && applied != Applied::Undecided
+        {
+            state.sessions.record(id, command.key_hash, applied.to_kept(), ran);
+        }
+        Ok(applied)
+    }
+
+    /// Raises the version in use to at least `version`, the version of the command that is being applied.
+    fn use_version(&self, state: &mut Content, version: u32) {
+        let before = state.sessions.version_in_use();
+        let in_use = before.map_or(version, |before| self.factory.version_parts().newer(before, version));
+        if before != Some(in_use) {
+            state.sessions.use_version(in_use);
+            self.remember_version(state);
+        }
+    }
+
+    /// Runs a command on the value. Returns the result, and whether the sessions must record the command as having run.
+    fn run(
+        &self,
+        state: &mut Content,
+        (at, position): (LogId, usize),
+        command: &Command,
+    ) -> io::Result<(Applied, bool)> {
+        let (term, now) = (**at.committed_leader_id(), state.log_time);
+        let index = self.context_index(state, at.index, position);
+        let hooks = self.hooks.get().filter(|hooks| hooks.leading_term() == term);
+        let group_requests = CommandRequests::new(hooks.is_some());
+        let context = Context::new(now, index, self.factory.environment()).with_term(term);
+        let context = context.with_host(&group_requests).with_version(command.schema);
+        let result = state.value.command(&context, command.schema, &command.payload);
+        let asked = group_requests.take();
+        if let Some(reason) = asked.unsupported_reason {
+            return Err(self.unsupported(at.index, "run a command", &reason));
+        }
+        if asked.is_undecided {
+            return Ok((Applied::Undecided, false));
+        }
+        let (applied, ran) = match result {
+            Ok((reply, ran)) => {
+                if asked.keeps_log {
+                    self.needs_log.store(true, Ordering::Release);
+                }
+                asked.sessions.into_iter().for_each(|moved| state.sessions.adopt(moved));
+                if asked.log_time > state.log_time {
+                    state.log_time = asked.log_time;
+                    self.remember_stamp(asked.log_time);
+                }
+                (Applied::Reply(reply), ran)
+            }
+            Err(CommandFault::Unreadable(error)) => return Err(self.unsupported(at.index, "read a command", &error)),
+            Err(CommandFault::Failed(message)) => {
+                tracing::error!(group = %self.group, index = at.index, message, "command failed in the value's code");
+                stats::count(stats::FAILED_COMMANDS, self.factory.type_name());
+                (Applied::Failed(message), true)
+            }
+        };
+        if let (Some(hooks), Applied::Reply(reply)) = (hooks, &applied) {
+            let Command { schema, payload, .. } = command;
+            let (schema, command, reply) = (*schema, payload.clone(), reply.clone());
+            let (messages, message_bytes) = (asked.hook_messages, asked.hook_message_bytes);
+            hooks.push(Call::Applied { term, index, log_time: now, schema, command, reply, messages, message_bytes });
+        }
+        Ok((applied, ran))
+    }
+
+    /// Creates the error that stops this replica when its program cannot apply an entry. If the replica continued, its
+    /// value would diverge from the replicas whose program can apply the entry.
+    fn unsupported(&self, index: u64, what: &str, error: &dyn std::fmt::Display) -> io::Error {
+        tracing::error!(group = %self.group, index, %error, "replica stopped: this program cannot {what} in the log");
+        io::Error::new(io::ErrorKind::Unsupported, format!("entry {index}: {error}"))
+    }
+
+    /// Applies new settings. If the settings are invalid, the command fails but the replica continues, because every
+    /// replica rejects them in the same way. If their version is unknown, this replica stops. Otherwise it would
+    /// diverge from the replicas that can apply them.
+    fn apply_config(&self, state: &mut Content, index: u64, command: &Command) -> io::Result<Applied> {
+        match GroupConfig::decode(command.schema, &command.payload) {
+            Ok(config) => {
+                tracing::info!(group = %self.group, index, ?config, "group settings changed");
+                self.effective_config.set_agreed(Some(&config));
+                state.config = Some(config);
+                Ok(Applied::Reply(Bytes::new()))
+            }
+            Err(error @ UnreadableConfig::Version(_)) => {
+                Err(self.unsupported(index, "read the group settings", &error))
+            }
+            Err(error) => Ok(Applied::Failed(error.to_string())),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Checks the commands that arrive at a replica, and queues them for the task that proposes them (`proposer.rs`).
+//!
+//! A replica refuses a command that it cannot read. If such a command got into the log, the replica would have to stop
+//! when it applies the command, or when an upgraded program replays the log.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::sync::oneshot;
+
+use super::UntypedReplica;
+use crate::config::GroupConfig;
+use crate::error::{NotHappened, UnknownOutcome};
+use crate::replica::decisions;
+use crate::replica::proposal::{Proposal, ProposeError, Reply, refused, unknown, unreadable};
+use crate::sessions::command_envelope::{self, Command, HEADER_BYTES, Recipient};
+use crate::sessions::shared_entry;
+use crate::value::UpgradeError;
+
+impl UntypedReplica {
+    /// The maximum size of an encoded command that the group may accept, not counting the command's header. This is the
+    /// larger of two limits: the current one, and the one with which this replica was started. The group may have
+    /// switched back to the latter limit, in an entry that this replica has not applied yet.
+    pub(crate) fn max_command_bytes(&self) -> usize {
+        self.inner.shared.config().max_command_bytes().max(self.inner.spec.config.max_command_bytes())
+    }
+
+    /// Whether the value exempts this encoded command from the group's size limit.
+    ///
+    /// Decoding a large command takes long, so it must not block a network thread. Otherwise other nodes would report
+    /// this node as silent, and retry the command. Each retry would block the thread again.
+    pub(crate) async fn accepts_large(&self, command: &Bytes) -> bool {
+        if command.len() > decisions::MAX_DECIDED_BYTES {
+            return false;
+        }
+        let Ok(Command { schema, payload, .. }) = Command::decode(command.clone()) else { return false };
+        let factory = self.inner.shared.factory().clone();
+        self.inner.store.threads().run(move || factory.may_be_large(schema, &payload)).await.unwrap_or(false)
+    }
+
+    /// Proposes an encoded command. Only the leader accepts it. The reply comes once the command is durable on a
+    /// majority and applied on this replica.
+    pub fn propose(
+        &self,
+        command: Bytes,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Bytes, ProposeError>> + Send {
+        self.run_command(command, timeout).boxed()
+    }
+
+    /// Like [`UntypedReplica::propose`], without a box. Thousands of these futures exist at once, so keep it small.
+    pub(crate) async fn run_command(&self, command: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
+        self.inner.sleeper.wake_leader_for_command();
+        let (max_bytes, max_queued) = {
+            let config = self.inner.shared.config();
+            (config.max_command_bytes(), config.max_queued_commands())
+        };
+        let is_own_version = command_envelope::schema(&command) == Some(self.inner.shared.factory().version());
+        if is_own_version && command.len() <= HEADER_BYTES + max_bytes {
+            self.check_own_version(&decode(&command)?)?;
+        } else {
+            Box::pin(self.check_unusual(&command, max_bytes)).await?;
+        }
+        let replied = self.queue(command, max_queued)?;
+        match tokio::time::timeout(timeout, replied).await {
+            Ok(Ok(outcome)) => outcome,
+            Ok(Err(_)) => Err(unknown(UnknownOutcome::Interrupted("the replica stopped".into()))),
+            Err(_) => Err(unknown(UnknownOutcome::Timeout(timeout))),
+        }
+    }
+
+    /// Queues a checked command, and returns the channel for its outcome.
+    fn queue(
+        &self,
+        command: Bytes,
+        queued: usize,
+    ) -> Result<oneshot::Receiver<Result<Bytes, ProposeError>>, ProposeError> {
+        let group = &self.inner.spec.group;
+        // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's
+        // core.
+        if self.inner.store.wal().is_full() {
+            return Err(refused(NotHappened::DiskFull { group: group.clone() }));
+        }
+        let overloaded = || refused(NotHappened::Overloaded { group: group.clone(), queued });
+        let room = self.inner.limits.take(command.len(), queued).ok_or_else(overloaded)?;
+        let (caller, replied) = oneshot::channel();
+        let proposal = Proposal::new(command, Reply { caller, _reservation: room, decision_bytes: None });
+        let stopped = |_| refused(NotHappened::stopped(group, "the replica was stopped"));
+        self.inner.proposals.send(proposal).map_err(stopped)?;
+        Ok(replied)
+    }
+
+    /// Checks a command that was encoded in this program's version of the value.
+    fn check_own_version(&self, command: &Command) -> Result<(), ProposeError> {
+        let factory = self.inner.shared.factory();
+        // Skip the check if the value has a `Decider`, which decodes each command anyway before the command is appended
+        // to the log.
+        if factory.decides() {
+            return Ok(());
+        }
+        factory.check(command.schema, &command.payload).map_err(|error| refused(unreadable(&error)))
+    }
+
+    /// Checks a command that is large, has another version, or changes the group's settings.
+    async fn check_unusual(&self, encoded: &Bytes, max_bytes: usize) -> Result<(), ProposeError> {
+        if shared_entry::is_shared(encoded) {
+            return Err(refused(unreadable(&"its version is reserved for log entries with several commands")));
+        }
+        let bytes = encoded.len().saturating_sub(HEADER_BYTES);
+        // Exempt a settings change from the size limit, so that even a very low limit can be raised again. A valid
+        // settings change is always short.
+        if bytes > max_bytes && command_envelope::schema(encoded).is_some() && !self.accepts_large(encoded).await {
+            return Err(refused(NotHappened::TooLarge { bytes, max_bytes }));
+        }
+        let command = decode(encoded)?;
+        match command.to {
+            Recipient::Group => {
+                let settings = GroupConfig::decode(command.schema, &command.payload);
+                settings.map(drop).map_err(|error| refused(unreadable(&error)))
+            }
+            Recipient::Value if command.schema == self.inner.shared.factory().version() => {
+                self.check_own_version(&command)
+            }
+            Recipient::Value => self.check_other_version(command).await,
+        }
+    }
+
+    /// Checks a command that the user's code must convert from another version. That code must not block a network
+    /// thread, so it runs on one of the threads that apply commands.
+    async fn check_other_version(&self, command: Command) -> Result<(), ProposeError> {
+        let (group, factory) = (&self.inner.spec.group, self.inner.shared.factory().clone());
+        let (own, parts) = (factory.version(), factory.version_parts());
+        let checked = self.inner.store.threads().run(move || factory.check(command.schema, &command.payload)).await;
+        checked.map_err(|error| refused(NotHappened::stopped(group, error)))?.map_err(|error| match error {
+            UpgradeError::UnknownVersion { found: version, .. } if !parts.covers(own, version) => {
+                refused(NotHappened::VersionNotReadable {
+                    group: group.clone(),
+                    version,
+                    readable: Some(parts.older(own, version)),
+                    lagging: vec![self.inner.store.node().name],
+                })
+            }
+            error => refused(unreadable(&error)),
+        })
+    }
+}
+
+fn decode(command: &Bytes) -> Result<Command, ProposeError> {
+    Command::decode(command.clone()).map_err(|error| refused(NotHappened::Malformed(error.to_string())))
+}

@@ -1,0 +1,74 @@
+//! Tests a client's first attempt, which goes directly to the last known leader, and the retries that follow it.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use super::*;
+use crate::client::{GroupClient, Route};
+use crate::error::{CommandError, UnknownOutcome};
+use crate::sessions::client_session::ClientSession;
+
+/// A leader on another node. It runs each request, but loses the first `lost` answers.
+struct Leader {
+    replica: UntypedReplica,
+    lost: u32,
+    calls: AtomicU32,
+}
+
+impl Route for Leader {
+    fn here(&self) -> &str {
+        "client"
+    }
+    fn local(&self, _: &str) -> Option<UntypedReplica> {
+        None
+    }
+    fn nodes(&self, _: &str) -> Vec<String> {
+        vec!["n1".into()]
+    }
+    fn identity(&self, _: &str) -> Option<(ClusterTag, u64)> {
+        Some((ClusterTag::default(), self.replica.spec().incarnation))
+    }
+    fn leader(&self, _: &str) -> Option<String> {
+        Some("n1".into())
+    }
+    fn set_leader(&self, _: &str, _: Option<&str>) {}
+}
+
+impl Transport for Leader {
+    fn call(&self, _: &str, request: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, TransportError>> {
+        let is_lost = self.calls.fetch_add(1, Ordering::Relaxed) < self.lost;
+        let answer = self.replica.handle(request, timeout);
+        Box::pin(async move { Some(answer.await).filter(|_| !is_lost).ok_or(TransportError::Lost("cut".into())) })
+    }
+
+    fn call_with_body(
+        &self,
+        node: &str,
+        request: Bytes,
+        body: Box<dyn Body>,
+        timeout: Duration,
+    ) -> BoxFuture<Result<Bytes, TransportError>> {
+        NoNetwork.call_with_body(node, request, body, timeout)
+    }
+}
+
+#[tokio::test]
+async fn a_command_whose_first_answer_is_lost_runs_once() {
+    let store = Store::memory("n1");
+    let (replica, session) = (start(&store, "g").await, ClientSession::random());
+    let unknown = Err(CommandError::Unknown(UnknownOutcome::Interrupted("cut".into())));
+    // A large command skips the direct attempt. It must have the same outcomes.
+    for bytes in [8, COMMAND_BYTES] {
+        for (has_id, lost, calls, expected) in
+            [(true, 0, 1, Ok(())), (true, 1, 2, Ok(())), (false, 1, 1, unknown.clone())]
+        {
+            let count = || replica.read_local(|bag: &Bag, _| bag.0.len()).unwrap();
+            let leader = Arc::new(Leader { replica: replica.clone(), lost, calls: AtomicU32::new(0) });
+            let (before, open) = (count(), session.open(store.clock().wall(), TIMEOUT).await);
+            let command = encode_command::<Bag>(&vec![7; bytes], has_id.then(|| open.id()), 0).unwrap();
+            let outcome = GroupClient::new(leader.clone(), leader.clone()).command("g", command, TIMEOUT).await;
+            let found = (outcome.map(drop), leader.calls.load(Ordering::Relaxed), count() - before);
+            assert_eq!(found, (expected, calls, 1), "{bytes} bytes, id: {has_id}, {lost} lost");
+        }
+    }
+    replica.shutdown().await;
+}
