@@ -442,13 +442,14 @@ impl Peer {
                 Err(PushError::NoLane) => false,
             };
             drop(pending);
+            // Box these rare waits, so that they do not enlarge the future of every call.
             if full {
                 let ticket = ticket.get_or_insert_with(|| self.outbox.join_wait_queue(MessageClass::Message));
-                let room = timeout_at(deadline.into(), ticket.wait_for_room()).await;
+                let room = Box::pin(timeout_at(deadline.into(), ticket.wait_for_room())).await;
                 room.map_err(|_| self.outbox.send_error(PushError::Full))?;
             } else {
                 ticket = None;
-                self.wait_for_lane(deadline).await?;
+                Box::pin(self.wait_for_lane(deadline)).await?;
             }
         }
     }

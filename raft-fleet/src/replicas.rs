@@ -198,15 +198,17 @@ impl Replicas {
     /// Returns this node's replica of a group. If there are several, prefers the latest incarnation, then the leader,
     /// and then a replica that is a member.
     pub(crate) fn of_group(&self, group: &str) -> Option<Hosted> {
-        let mut hosted = self.all_of_group(group);
-        if hosted.len() > 1 {
-            hosted.sort_by_key(|hosted| {
-                let status = hosted.replica.status();
-                let is_member = status.members.replicas.contains_key(&status.replica);
-                (hosted.incarnation(), status.role == Role::Leader, is_member)
-            });
+        {
+            let running = self.running.read();
+            if let [id] = running.by_group.get(group)?.as_slice() {
+                return running.by_id.get(id).cloned();
+            }
         }
-        hosted.pop()
+        self.all_of_group(group).into_iter().max_by_key(|hosted| {
+            let status = hosted.replica.status();
+            let is_member = status.members.replicas.contains_key(&status.replica);
+            (hosted.incarnation(), status.role == Role::Leader, is_member)
+        })
     }
 
     pub(crate) fn all_of_group(&self, group: &str) -> Vec<Hosted> {

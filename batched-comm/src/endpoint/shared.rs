@@ -142,7 +142,8 @@ impl Target {
         encode: Encode<'_>,
     ) -> Result<Body, CallError> {
         match self {
-            Target::Local => shared.call_local(to, type_number, body_of(encode)?, within).await,
+            // Box this future, so that it does not enlarge the future of every call to a peer.
+            Target::Local => Box::pin(shared.call_local(to, type_number, body_of(encode)?, within)).await,
             Target::Peer(peer) => peer.call(&to.mailbox, type_number, within, encode).await,
         }
     }

@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use raft_kv::{HashRange, KvError, fingerprint};
+use raft_kv::{CommandRequest, HashRange, KvError, fingerprint};
 use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
@@ -71,7 +71,7 @@ pub(super) struct CommandExecution<'a> {
 #[derive(Debug, Clone)]
 pub(super) struct EffectName {
     /// The idempotency key consists of this client name and of `serial`. The sending agent keeps its effects in an
-    /// outbox, which gives them serial numbers. The outbox's *epoch* identifies the log entry at which this numbering
+    /// outbox, which gives them serial numbers. The outbox's *epoch* identifies the command at which this numbering
     /// began. The client name is derived from the sending agent's id and from that epoch.
     pub(super) client: String,
     pub(super) serial: u64,
@@ -148,7 +148,7 @@ impl<'a> CommandExecution<'a> {
         self.effect.is_some() || self.answers.is_some()
     }
 
-    pub(super) async fn run(self) -> Result<Vec<u8>, AgentError> {
+    pub(super) async fn run(&mut self) -> Result<Vec<u8>, AgentError> {
         let span = debug_span!("command of an agent", agent = %self.id);
         let (agents, module, began) = (self.agents, self.id.module(), self.began);
         let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
@@ -158,7 +158,9 @@ impl<'a> CommandExecution<'a> {
         reply
     }
 
-    async fn execute(mut self) -> Result<Vec<u8>, AgentError> {
+    /// Thousands of these futures exist at once. So the steps that are rarely needed are boxed, to keep the future
+    /// small.
+    async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
         self.module.check_caller(
             self.id,
             (self.version, &self.command),
@@ -167,7 +169,6 @@ impl<'a> CommandExecution<'a> {
         )?;
         let published = self.agents.nodes.published();
         if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
-            // Box this rarely needed future. Otherwise it would enlarge the future of every command.
             Box::pin(self.check_cluster()).await?;
             Box::pin(self.convert_for_rollback()).await?;
             self.timeout = self.left();
@@ -176,50 +177,59 @@ impl<'a> CommandExecution<'a> {
         drop(published);
         let mut given = None;
         // The error to return if the deadline passes.
-        let mut why = None;
+        let mut why: Option<Box<AgentError>> = None;
         // The first attempt gets the full timeout, which saves reading the clock.
-        let mut all = Some(self.timeout);
-        loop {
-            let left = all.take().unwrap_or_else(|| self.left());
-            if left.is_zero() {
-                let reason = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() };
-                return Err(why.unwrap_or_else(reason));
-            }
+        let mut left = self.timeout;
+        while !left.is_zero() {
             let incarnation = self.agents.quotas.incarnation(self.id.quota(), left).await.map_err(as_not_happened)?;
-            let range = self.range().await?;
-            self.check_state(incarnation).await?;
-            let slot = self.slot(incarnation, range, given.take());
-            let log_time = match self.send(incarnation, range, slot).await? {
-                Attempt::Replied(reply) => return Ok(reply),
-                Attempt::QuotaChanged => {
-                    self.agents.quotas.forget(self.id.quota());
-                    continue;
-                }
-                Attempt::NeedsSlot { log_time } => log_time,
+            let range = match self.agents.keyspace.range_of(self.id.as_stored()) {
+                Some(range) => range,
+                None => Box::pin(self.find_range()).await?,
             };
-            let pool = self.pool(incarnation, range);
-            let asked = self.agents.quotas.request_slot(&pool, log_time, self.left());
-            match asked
-                .instrument(debug_span!("place of a quota", quota = self.id.quota()))
-                .await
-                .map_err(as_not_happened)?
-            {
-                SlotAnswer::Slot(slot) => given = Some(slot),
-                SlotAnswer::Gone => self.agents.quotas.forget(self.id.quota()),
-                SlotAnswer::Held => {
-                    why = Some(AgentError::all_slots_held(self.id.quota()));
-                    self.pause().await;
-                }
-                SlotAnswer::LimitReached { limit, used } => {
-                    let refused = AgentError::QuotaLimitReached { quota: self.id.quota().to_owned(), limit, used };
-                    if self.is_settled() {
-                        return Err(refused);
-                    }
-                    why = Some(refused);
-                    self.pause().await;
+            if let Some(oldest) = self.oldest_state.take() {
+                Box::pin(self.check_state(incarnation, oldest)).await?;
+            }
+            let slot = self.slot(incarnation, range, given.take());
+            match self.send(incarnation, range, slot).await? {
+                Attempt::Replied(reply) => return Ok(reply),
+                Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
+                Attempt::NeedsSlot { log_time } => {
+                    given = Box::pin(self.request_slot(self.pool(incarnation, range), log_time, &mut why)).await?;
                 }
             }
+            left = self.left();
         }
+        let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() };
+        Err(why.map_or_else(timed_out, |why| *why))
+    }
+
+    /// Requests a slot for the next attempt. If the quota has no free slot, pauses, and stores the reason in `why`.
+    async fn request_slot(
+        &mut self,
+        pool: PoolName,
+        log_time: u64,
+        why: &mut Option<Box<AgentError>>,
+    ) -> Result<Option<Box<Slot>>, AgentError> {
+        let quota = self.id.quota();
+        let asked = self.agents.quotas.request_slot(&pool, log_time, self.left());
+        let refused = match asked.instrument(debug_span!("place of a quota", quota)).await.map_err(as_not_happened)? {
+            SlotAnswer::Slot(slot) => return Ok(Some(Box::new(slot))),
+            SlotAnswer::Gone => {
+                self.agents.quotas.forget(quota);
+                return Ok(None);
+            }
+            SlotAnswer::Held => AgentError::all_slots_held(quota),
+            SlotAnswer::LimitReached { limit, used } => {
+                let refused = AgentError::QuotaLimitReached { quota: quota.to_owned(), limit, used };
+                if self.is_settled() {
+                    return Err(refused);
+                }
+                refused
+            }
+        };
+        *why = Some(Box::new(refused));
+        self.pause().await;
+        Ok(None)
     }
 
     /// Refuses the command if its module needs data formats that the cluster does not write yet, or if a node is *full*
@@ -298,8 +308,7 @@ impl<'a> CommandExecution<'a> {
     /// the state, and would then run the command when it replays the log. The check is needed only if the module has
     /// dropped support for an old state version. Even then, the check is omitted if the agent recently ran a command
     /// from this process.
-    async fn check_state(&mut self, incarnation: u64) -> Result<(), AgentError> {
-        let Some((oldest, node)) = self.oldest_state.take() else { return Ok(()) };
+    async fn check_state(&self, incarnation: u64, (oldest, node): (u32, String)) -> Result<(), AgentError> {
         let asked = self.agents.keyspace.query(self.id.as_stored(), AgentQuery::Cell).timeout(self.left()).await;
         // If the stored agent cannot be fetched, send the command anyway. The replicas also check the state.
         let Ok(AgentAnswer::Cell { incarnation: found, cell }) = asked else { return Ok(()) };
@@ -317,34 +326,15 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    async fn send(&self, incarnation: u64, range: HashRange, slot: Option<Slot>) -> Result<Attempt, AgentError> {
-        let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
-        let command = UserCommand {
-            incarnation,
-            version: self.version,
-            tick_millis: self.tick_millis,
-            grant: slot.as_ref().map(|slot| *slot.grant()),
-            origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
-            command: self.command.clone(),
-        };
-        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
+    async fn send(&self, incarnation: u64, range: HashRange, slot: Option<Box<Slot>>) -> Result<Attempt, AgentError> {
         let turn = match self.agents.queues.turn(range.lower(), self.id.quota(), self.deadline).await {
             Ok(turn) => turn,
             Err(error) => {
-                slot.into_iter().for_each(Slot::put_back);
+                put_back(slot);
                 return Err(error);
             }
         };
-        let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
-        if let Some(key) = &self.key {
-            // The fingerprint covers only the module's command, not the slot. A retry that adds a slot must still count
-            // as the same request.
-            request = key.name(request, self.fingerprint);
-        }
-        if let Some(EffectName { client, serial, .. }) = &self.effect {
-            request = request.idempotency(client, *serial, self.fingerprint);
-        }
-        let ran = request.versioned().await;
+        let ran = self.request(incarnation, slot.as_deref()).versioned().await;
         drop(turn);
         let ran = match ran {
             Ok(ran) => ran,
@@ -359,9 +349,9 @@ impl<'a> CommandExecution<'a> {
             ) if self.effect.is_some() => return Ok(Attempt::Replied(Vec::new())),
             Err(error) => {
                 if !error.is_unknown() {
-                    slot.into_iter().for_each(Slot::put_back);
+                    put_back(slot);
                 }
-                return Err(refused(error, self.key.as_ref(), (self.agents, self.id), self.left()).await);
+                return Err(Box::pin(refused(error, self.key.as_ref(), (self.agents, self.id), self.left())).await);
             }
         };
         let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
@@ -372,6 +362,29 @@ impl<'a> CommandExecution<'a> {
             _ => {}
         }
         self.interpret_reply(ran.reply)
+    }
+
+    fn request(&self, incarnation: u64, slot: Option<&Slot>) -> CommandRequest<AgentCell> {
+        let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
+        let command = UserCommand {
+            incarnation,
+            version: self.version,
+            tick_millis: self.tick_millis,
+            grant: slot.map(|slot| *slot.grant()),
+            origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
+            command: self.command.clone(),
+        };
+        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
+        let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
+        if let Some(key) = &self.key {
+            // The fingerprint covers only the module's command, not the slot. A retry that adds a slot must still count
+            // as the same request.
+            request = key.name(request, self.fingerprint);
+        }
+        if let Some(EffectName { client, serial, .. }) = &self.effect {
+            request = request.idempotency(client, *serial, self.fingerprint);
+        }
+        request
     }
 
     fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, AgentError> {
@@ -399,7 +412,7 @@ impl<'a> CommandExecution<'a> {
     /// Returns the slot to send with the command. Prefers `given`, the slot that was just granted. Without `given`,
     /// returns `None` for a recently active agent, which probably exists. For any other agent, uses a slot that this
     /// process already holds.
-    fn slot(&self, incarnation: u64, range: HashRange, given: Option<Slot>) -> Option<Slot> {
+    fn slot(&self, incarnation: u64, range: HashRange, given: Option<Box<Slot>>) -> Option<Box<Slot>> {
         let needs_none = self.agents.recent.contains(self.hash);
         if given.is_none() && needs_none {
             return None;
@@ -408,18 +421,15 @@ impl<'a> CommandExecution<'a> {
         match given {
             Some(slot) if slot.is_of(&pool) => Some(slot),
             other => {
-                other.into_iter().for_each(Slot::put_back);
-                if needs_none { None } else { self.agents.quotas.held_slot(&pool) }
+                put_back(other);
+                if needs_none { None } else { self.agents.quotas.held_slot(&pool).map(Box::new) }
             }
         }
     }
 
-    /// Returns the hash range of the shard that owns the agent, according to this process's cached routing data.
-    async fn range(&self) -> Result<HashRange, AgentError> {
+    /// Fetches the routing data, and returns the hash range of the shard that owns the agent.
+    async fn find_range(&self) -> Result<HashRange, AgentError> {
         let (keyspace, stored) = (&self.agents.keyspace, self.id.as_stored());
-        if let Some(range) = keyspace.range_of(stored) {
-            return Ok(range);
-        }
         keyspace.find().timeout(self.left()).await.map_err(|error| as_not_happened(error.into()))?;
         let reason = || "the keyspace of agents was not found".to_owned();
         keyspace.range_of(stored).ok_or_else(|| AgentError::NotHappened { reason: reason() })
@@ -450,6 +460,10 @@ impl super::Agents {
     pub(crate) fn shard_of(&self, id: &AgentId) -> Option<raft_kv::KeyHash> {
         self.inner.keyspace.range_of(id.as_stored()).map(|range| range.lower())
     }
+}
+
+fn put_back(slot: Option<Box<Slot>>) {
+    slot.into_iter().for_each(|slot| slot.put_back());
 }
 
 /// Converts the error of a command that was sent with the idempotency key `key`.

@@ -65,7 +65,7 @@ impl ShardQueues {
         };
         match entered {
             QueueDecision::Runs => Ok(permit()),
-            QueueDecision::Waits => match tokio::time::timeout_at(deadline, called).await {
+            QueueDecision::Waits => match Box::pin(tokio::time::timeout_at(deadline, called)).await {
                 Ok(Ok(turn)) => Ok(turn),
                 _ => Err(overloaded("too many")),
             },

@@ -106,7 +106,7 @@ impl Quotas {
     }
 
     /// Creates a quota, or changes its limits. If the new limit is below the current number of agents, the existing
-    /// agents stay.
+    /// agents stay. Room that a node has already reserved for new agents stays valid for up to five seconds.
     pub async fn put(&self, quota: &str, limits: impl Into<QuotaLimits>, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
         let QuotaLimits { agents: limit, rate } = limits.into();
@@ -163,10 +163,15 @@ impl Quotas {
 
     /// Returns the incarnation and the rate limit of a quota. On a cache miss, fetches them from the quota group.
     pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
-        let (cache, began) = (&self.inner.cache, Instant::now());
-        if let Some(terms) = cache.get(quota, began) {
-            return Ok(terms);
+        match self.inner.cache.get(quota, Instant::now()) {
+            Some(terms) => Ok(terms),
+            // Box this rarely needed future. Otherwise it would enlarge the future of every command.
+            None => Box::pin(self.fetch_terms(quota, timeout)).await,
         }
+    }
+
+    async fn fetch_terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
+        let (cache, began) = (&self.inner.cache, Instant::now());
         let request_lock = cache.request_lock(quota);
         let _one_at_a_time = in_time(timeout, request_lock.lock()).await?;
         if let Some(terms) = cache.get(quota, Instant::now()) {

@@ -14,19 +14,19 @@ use crate::in_process::{Node, Site, eventually, registry};
 /// the probable cause if a maximum is exceeded.
 ///
 /// The tests print the counts, which differ a little from run to run. Set each limit 25 % above the highest count of
-/// several runs. For entries, bytes and requests, 5 % is enough, because they hardly depend on how commands are
+/// several runs. For bytes and requests, 5 % is enough, because they hardly depend on how commands are
 /// batched.
 const AT_MOST: [(&str, [u64; CASES.len()], &str); 7] = [
     (
         "entries in a node's log",
-        [1_050, 1_060, 1_140, 1_050],
-        "a command takes more than one entry, or is sent again with a quota slot",
+        [60, 420, 70, 60],
+        "the commands of a round do not share an entry, or rounds are small",
     ),
-    ("batches of a node's log", [60, 115, 70, 60], "commands are not batched, or groups do not share batches"),
-    ("syncs of a node's log", [62, 120, 75, 62], "a batch takes more than one sync, or batches are small"),
+    ("batches of a node's log", [60, 135, 70, 60], "commands are not batched, or groups do not share batches"),
+    ("syncs of a node's log", [62, 143, 75, 62], "a batch takes more than one sync, or batches are small"),
     (
         "bytes in a node's log",
-        [282_000, 298_000, 315_000, 282_000],
+        [248_000, 287_000, 277_000, 248_000],
         "the overhead of an entry around its command has grown",
     ),
     (
@@ -36,10 +36,10 @@ const AT_MOST: [(&str, [u64; CASES.len()], &str); 7] = [
     ),
     (
         "messages between nodes",
-        [305, 2_070, 415, 305],
+        [285, 1_750, 340, 285],
         "few commands are replicated together, or nodes send additional messages",
     ),
-    ("datagrams", [1_560, 2_200, 1_760, 1_560], "messages do not share batches, or are longer"),
+    ("datagrams", [1_460, 2_120, 1_650, 1_460], "messages do not share batches, or are longer"),
 ];
 
 /// The cases to measure. Each has a number of shards, and the targets of the commands.
@@ -123,9 +123,8 @@ fn totals(site: &Site, nodes: &[Node]) -> [u64; AT_MOST.len()] {
     ]
 }
 
-/// Measures one of the [`CASES`], and compares the result with its column of [`AT_MOST`].
-async fn check(case: usize) {
-    let (shards, to) = CASES[case];
+/// Starts three nodes and a client, which has already sent some commands to its agents.
+async fn warm_cluster(shards: u32) -> (Site, Vec<Node>, Agents) {
     let site = Site::new(3, shards).on_disk().with_free_threads();
     let nodes = site.start_all(|_| registry::<Counter>()).await;
     nodes[0].agents.quotas().put("acme", None, TIMEOUT).await.unwrap();
@@ -136,7 +135,20 @@ async fn check(case: usize) {
     let agents = site.client("app").await;
     serve(&agents, 2, To::OwnAgent).await;
     tokio::time::sleep(REPORTED_AFTER).await;
+    (site, nodes, agents)
+}
 
+async fn stop(agents: Agents, nodes: Vec<Node>) {
+    agents.shutdown().await;
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+/// Measures one of the [`CASES`], and compares the result with its column of [`AT_MOST`].
+async fn check(case: usize) {
+    let (shards, to) = CASES[case];
+    let (site, nodes, agents) = warm_cluster(shards).await;
     let before = totals(&site, &nodes);
     serve(&agents, COMMANDS_EACH, to).await;
     let after = totals(&site, &nodes);
@@ -151,10 +163,7 @@ async fn check(case: usize) {
     }
     let causes = exceeded.join("\n");
     assert!(exceeded.is_empty(), "1,000 commands cost\n{causes}\nRaise a limit only if the change is worth it.");
-    agents.shutdown().await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop(agents, nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,4 +187,26 @@ async fn a_new_agent_costs_no_more_than_it_did() {
 #[tokio::test(start_paused = true)]
 async fn commands_to_one_busy_agent_are_batched_like_those_to_many() {
     check(3).await;
+}
+
+/// The limits on the allocations of one command and on their bytes, for three nodes and a client together. They
+/// include the simulated network and disks. Set each limit 10 % above the printed count.
+const MAX_ALLOCATIONS: (u64, u64) = (86, 65_000);
+/// The maximum size of the future of a command. A caller's task keeps it until the reply arrives.
+const MAX_FUTURE_BYTES: usize = 3_072;
+
+/// The nodes of this test run on the test's thread, so the thread's allocations are those of the whole cluster.
+#[test]
+fn a_command_needs_no_more_memory_than_it_did() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let (_site, nodes, agents) = runtime.block_on(warm_cluster(1));
+    let counted = allocation_counter::measure(|| runtime.block_on(serve(&agents, COMMANDS_EACH, To::OwnAgent)));
+    let commands = CLIENTS * COMMANDS_EACH;
+    let (count, bytes) = (counted.count_total / commands, counted.bytes_total / commands);
+    let request = agents.agent::<Counter>("acme", "agent-00").unwrap().command(CounterCommand::Add(1));
+    let future_bytes = size_of_val(&*request.into_future());
+    println!("a command: {count} allocations of {bytes} bytes together, and a future of {future_bytes} bytes");
+    runtime.block_on(stop(agents, nodes));
+    assert!(count <= MAX_ALLOCATIONS.0 && bytes <= MAX_ALLOCATIONS.1, "{count} allocations, {bytes} bytes");
+    assert!(future_bytes <= MAX_FUTURE_BYTES, "{future_bytes} bytes: box the steps that are rarely needed");
 }

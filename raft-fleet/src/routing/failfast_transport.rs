@@ -25,6 +25,7 @@ impl Transport for FailfastTransport {
         let (peers, node) = (self.peers.clone(), node.to_owned());
         Box::pin(async move {
             tokio::select! {
+                biased;
                 answer = call => answer,
                 () = peers.wait_silent(&node) => Err(TransportError::Lost(format!("{node} fell silent"))),
             }

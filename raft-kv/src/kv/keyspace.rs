@@ -221,35 +221,24 @@ impl<K: KeyedValue> Keyspace<K> {
         Target { keyspace: &self.name, id: None, type_name: K::NAME, key, hash: KeyHash::of(key) }
     }
 
-    /// Runs a command on its key once. If the command has a serial number for idempotency, the key remembers that
-    /// number for the duration `keep`. If `id` is given, the keyspace must still have this id.
+    /// Runs a command on its key once. If `id` is given, the keyspace must still have this id.
     async fn run(
         &self,
         id: Option<u64>,
-        mut run: Run<K::Command>,
-        keep: Duration,
+        CheckedRun { command, once }: &CheckedRun<K>,
         limit: TimeLimit,
     ) -> Result<VersionedReply<K::Reply>, KvError> {
-        check_key(&run.key)?;
-        let (key, once) = (run.key.clone(), run.once.take());
-        if let Some(once) = &once {
-            check_client(&once.client)?;
-            if !(MIN_KEPT_FOR..=KEPT_FOR).contains(&keep) {
-                let allowed = format!("{MIN_KEPT_FOR:?} to {KEPT_FOR:?} are allowed");
-                let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");
-                return Err(NotHappened::Malformed(reason).into());
-            }
-            run.once = Some(once.clone().kept_for(keep));
-        }
-        let command = ShardCommand::Run(run);
         let read = |reply| match reply {
             ShardReply::Ran(ran) => Ok(Ok(ran)),
             ShardReply::Refused(refused) => Ok(Err(refused)),
             other => Err(other.into()),
         };
-        let target = Target { id, ..self.target(&key) };
-        let done = self.dispatcher.command::<Shard<K>, _>(target, &command, limit, read).await?;
-        done.map_err(|refused| refusal_error(refused, once))
+        let ShardCommand::Run(Run { key, .. }) = command else {
+            unreachable!("`CheckedRun::new` creates this variant")
+        };
+        let target = Target { id, ..self.target(key) };
+        let done = self.dispatcher.command::<Shard<K>, _>(target, command, limit, read).await?;
+        done.map_err(|refused| refusal_error(refused, once.clone()))
     }
 
     async fn route(&self, limit: TimeLimit) -> Result<Arc<Route>, KvError> {
@@ -328,6 +317,31 @@ impl<K: KeyedValue> Keyspace<K> {
         // Give up if too little time is left for another attempt. That attempt would probably time out, and the caller
         // would then no longer know whether the request has run.
         if limit.left() < MIN_TIME_FOR_RETRY || !reason.is_retryable() { Err(reason) } else { Ok(()) }
+    }
+}
+
+/// A command on one key that is ready to be sent.
+struct CheckedRun<K: KeyedValue> {
+    command: ShardCommand<K::Command>,
+    /// The request's client and serial number, as the caller gave them.
+    once: Option<Once>,
+}
+
+impl<K: KeyedValue> CheckedRun<K> {
+    /// If the command has a serial number for idempotency, the key remembers that number for the duration `keep`.
+    fn new(mut run: Run<K::Command>, keep: Duration) -> Result<Self, KvError> {
+        check_key(&run.key)?;
+        let once = run.once.take();
+        if let Some(once) = &once {
+            check_client(&once.client)?;
+            if !(MIN_KEPT_FOR..=KEPT_FOR).contains(&keep) {
+                let allowed = format!("{MIN_KEPT_FOR:?} to {KEPT_FOR:?} are allowed");
+                let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");
+                return Err(NotHappened::Malformed(reason).into());
+            }
+            run.once = Some(once.clone().kept_for(keep));
+        }
+        Ok(Self { command: ShardCommand::Run(run), once })
     }
 }
 
@@ -430,8 +444,16 @@ impl<K: KeyedValue> CommandRequest<K> {
     }
 
     /// Sends the command, and returns both the reply and the key's version after the command.
-    pub async fn versioned(self) -> Result<VersionedReply<K::Reply>, KvError> {
-        self.keyspace.run(None, self.run, self.keep, TimeLimit::new(self.timeout)).await
+    pub fn versioned(self) -> impl Future<Output = Result<VersionedReply<K::Reply>, KvError>> + Send {
+        // An `async fn` would keep several copies of the command in its future.
+        let Self { keyspace, run, keep, timeout } = self;
+        let checked = CheckedRun::new(run, keep);
+        async move {
+            match &checked {
+                Ok(checked) => keyspace.run(None, checked, TimeLimit::new(timeout)).await,
+                Err(error) => Err(error.clone()),
+            }
+        }
     }
 
     async fn run(self) -> Result<K::Reply, KvError> {

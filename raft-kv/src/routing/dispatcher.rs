@@ -40,17 +40,19 @@ use tracing::{Instrument as _, debug_span};
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
-use crate::routing::request::TimeLimit;
+use crate::routing::request::{TimeLimit, attempt_timeout};
 use crate::routing::{Route, Routing};
 use crate::shard::{Destination, ShardAnswer, ShardReply};
 
 /// The name of the group that stores the keyspaces.
 pub const KEYSPACES_GROUP: &str = "kv.keyspaces";
 
+pub(crate) type CommandFuture<'a> = futures_util::future::BoxFuture<'a, Result<Bytes, CommandError>>;
+
 /// Sends encoded requests to the groups of the fleet. This is the interface between this crate's requests and the
 /// network.
 pub(crate) trait Groups: Send + Sync + 'static {
-    fn command(&self, group: &str, command: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, CommandError>>;
+    fn command<'a>(&'a self, group: &'a str, command: Bytes, timeout: Duration) -> CommandFuture<'a>;
     fn query(&self, group: &str, query: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, QueryError>>;
     /// Sends a query, and waits until the answer's fingerprint (hash) differs from `until.known`. After `until.wait`,
     /// returns the answer even if it has not changed.
@@ -189,6 +191,9 @@ impl Dispatcher {
 
     /// Runs a command on a key. Despite retries, the command runs at most once. `read` extracts the result from the
     /// reply, or returns `Moved` if the shard does not own the key.
+    ///
+    /// Thousands of these futures exist at once. So the waits that are rarely needed are boxed, to keep the future
+    /// small.
     pub(crate) async fn command<V: Value, T>(
         &self,
         target: Target<'_>,
@@ -238,7 +243,7 @@ impl Dispatcher {
                 }
                 Err(CommandError::NotHappened(reason)) => return Err(attempts.refused(reason.into())),
             }
-            route = attempts.next_route(&route, moved).await?;
+            route = Box::pin(attempts.next_route(&route, moved)).await?;
         }
         Err(attempts.timed_out())
     }
@@ -299,7 +304,7 @@ impl Dispatcher {
                 Err(QueryError::NotHappened(reason)) if is_transient(&reason) => attempts.refusal = Some(reason),
                 Err(QueryError::NotHappened(reason)) => return Err(reason.into()),
             }
-            route = attempts.next_route(&route, moved).await?;
+            route = Box::pin(attempts.next_route(&route, moved)).await?;
         }
         Err(attempts.timed_out())
     }
@@ -378,7 +383,10 @@ impl Dispatcher {
 
     /// Like `route`, but also checks the keyspace's id if `target` specifies one.
     async fn route_to(&self, target: Target<'_>, limit: TimeLimit) -> Result<Arc<Route>, KvError> {
-        let route = self.route(target.keyspace, target.type_name, limit).await?;
+        let route = match self.routing.get(target.keyspace) {
+            Some(route) if route.is_serving && route.type_name == target.type_name => route,
+            _ => Box::pin(self.route(target.keyspace, target.type_name, limit)).await?,
+        };
         if target.id.is_some_and(|id| id != route.id) {
             return Err(KvError::KeyspaceNotFound { name: target.keyspace.to_owned() });
         }
@@ -406,7 +414,11 @@ impl Dispatcher {
 
     /// Allocates a serial whose expiry time is based on the group's log time. Waits while too many serials are in use.
     async fn open_serial(&self, group: &str, limit: TimeLimit) -> Result<RequestId, NotHappened> {
-        let open = timeout_at(limit.deadline, self.session.open_for(group, self.groups.now(), limit.left())).await;
+        let (now, left) = (self.groups.now(), limit.left());
+        if let Some(open) = self.session.try_open_for(group, now, left) {
+            return Ok(open);
+        }
+        let open = Box::pin(timeout_at(limit.deadline, self.session.open_for(group, now, left))).await;
         open.map_err(|_| NotHappened::Overloaded { group: "(any)".into(), queued: MAX_OPEN_SERIALS })
     }
 }
@@ -456,7 +468,7 @@ impl<'a> Attempts<'a> {
         let min_time_left = if is_refused { self.min_time_left } else { MIN_TIME_FOR_RETRY };
         let is_over = left.is_zero() || (!is_first && left < min_time_left);
         let is_unsure = self.is_redirected || !self.dispatcher.groups.knows(&shard.group);
-        let timeout = self.limit.attempt_timeout();
+        let timeout = attempt_timeout(left);
         let timeout = if is_unsure { timeout.min(UNSURE_ATTEMPT_TIMEOUT) } else { timeout };
         (!is_over).then(|| (shard.group.clone(), timeout))
     }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rafted_value::{BoxFuture, Clock, CommandError, GroupClient, LogTime, QueryError};
+use rafted_value::{BoxFuture, Clock, GroupClient, LogTime, QueryError};
 
-use crate::routing::dispatcher::{Groups, WaitForChange};
+use crate::routing::dispatcher::{CommandFuture, Groups, WaitForChange};
 
 /// Access to all groups of a fleet. The closure `forms` returns the version number of the newest data formats that the
 /// cluster allows this process to write. On a node, the closure also owns a `Fleet`. So the node keeps running as long
@@ -18,9 +18,8 @@ pub(crate) struct FleetGroups<F> {
 }
 
 impl<F: Fn() -> u32 + Send + Sync + 'static> Groups for FleetGroups<F> {
-    fn command(&self, group: &str, command: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, CommandError>> {
-        let (client, group) = (self.client.clone(), group.to_owned());
-        Box::pin(async move { client.command(&group, command, timeout).await })
+    fn command<'a>(&'a self, group: &'a str, command: Bytes, timeout: Duration) -> CommandFuture<'a> {
+        self.client.boxed_command(group, command, timeout)
     }
 
     fn query(&self, group: &str, query: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, QueryError>> {

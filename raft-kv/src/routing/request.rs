@@ -31,6 +31,13 @@ pub(crate) struct TimeLimit {
     pub(crate) deadline: Instant,
 }
 
+/// Returns the timeout of an attempt if `left` is the time until the request's deadline. The attempt usually gets at
+/// most half of that time. If the attempt fails, the other half is needed to look up the key's owner again, and to
+/// retry.
+pub(crate) fn attempt_timeout(left: Duration) -> Duration {
+    if left < LAST_ATTEMPT_THRESHOLD { left } else { MAX_ATTEMPT_TIMEOUT.min(left / 2) }
+}
+
 impl TimeLimit {
     /// Returns a limit whose deadline is `timeout` from now.
     pub(crate) fn new(timeout: Duration) -> Self {
@@ -42,11 +49,9 @@ impl TimeLimit {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Returns the timeout of the next attempt. The attempt usually gets at most half of the remaining time. If the
-    /// attempt fails, the other half is needed to look up the key's owner again, and to retry.
+    /// Returns the timeout of the next attempt.
     pub(crate) fn attempt_timeout(&self) -> Duration {
-        let left = self.left();
-        if left < LAST_ATTEMPT_THRESHOLD { left } else { MAX_ATTEMPT_TIMEOUT.min(left / 2) }
+        attempt_timeout(self.left())
     }
 
     /// Adds the time for transferring a command of `bytes` bytes to the timeout of an attempt. The extra time is

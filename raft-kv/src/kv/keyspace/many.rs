@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use rafted_value::{LogTime, NotHappened, encode};
 
-use super::{Keyspace, MAX_SHARDS_AT_ONCE, error_after_changes, worst_error};
+use super::{CheckedRun, Keyspace, MAX_SHARDS_AT_ONCE, error_after_changes, worst_error};
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -259,7 +259,8 @@ impl<K: KeyedValue> Keyspace<K> {
         let run_key = |runs: Vec<(usize, Run<K::Command>)>| async move {
             let mut ended = Vec::with_capacity(runs.len());
             for (at, run) in runs {
-                ended.push((at, self.run(id, run, KEPT_FOR, limit).await));
+                let ran = async { self.run(id, &CheckedRun::new(run, KEPT_FOR)?, limit).await };
+                ended.push((at, ran.await));
             }
             ended
         };

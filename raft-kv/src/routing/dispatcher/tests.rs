@@ -253,7 +253,7 @@ impl Groups for Arc<World> {
         self.state.lock().shards.contains_key(group)
     }
 
-    fn command(&self, group: &str, command: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, CommandError>> {
+    fn command<'a>(&'a self, group: &'a str, command: Bytes, timeout: Duration) -> CommandFuture<'a> {
         let (world, group) = (self.clone(), group.to_owned());
         Box::pin(async move {
             let lost = |timeout| Err(UnknownOutcome::Timeout(timeout).into());
