@@ -36,7 +36,7 @@ const AT_MOST: [(&str, u64, &str); 4] = [
     ("rounds of the leader", 40, "commands are not batched while a round is in flight (replica/batch_policy.rs)"),
     (
         "requests between members",
-        110,
+        80,
         "commit indexes are sent in separate requests (raft/network/commit_coalescing.rs), or rounds are small",
     ),
     ("syncs of the three logs", 125, "a round takes more than one sync per member, or rounds are small"),
