@@ -30,7 +30,7 @@ pub async fn garbage_on_a_lane_ends_it_with_a_reason(scene: &mut Scene) {
         (wrong_version, "batch version 9"),
         (batch_of(1, 0xee, size, size, &ping), "compression 238 is not supported"),
         (batch_of(1, 0, ABSURD, ABSURD, &ping), "a batch of"),
-        (batch_of(1, 0, size, size + 16, &[ping.clone(), vec![0; 16]].concat()), "two sizes"),
+        (batch_of(1, 0, size, size + 16, &[ping.clone(), vec![0; 16]].concat()), "two different sizes"),
         (batch_of(1, 0, size + 1, size + 1, &ping), "no multiple of 16"),
         (batch(&[long_message]), "a message of"),
         (batch(&[long_name]), "mailbox"),
@@ -72,7 +72,7 @@ pub async fn compression_bombs_are_refused(scene: &mut Scene) {
         (packed(raw_bytes, &[0x1f; 100]), "claims more than it can hold"),
         (packed(raw_bytes, &[0x1f; 40 * KIB]), "it is damaged"),
         (packed(ABSURD, &bomb), "a batch of"),
-        (packed(16, &bomb), "it is no shorter"),
+        (packed(16, &bomb), "compression has not made it smaller"),
     ];
     for instance in 0..5 {
         for (garbage, expected) in &rows {

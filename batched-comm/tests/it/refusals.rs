@@ -360,7 +360,7 @@ async fn compressed_bombs_close_the_connection_with_a_reason() {
         (packed_batch(1, &lz4[..100], LARGEST), "it claims more than it can hold"),
         (packed_batch(1, &lz4[..100], LARGEST + 16), "at most 9437488 are allowed"),
         (packed_batch(1, &[0xa5; 100], 1600), cannot),
-        (packed_batch(1, &lz4[..100], 96), "it is no shorter"),
+        (packed_batch(1, &lz4[..100], 96), "compression has not made it smaller"),
     ];
     if cfg!(feature = "zstd") {
         rows.extend([
