@@ -73,11 +73,14 @@ fn an_answer_has_a_bounded_size() {
     let client = cluster.client(0);
     let large = json!("x".repeat(1_000_000));
     // Each reply is the previous value. A reply is lost only if the answer has no room for it.
+    // Without optimization, each of these commands takes 0.3 s of CPU, so the default timeout is too short for a busy
+    // machine.
+    let (slow, body) = ([("X-Timeout-Ms", "25000")], json!({"set": large}).to_string());
     for key in 0..18 {
-        client.command(&format!("register/{key}"), &json!({"set": large}).to_string()).expect(200);
+        client.send("POST", &format!("/v1/agents/q/register/{key}/command"), &slow, Some(body.as_bytes())).expect(200);
     }
     let items: Vec<Value> = (0..18).map(|key| item("register", key, json!({"set": 1}))).collect();
-    let results = send(client, &[("X-Timeout-Ms", "25000")], &items);
+    let results = send(client, &slow, &items);
     assert_eq!(results.iter().filter(|result| result["reply"] == large).count(), 16);
     let mut others = results.iter().filter(|result| result["reply"] != large);
     assert!(others.all(|result| result["error"] == "already_done" || result["error"] == "not_run"));
