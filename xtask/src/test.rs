@@ -24,8 +24,8 @@ use crate::{dist, tidy, workspace};
 
 #[derive(Args)]
 pub struct Options {
-    /// Also run the slow checks: long tests, other feature sets, docs, lints of the benchmarks, the Python and
-    /// TypeScript clients, and tests that kill nodes of a real cluster
+    /// Also run the slow checks: long tests, other feature sets, docs, lints of the benchmarks, the rules for
+    /// dependencies, the Python and TypeScript clients, and tests that kill nodes of a real cluster
     #[arg(long)]
     full: bool,
     /// If a tool such as rustfmt, clippy or Node.js is missing, fail instead of skipping the steps that need it
@@ -127,7 +127,7 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
         Work::Tidy => Ok(tidy::run() == ExitCode::SUCCESS),
         Work::Cargo { arguments, environment } => run_cargo(arguments, environment),
         Work::Check { arguments } => binaries::check(arguments),
-        Work::Versions => dist::resolve(),
+        Work::Versions => dist::resolve().map(|()| true),
         Work::Script { words } => run_script(words),
         Work::Cluster { arguments, code } => {
             let xtask = xtask.as_ref().map_err(|error| anyhow!("cannot find the path of xtask: {error}"))?;

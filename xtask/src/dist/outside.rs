@@ -4,14 +4,10 @@
 
 use std::{fs, path::Path, process::Command};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::packages::{directory, pack, remove, sources};
 use crate::workspace::{self, output, run};
-
-/// Crates that must not be among the dependencies. Both are cryptography libraries. We already depend on ring for
-/// cryptography, and the C code of a second library would take long to compile.
-const UNWANTED_CRATES: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
 
 /// The cargo flags that select the lowest allowed versions of direct dependencies, and the newest versions of indirect
 /// dependencies.
@@ -23,31 +19,18 @@ const SMOKE_TEST_SCRIPT: &str = "command default room lobby {\"say\":{\"from\":\
                      query default room lobby {\"since\":0}\n";
 
 /// Resolves the dependencies twice: once with the newest versions, and once with the lowest allowed versions. Builds
-/// nothing. Returns whether both results are free of `UNWANTED_CRATES`.
-pub fn resolve() -> Result<bool> {
+/// nothing. Fails if the newest versions need a crate that `deny.toml` bans.
+pub fn resolve() -> Result<()> {
     let sources = sources()?;
-    let mut is_fine = true;
-    for (which, arguments) in [("newest", &[][..]), ("lowest", &LOWEST)] {
-        lock(&sources, arguments)?;
-        let lock = fs::read_to_string(sources.join("Cargo.lock")).context("cargo wrote no Cargo.lock")?;
-        for unwanted in UNWANTED_CRATES.iter().filter(|name| lock.contains(&format!("name = \"{name}\"\n"))) {
-            println!(
-                "the {which} versions pull in {unwanted}: choose other features; to see which crate needs it, \
-                 run `cargo tree --invert {unwanted}` in {}",
-                sources.display()
-            );
-            is_fine = false;
-        }
-    }
-    Ok(is_fine)
+    lock(&sources, &[])?;
+    check_bans(&sources).context("users would get a banned crate with the newest versions of our dependencies")?;
+    lock(&sources, &LOWEST)
 }
 
 /// Builds and runs a user's project outside the workspace. The project uses our packages and the newest versions of all
 /// dependencies. Then runs `cargo check` on our crates with the lowest allowed versions of their direct dependencies.
 pub(super) fn check() -> Result<()> {
-    if !resolve()? {
-        bail!("users would get unwanted dependencies; see above");
-    }
+    resolve()?;
     let packages = pack()?;
     let elsewhere = directory().join("outside");
     remove(&elsewhere)?;
@@ -78,6 +61,7 @@ pub(super) fn check() -> Result<()> {
     run(&mut cargo(&["run", "--quiet", "--", "dev", "--script", "trial"], &own))?;
     let sources = directory().join("sources");
     lock(&sources, &LOWEST)?;
+    check_bans(&sources).context("users would get a banned crate with the lowest versions of our dependencies")?;
     run(&mut cargo(&["check", "--locked", "--package", "dist-agent", "--features", "otel,workers"], &sources))
 }
 
@@ -86,6 +70,11 @@ fn lock(folder: &Path, arguments: &[&str]) -> Result<()> {
     let arguments = [&["generate-lockfile", "--quiet"], arguments].concat();
     // Selecting the lowest versions is an unstable cargo feature. This variable enables it on a stable toolchain.
     output(cargo(&arguments, folder).env("RUSTC_BOOTSTRAP", "1")).map(drop)
+}
+
+/// Checks the `Cargo.lock` in `folder` against the bans in `deny.toml`.
+fn check_bans(folder: &Path) -> Result<()> {
+    run(&mut cargo(&["deny", "--locked", "check", "bans"], folder))
 }
 
 fn cargo(arguments: &[&str], folder: &Path) -> Command {

@@ -31,6 +31,7 @@ pub(super) enum Work {
         arguments: &'static [&'static str],
     },
     /// Checks that cargo can resolve all dependencies without our `Cargo.lock`, as it must in a user's project.
+    /// Also checks that the newest versions need no banned crate.
     Versions,
     /// Runs a program with its arguments. The program gets the path of the node's executable, so it can start nodes.
     Script {
@@ -56,6 +57,11 @@ const CLIPPY: Option<Tool> = Some(Tool {
     name: "clippy",
     probe: &["cargo", "clippy", "--version"],
     remedy: "`rustup component add clippy` installs it",
+});
+const CARGO_DENY: Option<Tool> = Some(Tool {
+    name: "cargo-deny",
+    probe: &["cargo", "deny", "--version"],
+    remedy: "`cargo install cargo-deny --locked` installs it",
 });
 const PYTHON_AND_NODE: Option<Tool> = Some(Tool {
     name: "Python 3.11 or Node.js 20",
@@ -169,7 +175,15 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
             ],
         },
     },
-    Step { name: "dependencies without Cargo.lock", tier: Tier::Full, needs: None, work: Work::Versions },
+    // The check for known vulnerabilities is left to `docs/releasing.md`. It downloads a database that changes daily,
+    // so it needs the internet, and could fail on any commit.
+    Step {
+        name: "bans, licences and sources of dependencies",
+        tier: Tier::Full,
+        needs: CARGO_DENY,
+        work: cargo(&["deny", "--locked", "check", "bans", "licenses", "sources"]),
+    },
+    Step { name: "dependencies without Cargo.lock", tier: Tier::Full, needs: CARGO_DENY, work: Work::Versions },
     Step {
         name: "format of the benchmarks",
         tier: Tier::Full,
