@@ -3,14 +3,19 @@
 //! ```text
 //! static executable --+--> target/dist/dist-agent-VERSION-TARGET.tar.gz --> unpacked elsewhere, and tested
 //! licences -----------+
+//! bill of materials --+
 //! sources ---------------> packages for crates.io --> tested with a crate outside the workspace
 //! ```
 
 mod outside;
+mod second_build;
 mod program;
 mod packages;
 
+mod bill_of_materials;
 mod licenses;
+
+mod crates;
 mod tar;
 
 use std::process::ExitCode;
@@ -28,6 +33,10 @@ pub struct Options {
     /// of their direct dependencies
     #[arg(long, conflicts_with = "crates")]
     check: bool,
+    /// Check that the release archive is reproducible: build it again in another folder, and compare it with the
+    /// archive that `cargo xtask dist` has built
+    #[arg(long, conflicts_with_all = ["crates", "check"])]
+    reproduce: bool,
 }
 
 /// Builds the archive or the packages, depending on the options.
@@ -35,6 +44,7 @@ pub fn run(options: &Options) -> ExitCode {
     let made = match options {
         Options { check: true, .. } => outside::check(),
         Options { crates: true, .. } => packages::pack().map(drop),
+        Options { reproduce: true, .. } => second_build::compare(),
         _ => program::pack(),
     };
     exit_code(made)

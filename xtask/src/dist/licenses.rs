@@ -2,7 +2,7 @@
 //! is distributed with the executable.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt::Write as _,
     fs,
     path::{Path, PathBuf},
@@ -10,10 +10,9 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use serde_json::Value;
 
-use super::tar::File;
-use crate::workspace::{self, output};
+use super::{crates::Crate, tar::File};
+use crate::workspace::output;
 
 /// The file name prefixes of licence files, in upper case.
 const TEXTS: [&str; 6] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
@@ -29,10 +28,10 @@ const C_LIBRARY: [(&str, &str); 2] = [
 /// The pair has the file's name in the archive, and its path in the toolchain.
 const RUST_LIBRARY: (&str, &str) = ("rust.html", "share/doc/rust/COPYRIGHT-library.html");
 
-/// Returns the licence files for a node that is built with the cargo arguments `build`.
-pub(super) fn files(build: &[&str], has_c_library: bool) -> Result<Vec<File>> {
+/// Returns the licence files for a node that is built from `crates`.
+pub(super) fn files(crates: &[Crate], has_c_library: bool) -> Result<Vec<File>> {
     let mut files =
-        vec![File { name: "crates.txt".into(), is_program: false, content: of_crates(build)?.into_bytes() }];
+        vec![File { name: "crates.txt".into(), is_program: false, content: of_crates(crates)?.into_bytes() }];
     let mut others = vec![(RUST_LIBRARY.0, sysroot()?.join(RUST_LIBRARY.1))];
     if has_c_library {
         others.extend(C_LIBRARY.map(|(name, path)| (name, path.into())));
@@ -48,25 +47,12 @@ pub(super) fn files(build: &[&str], has_c_library: bool) -> Result<Vec<File>> {
     Ok(files)
 }
 
-fn of_crates(build: &[&str]) -> Result<String> {
-    let tree = [&["tree", "--edges", "normal", "--prefix", "none", "--format", "{p}"], build].concat();
-    let tree = output(&mut workspace::cargo(&tree))?;
-    // Each line looks like "ring v0.17.14". It may end with the crate's folder, or with a mark for a repeated entry.
-    let linked: BTreeSet<(&str, &str)> =
-        tree.lines().filter_map(|line| line.split_once(" v")).map(first_word).collect();
-    let metadata = output(&mut workspace::cargo(&["metadata", "--format-version", "1", "--locked"]))?;
-    let metadata: Value = serde_json::from_str(&metadata).context("cargo's metadata cannot be read")?;
+fn of_crates(crates: &[Crate]) -> Result<String> {
     let (mut list, mut texts) = (String::new(), BTreeMap::<String, Vec<String>>::new());
-    for package in metadata["packages"].as_array().into_iter().flatten() {
-        let text = |key: &str| package[key].as_str().unwrap_or("not given");
-        // A package without a source belongs to this repository.
-        if package["source"].is_null() || !linked.contains(&(text("name"), text("version"))) {
-            continue;
-        }
-        let name = format!("{} {}", text("name"), text("version"));
-        writeln!(list, "{name}: {}, {}", text("license"), text("repository"))?;
-        let folder = Path::new(text("manifest_path")).parent().unwrap_or(Path::new(""));
-        for path in texts_in(folder)? {
+    for one in crates.iter().filter(|one| !one.is_ours()) {
+        let name = format!("{} {}", one.id.name, one.id.version);
+        writeln!(list, "{name}: {}, {}", one.license, one.repository.as_deref().unwrap_or("no repository"))?;
+        for path in texts_in(&one.folder)? {
             let content = String::from_utf8_lossy(&fs::read(path)?).trim().replace("\r\n", "\n");
             let of = texts.entry(content).or_default();
             if !of.contains(&name) {
@@ -79,10 +65,6 @@ fn of_crates(build: &[&str]) -> Result<String> {
         write!(out, "\n{}\n{}\n\n{text}\n", "=".repeat(80), of.join(", "))?;
     }
     Ok(out)
-}
-
-fn first_word<'a>((name, rest): (&'a str, &'a str)) -> (&'a str, &'a str) {
-    (name, rest.split(' ').next().unwrap_or(rest))
 }
 
 /// Returns the licence files in a crate's folder. Also searches the subfolders, because they may contain bundled C

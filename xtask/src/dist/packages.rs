@@ -66,12 +66,24 @@ fn check(package: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies the repository, including uncommitted changes. In the copy, the crates get the names that they have on
-/// crates.io. Returns the copy's folder.
+/// Copies the repository, and gives the crates in the copy the names that they have on crates.io. Returns the copy's
+/// folder.
 pub(super) fn sources() -> Result<PathBuf> {
     let copy = directory().join("sources");
-    remove(&copy)?;
-    fs::create_dir_all(directory())?;
+    copy_repository(&copy)?;
+    for (name, from, to) in RENAMED {
+        let path = copy.join(name);
+        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        ensure!(text.contains(from), "{name} no longer contains {from:?}: update {}", file!());
+        fs::write(&path, text.replace(from, to))?;
+    }
+    Ok(copy)
+}
+
+/// Replaces the folder `copy` with a copy of the repository, including uncommitted changes.
+pub(super) fn copy_repository(copy: &Path) -> Result<()> {
+    remove(copy)?;
+    fs::create_dir_all(copy)?;
     let git = |arguments: &[&str], place: &Path| {
         let mut command = Command::new("git");
         command.args(arguments).current_dir(place);
@@ -80,24 +92,17 @@ pub(super) fn sources() -> Result<PathBuf> {
     // Make the copy a git repository, so that cargo records the commit and the crate's folder in each package. The
     // links in the packages' READMEs depend on this information.
     let root = workspace::root();
-    output(git(&["clone", "--quiet", "--no-checkout", "."], &root).arg(&copy))?;
+    output(git(&["clone", "--quiet", "--no-checkout", "."], &root).arg(copy))?;
     let files = output(&mut git(&["ls-files", "-z", "--cached", "--others", "--exclude-standard"], &root))?;
     for name in files.split_terminator('\0') {
         let (from, to) = (root.join(name), copy.join(name));
         // Git also lists deleted files, and lists nested repositories as folders. Skip both.
         if from.is_file() {
-            fs::create_dir_all(to.parent().unwrap_or(&copy))?;
+            fs::create_dir_all(to.parent().unwrap_or(copy))?;
             fs::copy(&from, &to).with_context(|| format!("cannot copy {name}"))?;
         }
     }
-    output(&mut git(&["add", "--all"], &copy))?;
-    for (name, from, to) in RENAMED {
-        let path = copy.join(name);
-        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        ensure!(text.contains(from), "{name} no longer contains {from:?}: update {}", file!());
-        fs::write(&path, text.replace(from, to))?;
-    }
-    Ok(copy)
+    output(&mut git(&["add", "--all"], copy)).map(drop)
 }
 
 /// Removes a folder, if there is one.

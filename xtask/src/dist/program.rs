@@ -10,7 +10,13 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{licenses, packages::directory, tar};
+use super::{
+    bill_of_materials,
+    crates::{self, Macros},
+    licenses,
+    packages::directory,
+    tar,
+};
 use crate::workspace::{self, output, run};
 
 /// The cargo arguments for the node. They enable OpenTelemetry tracing, because users without a Rust toolchain cannot
@@ -25,17 +31,23 @@ const STATIC: &str = "-linux-";
 /// The console script that tests the packed executable. It increments a counter repeatedly, and kills a node meanwhile.
 const SMOKE_TEST_SCRIPT: &str = "command default counter c1 {\"add\":1}\ncount 1000 n2\n";
 
+/// The name of the software bill of materials in the archive.
+const BILL_OF_MATERIALS: &str = "dist-agent.cdx.json";
+
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUM_TOOLS: [&[&str]; 2] = [&["sha256sum"], &["shasum", "--algorithm", "256"]];
 
 /// Builds the node, packs it, and tests the archive.
 pub(super) fn pack() -> Result<()> {
-    let target = output(Command::new("rustc").args(["--print", "host-tuple"]))?.trim().to_owned();
+    let (target, name) = (target()?, archive_folder()?);
     let program = build(&target)?;
-    let name = format!("dist-agent-{}-{target}", env!("CARGO_PKG_VERSION"));
     let root = workspace::root();
-    let mut files = licenses::files(&BUILD, target.contains(STATIC))?;
+    // Include the licences of macros, because the code that a macro generates may be under the macro's licence.
+    let mut files = licenses::files(&crates::list(&BUILD, Macros::Included)?, target.contains(STATIC))?;
     files.iter_mut().for_each(|file| file.name.insert_str(0, "licenses/"));
+    let compiler = output(Command::new("rustc").arg("--version"))?;
+    let bill = bill_of_materials::json(&crates::list(&BUILD, Macros::Excluded)?, &target, compiler.trim())?;
+    files.push(tar::File { name: BILL_OF_MATERIALS.into(), is_program: false, content: bill.into_bytes() });
     let readme = include_str!("README.txt").into();
     files.push(tar::File { name: "README.txt".into(), is_program: false, content: readme });
     files.push(tar::File { name: "dist-agent".into(), is_program: true, content: fs::read(program)? });
@@ -43,7 +55,7 @@ pub(super) fn pack() -> Result<()> {
         files.push(tar::File { name: license.into(), is_program: false, content: fs::read(root.join(license))? });
     }
     files.iter_mut().for_each(|file| file.name.insert_str(0, &format!("{name}/")));
-    let archive = format!("{name}.tar.gz");
+    let archive = archive_name()?;
     compress(&tar::archive(files)?, &directory().join(&archive))?;
     smoke_test(&directory().join(&archive), &name)?;
     write_checksums(&directory())?;
@@ -52,20 +64,43 @@ pub(super) fn pack() -> Result<()> {
     Ok(())
 }
 
+/// Returns the file name of the archive for this machine.
+pub(super) fn archive_name() -> Result<String> {
+    Ok(format!("{}.tar.gz", archive_folder()?))
+}
+
+/// Returns the name of the only top-level folder in the archive.
+fn archive_folder() -> Result<String> {
+    Ok(format!("dist-agent-{}-{}", env!("CARGO_PKG_VERSION"), target()?))
+}
+
+fn target() -> Result<String> {
+    Ok(output(Command::new("rustc").args(["--print", "host-tuple"]))?.trim().to_owned())
+}
+
 fn build(target: &str) -> Result<PathBuf> {
     // Remap the source paths that panic messages contain, so that the executable does not depend on where it was built.
     let cargo_home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
     let cargo_home = cargo_home.context("cannot find cargo's home directory: set CARGO_HOME")?;
-    let mut flags = vec![
-        format!("--remap-path-prefix={}=cargo", cargo_home.display()),
-        format!("--remap-path-prefix={}=dist-agent", workspace::root().display()),
+    // If several prefixes match a path, rustc uses the last one. So the repository, which may contain the other two
+    // folders, comes first.
+    let folders = [
+        (Some(workspace::root()), "dist-agent"),
+        (workspace::target_directory(), "target"),
+        (Some(cargo_home), "cargo"),
     ];
+    let mut flags: Vec<String> = folders
+        .into_iter()
+        .filter_map(|(folder, name)| Some(format!("--remap-path-prefix={}={name}", folder?.display())))
+        .collect();
     if target.contains(STATIC) {
         flags.push("-Ctarget-feature=+crt-static".into());
     }
     // Pass `--target`, so that cargo does not apply these flags to build scripts and procedural macros.
     let mut cargo = workspace::cargo(&[&["build", "--release", "--target", target], &BUILD[..]].concat());
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).env("CARGO_PROFILE_RELEASE_STRIP", "symbols");
+    // The C code of mimalloc contains `__DATE__` and `__TIME__`. This variable makes the C compiler use a fixed time.
+    cargo.env("SOURCE_DATE_EPOCH", tar::MODIFICATION_TIME.to_string());
     let artifacts = workspace::build(cargo)?.artifacts;
     let programs = artifacts.iter().filter_map(|artifact| artifact["executable"].as_str());
     programs.map(PathBuf::from).next_back().context("cargo built no program")

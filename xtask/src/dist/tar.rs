@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 const BLOCK: usize = 512;
 const LONGEST_NAME: usize = 100;
 /// The modification time of all files: 2000-01-01 00:00:00 UTC.
-const MODIFICATION_TIME: u64 = 946_684_800;
+pub(super) const MODIFICATION_TIME: u64 = 946_684_800;
 
 pub(super) struct File {
     /// The file's path within the archive.
