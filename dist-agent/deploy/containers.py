@@ -1,11 +1,11 @@
 """Starts the nodes of compose.yaml or of the Kubernetes manifest as processes, and checks that they form a cluster.
 
-    unshare --map-root-user --net --mount --pid --fork --kill-child python containers.py FILE PROGRAM FOLDER
+    unshare --map-root-user --net --mount --pid --fork --kill-child python containers.py FILE PROGRAM FOLDER [--image]
 
 `unshare` gives this script a private network and a private /etc/hosts, and kills the nodes when the script exits. Each
 node gets only the environment variables that its container would have. Two things differ from real containers. Each
 volume is a folder in FOLDER. And each node serves HTTP on its own IP address instead of 0.0.0.0, because all nodes
-share one network.
+share one network. With `--image`, each node runs in the files of its image, with its volumes mounted: see image.py.
 
 If the nodes come from the Kubernetes manifest, this script also runs the backup script against them: first as the
 CronJob would run it, and then as the systemd unit would.
@@ -35,6 +35,8 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 import yaml
 
+import image
+
 READY_DEADLINE = 60.0
 """The timeout in seconds for the nodes to pass their probes, and for each command, such as `ctl wait-safe`."""
 
@@ -46,6 +48,8 @@ SET_INTERFACE_FLAGS, IS_UP = 0x8914, 1
 
 TOKEN = secrets.token_hex(16)
 
+IS_IN_IMAGE = "--image" in sys.argv
+
 
 @dataclass
 class Node:
@@ -54,6 +58,7 @@ class Node:
     name: str
     address: str
     arguments: list[str]
+    """The arguments of the entry point. If the list is empty, the image's default command is used."""
     settings: dict[str, str]
     volumes: dict[str, Path]
     """The local folder of each volume, keyed by its mount path in the container."""
@@ -61,9 +66,14 @@ class Node:
 
     def start(self, program: str, folder: Path) -> subprocess.Popen[bytes]:
         """Starts the node's process, which writes its output to a file in `folder`."""
-        settings = {name: self.adapt(value) for name, value in self.settings.items()}
+        if IS_IN_IMAGE:
+            command = image.command(program, folder / f"root of {self.name}", self.volumes, self.arguments)
+            settings = {name: value.replace("0.0.0.0", self.address) for name, value in self.settings.items()}
+        else:
+            command = [program, *(self.arguments or image.default_command())]
+            settings = {name: self.adapt(value) for name, value in self.settings.items()}
         with (folder / f"{self.name}.log").open("wb") as log:
-            return subprocess.Popen([program, *self.arguments], env=settings, cwd="/", stdout=log, stderr=log)
+            return subprocess.Popen(command, env=settings, cwd="/", stdout=log, stderr=log)
 
     def adapt(self, value: str) -> str:
         """Adapts a setting's value for use outside a container: replaces 0.0.0.0 and the mount paths of volumes."""
@@ -101,8 +111,7 @@ def compose(file: str, _: str, folder: Path) -> Cluster:
             source, target = volume.split(":") if isinstance(volume, str) else (volume["source"], volume["target"])
             volumes[target] = folder / source
         address = address_of(number)
-        # The argument `node` is the image's default command (CMD in the Containerfile).
-        nodes.append(Node(name, address, ["node"], service["environment"], volumes, [f"http://{address}:8101/readyz"]))
+        nodes.append(Node(name, address, [], service["environment"], volumes, [f"http://{address}:8101/readyz"]))
     return Cluster(nodes, [(node.address, node.name) for node in nodes], ["--http", f"http://{nodes[0].name}:8101"])
 
 
@@ -250,12 +259,15 @@ def main() -> None:
     for volume in {volume for node in cluster.nodes for volume in node.volumes.values()}:
         if not volume.exists():
             volume.mkdir()
-    wait_for(cluster, [node.start(program, folder) for node in cluster.nodes], folder)
+    processes = [node.start(program, folder) for node in cluster.nodes]
+    wait_for(cluster, processes, folder)
     ctl = [program, "ctl", *cluster.client]
     for command in (["command", "default", "counter", "c1", '{"add": 1}'], ["wait-safe"]):
         run(*ctl, *command)
     if read is kubernetes:
         check_backups(program, folder)
+    if IS_IN_IMAGE and (code := image.stop(processes[-1], READY_DEADLINE)) != 0:
+        sys.exit(f"{cluster.nodes[-1].name} exited with {code} after SIGTERM, and should exit with 0")
 
 
 if __name__ == "__main__":
