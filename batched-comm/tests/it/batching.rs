@@ -102,10 +102,10 @@ async fn compression_is_set_while_messages_flow_and_makes_the_bytes_fewer() {
 async fn small_large_and_incompressible_messages_pass_through_compression() {
     // Without optimization, compressing the largest message can block the network thread for longer than the default
     // `dead_after` on a busy machine. The peer would then close the connection.
-    let config = EndpointConfig::builder().dead_after(DEADLINE).build().unwrap();
+    let config = || EndpointConfig::builder().dead_after(DEADLINE).build().unwrap();
     for compression in COMPRESSIONS {
         let ca = ca();
-        let (a, b) = (bind_with(&ca, "a", config).await, bind_with(&ca, "b", config).await);
+        let (a, b) = (bind_with(&ca, "a", config()).await, bind_with(&ca, "b", config()).await);
         connect(&a, &b).await;
         a.set_batching(compressed(compression));
         let mut mailbox = b.mailbox("in", 100).unwrap();

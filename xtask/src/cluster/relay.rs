@@ -1,5 +1,5 @@
 //! A UDP relay that simulates partitions, delay and loss. Every datagram from one node to another passes through it.
-//! The benchmarks include this file, too.
+//! The benchmarks and the tests of `fleet-workers` include this file, too.
 //!
 //! The relay has two kinds of sockets. It has one *front socket* for each node, and the node advertises that socket's
 //! address as its own. It also has one *back socket* for each pair of a source node and a target node. The relay uses
@@ -18,6 +18,7 @@
 
 use std::{
     collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     sync::{
         Arc,
@@ -28,7 +29,6 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use dist_agent_dev::random::Random;
 use parking_lot::{Condvar, Mutex};
 
 /// The size of the largest possible datagram.
@@ -80,9 +80,9 @@ struct State {
 struct Direction {
     is_cut: bool,
     link: Link,
-    /// Decides which datagrams are lost. Each direction has its own generator, so that the traffic in other directions
-    /// does not change the decisions.
-    random: Random,
+    /// Decides which datagrams are lost. It hashes the seed, the direction and the number of datagrams, so traffic in
+    /// other directions does not change the decisions.
+    random: DefaultHasher,
     delayed_bytes: usize,
 }
 
@@ -108,9 +108,9 @@ impl Relays {
     /// Like `start`, but with a seed for the loss. With the same seed and the same links, each direction loses the same
     /// datagrams, such as its 3rd and its 17th.
     pub fn start_with_seed(nodes: &[SocketAddr], seed: u64) -> Result<Relays> {
-        let mut seeds = Random(seed);
-        let direction = |_| {
-            let random = Random(seeds.below(u64::MAX));
+        let direction = |index: usize| {
+            let mut random = DefaultHasher::new();
+            (seed, index).hash(&mut random);
             Direction { is_cut: false, link: Link::default(), random, delayed_bytes: 0 }
         };
         let directions = (0..nodes.len() * nodes.len()).map(direction).collect();
@@ -213,7 +213,8 @@ impl Links {
         let mut state = self.state.lock();
         let direction = &mut state.directions[route.direction];
         let Link { delay, loss } = direction.link;
-        let is_lost = (direction.random.below(LOSS_STEPS) as f64) < loss * LOSS_STEPS as f64;
+        direction.random.write_u8(0);
+        let is_lost = ((direction.random.finish() % LOSS_STEPS) as f64) < loss * LOSS_STEPS as f64;
         if direction.is_cut || is_lost || direction.delayed_bytes + bytes.len() > MAX_DELAYED_BYTES {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         } else if delay.is_zero() {
