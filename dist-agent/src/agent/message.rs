@@ -174,6 +174,9 @@ rafted_value::messages! {
         /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
         /// backup become dead letters.
         Release { sends_effects: bool },
+        /// Changes no agent. Earlier releases lack this command, so it succeeds only once the shard has switched to the
+        /// newest format.
+        RequireNewestFormat,
     }
 
     /// The result of restoring an agent.
@@ -255,6 +258,8 @@ rafted_value::messages! {
         RestoredHeld(Restored),
         /// The reply to [`AgentCommand::Release`].
         Released,
+        /// The reply to [`AgentCommand::RequireNewestFormat`].
+        HasNewestFormat,
     }
 
     /// Why a command did not run.

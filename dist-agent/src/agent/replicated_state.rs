@@ -257,6 +257,7 @@ fn run(
         AgentCommand::Release { sends_effects } => {
             restoring::release(context, current, sends_effects, AgentReply::Released)
         }
+        AgentCommand::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
         AgentCommand::User(_) | AgentCommand::FromProgram(_) | AgentCommand::From { .. } => {
             let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
             let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call);

@@ -64,9 +64,13 @@ impl OlderForm<AgentCell> for SavedCell {
             User(_) | Drop { .. } | Settle { .. } | Restore(_) => Some(command.clone()),
             From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
             FromProgram(command) | From { command, .. } => Some(User(command.clone())),
-            Decided { .. } | DecidedTimeout(_) | Claim(_) | DeadLetters { .. } | RestoreHeld(_) | Release { .. } => {
-                None
-            }
+            Decided { .. }
+            | DecidedTimeout(_)
+            | Claim(_)
+            | DeadLetters { .. }
+            | RestoreHeld(_)
+            | Release { .. }
+            | RequireNewestFormat => None,
         }
     }
 }

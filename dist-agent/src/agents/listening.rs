@@ -9,6 +9,7 @@
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,9 +20,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::feed_copy::{CopiedMessage, FeedCopy};
-use super::{Agents, unexpected_answer};
+use super::{Agents, as_not_happened, unexpected_answer};
 use crate::agent::feed::Position;
-use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, OUTGOING_FORMS};
+use crate::agent::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, OUTGOING_FORMS};
 use crate::agent::telling::{self, Tells};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
@@ -202,8 +203,8 @@ impl Hubs {
         }
         let (publish, state) = watch::channel(HubState { copy: FeedCopy::EMPTY, failures: 0, error: None });
         let (joining, joiners) = mpsc::unbounded_channel();
-        let task =
-            tokio::spawn(HubTask { agents: agents.clone(), id: id.clone(), publish }.run(joiners)).abort_handle();
+        let task = HubTask { agents: agents.clone(), id: id.clone(), publish, keeps_messages: AtomicBool::new(false) };
+        let task = tokio::spawn(task.run(joiners)).abort_handle();
         let hub = Arc::new(Hub { agent: id.stored(), state, joining, task, hubs: Self(self.0.clone()) });
         hubs.insert(id.stored(), Arc::downgrade(&hub));
         Ok(hub)
@@ -226,6 +227,8 @@ struct HubTask {
     agents: Agents,
     id: AgentId,
     publish: watch::Sender<HubState>,
+    /// Whether the agent's shard is known to use a format that stores messages.
+    keeps_messages: AtomicBool,
 }
 
 impl HubTask {
@@ -286,7 +289,21 @@ impl HubTask {
         let Position { epoch, number } = self.publish.borrow().copy.end();
         let query = AgentQuery::Told { incarnation, after: Box::new((epoch, number)) };
         let mut watch = inner.keyspace.watch(self.id.as_stored(), query)?;
-        Ok((!self.read(&mut watch).await?).then_some(watch))
+        let has_news = self.read(&mut watch).await?;
+        self.require_kept_messages().await?;
+        Ok((!has_news).then_some(watch))
+    }
+
+    /// Returns an error if the agent's shard would drop messages. After an upgrade is released, a shard keeps its old
+    /// format until all its replicas are reachable, and the old format cannot store messages.
+    async fn require_kept_messages(&self) -> Result<(), AgentError> {
+        let has_feed = self.publish.borrow().copy.end() != Position::START;
+        if !has_feed && !self.keeps_messages.load(Ordering::Relaxed) {
+            let request = self.agents.inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
+            request.await.map_err(|error| as_not_happened(error.into()))?;
+        }
+        self.keeps_messages.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn wait_for_news(&self, mut watch: Watch<AgentCell>) -> Result<(), AgentError> {

@@ -149,6 +149,27 @@ async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_en
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_an_upgrade_listening_is_refused_until_the_shard_stores_messages() {
+    let site = Site::new(3, 1).upgraded().on_disk();
+    let mut nodes = site.start_all(|_| registry::<Crier>()).await;
+    cry(&nodes[0], 1).await;
+    // A shard keeps its old format while one of its replicas is down.
+    nodes.pop().unwrap().crash().await;
+    cry(&nodes[0], 1).await;
+    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    let refused = crier(&nodes[0]).listen(None).await.unwrap_err();
+    assert!(refused.is_retryable(), "{refused}");
+    nodes.push(site.start(2, registry::<Crier>()).await.unwrap());
+    eventually("listening begins", true, async || crier(&nodes[0]).listen(None).await.is_ok()).await;
+    let mut listener = crier(&nodes[0]).listen(None).await.unwrap();
+    cry(&nodes[1], 1).await;
+    assert_eq!(next(&mut listener).await, Received::Message(2));
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_process_listens_to_at_most_1024_agents_and_only_after_an_upgrade_is_released() {
     let nodes = Site::new(1, 1).upgraded().start_all(|_| registry::<Crier>()).await;
     let listen = |key: usize| nodes[0].agents.agent::<Crier>("default", &key.to_string()).unwrap().listen(None);
