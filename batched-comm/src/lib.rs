@@ -5,6 +5,8 @@
 
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+#[cfg(test)]
+mod thread_races;
 mod endpoint;
 mod peer;
 mod watches;
@@ -35,6 +37,8 @@ pub mod error;
 mod name;
 #[doc(hidden)]
 pub mod text;
+#[cfg_attr(test, path = "../tests/threads/mod.rs")]
+mod sync;
 
 pub use rkyv;
 

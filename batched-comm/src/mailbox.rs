@@ -13,13 +13,13 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::time::Instant;
 
 use crate::error::{DecodeError, EncodeError, MailboxError, SendError};
 use crate::frame::Refused;
 use crate::message::{self, Body, Message, Request, Wire};
 use crate::name::{MailboxName, NodeName};
+use crate::sync::{RwLock, RwLockReadGuard};
 
 pub(crate) use queue::{Arrived, GatheredMessages, Run};
 use queue::{Queue, TakenMessages};

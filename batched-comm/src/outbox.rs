@@ -15,11 +15,10 @@
 mod pending_reply;
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use std::task::{Poll, Waker};
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::batcher::{Batcher, Batches, Encode};
@@ -28,6 +27,7 @@ use crate::error::SendError;
 use crate::frame::Head;
 use crate::name::NodeName;
 use crate::stats::Backlog;
+use crate::sync::{AtomicBool, Mutex};
 use crate::wait_queue::WaitQueue;
 use pending_reply::PendingReplyCount;
 

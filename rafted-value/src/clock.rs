@@ -29,8 +29,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, MutexGuard};
-
+use crate::sync::{Mutex, MutexGuard};
 use crate::value::LogTime;
 
 /// A source of time.

@@ -34,6 +34,8 @@ mod runtime;
 mod backoff;
 mod hash;
 pub mod stats;
+#[cfg_attr(test, path = "../../batched-comm/tests/threads/mod.rs")]
+mod sync;
 
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
 pub use crate::replica::decisions::MAX_DECIDED_BYTES;

@@ -39,13 +39,11 @@ pub(crate) mod log_compatibility;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use openraft::ChangeMembers;
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -71,6 +69,7 @@ use crate::rpc::{Answer, ClusterTag};
 use crate::runtime::watch;
 use crate::status::{LogPosition, Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
+use crate::sync::{AtomicBool, Mutex};
 use crate::transport::{Body, BoxFuture, Handler, Transport};
 use crate::value::erased_value::ValueFactory;
 use crate::value::{Context, LogTime, Value};

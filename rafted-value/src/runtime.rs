@@ -155,6 +155,22 @@ pub(crate) fn random_range<T: SampleUniform>(range: impl SampleRange<T> + Clone)
 /// the heartbeats at random.
 const GRID: Duration = Duration::from_millis(10);
 
+/// A wait up to this long is too short for a timer. On the grid, it would delay a group's commits by up to [`GRID`].
+const MAX_BUSY_WAIT: Duration = Duration::from_micros(1);
+/// The maximum number of times that a busy wait reads the clock. In virtual time, the clock would never advance.
+const MAX_CLOCK_READS: usize = 200;
+
+/// Returns the time at which a timer should fire. If `deadline` is very near, waits for it, and returns a time in the
+/// past.
+fn timer_for(deadline: Instant) -> Instant {
+    let now = <Instant as openraft::Instant>::now;
+    let passes = || (0..MAX_CLOCK_READS).any(|_| now() >= deadline);
+    // The tests on real threads stop the clock, and must make progress without timers.
+    #[cfg(test)]
+    let passes = || crate::sync::pauses::has_seed() || passes();
+    if deadline <= now() + MAX_BUSY_WAIT && passes() { deadline - GRID } else { on_grid(deadline) }
+}
+
 /// Rounds `deadline` up to the next multiple of [`GRID`], counted from a fixed origin.
 fn on_grid(deadline: Instant) -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(<Instant as openraft::Instant>::now);
@@ -195,10 +211,10 @@ impl AsyncRuntime for Runtime {
         Tokio::sleep(duration)
     }
 
-    /// Rounds the deadline up to the grid, except in a simulation. openraft calls this method only for its ticks.
+    /// openraft calls this method for its ticks, and to wait a microsecond between two reports of log writes.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let in_simulation = SCOPE.try_with(|_| ()).is_ok();
-        Tokio::sleep_until(if in_simulation { deadline } else { on_grid(deadline) })
+        Tokio::sleep_until(if in_simulation { deadline } else { timer_for(deadline) })
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
@@ -259,6 +275,14 @@ mod tests {
         let distinct: std::collections::BTreeSet<_> = moments.iter().map(|(_, grid)| *grid).collect();
         assert!((5..=6).contains(&distinct.len()), "{}", distinct.len());
         assert!(distinct.iter().zip(distinct.iter().skip(1)).all(|(a, b)| *b - *a == GRID));
+    }
+
+    #[test]
+    fn a_wait_of_a_microsecond_needs_no_timer() {
+        let now = <Instant as openraft::Instant>::now;
+        assert!(timer_for(now() + MAX_BUSY_WAIT) < now());
+        let tick = now() + Duration::from_secs(60);
+        assert_eq!(timer_for(tick), on_grid(tick));
     }
 
     #[tokio::test]

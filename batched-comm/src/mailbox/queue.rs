@@ -6,11 +6,10 @@
 //! the queue's counters only once per chunk.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use std::task::Waker;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::MAX_MAILBOX_BYTES;
@@ -18,6 +17,7 @@ use super::reply::ReplyHandle;
 use crate::frame::Refused;
 use crate::message::Body;
 use crate::name::NodeName;
+use crate::sync::{AtomicBool, AtomicUsize, Mutex};
 
 /// The overhead of a message. Towards the mailbox's byte limit, each message counts as this many bytes plus the length
 /// of its body. This value is larger than the size of an [`Arrived`], because in the worst case a message also needs a

@@ -4,17 +4,17 @@ use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::config::MAX_WAIT;
 use crate::overview::{AnyGroup, Overview, RegistryOverview};
 use crate::stop_reason::StopReason;
+use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::undelivered::UndeliveredQueue;
 
 type AnyArc = Arc<dyn Any + Send + Sync>;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::ask::{ask_result, tell_result};
@@ -14,6 +13,7 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AskError, TellError};
 use crate::local_group::LocalGroup;
 use crate::mailbox::wake;
+use crate::sync::Mutex;
 use crate::worker::Worker;
 use crate::worker::core::{BoxFuture, Delivered, Ref};
 

@@ -12,6 +12,9 @@ mod former_names;
 mod remote;
 #[cfg(test)]
 mod simulation;
+#[cfg(test)]
+#[cfg(feature = "fleet")]
+mod thread_races;
 #[cfg(feature = "fleet")]
 mod registry;
 #[cfg(feature = "fleet")]
@@ -48,6 +51,8 @@ mod wire;
 #[cfg(any(test, feature = "fleet"))]
 mod names;
 mod fnv;
+#[cfg_attr(test, path = "../../../batched-comm/tests/threads/mod.rs")]
+mod sync;
 
 pub use crate::attached::Attached;
 pub use crate::balance::Balance;

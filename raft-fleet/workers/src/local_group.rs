@@ -6,10 +6,9 @@
 //! from the list, and only then is its inbox closed. So no message goes to a member that has left.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -25,6 +24,7 @@ use crate::sizing::Load;
 use crate::stop_reason::StopReason;
 use crate::supervisor::StopMode;
 use crate::supervisor_task::{NewWorker, Report, SupervisedWorker, SupervisorHandle};
+use crate::sync::{AtomicU64, Mutex, RwLock};
 use crate::worker::Worker;
 use crate::worker::core::{
     BoxFuture, CommonOf, Core, Delivered, MailOf, MemberList, Ref, RefTarget, RemoteRecipient, give_back,

@@ -13,10 +13,10 @@ use std::mem::take;
 
 use std::task::{Context, Poll, Waker};
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::stop_reason::StopReason;
+use crate::sync::Mutex;
 
 /// Wakes a task. Never call this function while holding a lock, because a waker may run any code.
 pub(crate) fn wake(waker: Option<Waker>) {

@@ -88,6 +88,11 @@ impl FaultyDisk {
         self.inner.lock().fault = Some((operation, fault));
     }
 
+    /// Cuts the power now, so that all later operations fail.
+    pub(crate) fn cut_power(&self) {
+        self.inner.lock().crashed = true;
+    }
+
     /// Sets a function that runs during each sync of a file. The caller of the sync waits for it.
     pub(crate) fn during_sync(&self, hook: impl Fn() + Send + Sync + 'static) {
         *self.during_sync.0.lock() = Some(Arc::new(hook));

@@ -7,7 +7,7 @@ mod snapshot_sender;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -26,6 +26,7 @@ use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::status::{Member, ReplicaId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
+use crate::sync::AtomicBool;
 use crate::transport::{Transport, TransportError, transfer_time};
 
 /// The minimum timeout of a request with entries. Such a request needs time, because the receiver syncs the entries to

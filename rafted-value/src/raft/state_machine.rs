@@ -23,14 +23,13 @@ mod written;
 
 use std::future::Future;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 pub(crate) use self::builder::Builder;
@@ -51,6 +50,7 @@ use crate::sessions::session_table::Sessions;
 use crate::sessions::shared_entry;
 use crate::stats;
 use crate::storage::snapshot::{Content, FILE_RETRY, SnapshotBody, SnapshotError, SnapshotStore};
+use crate::sync::{AtomicBool, AtomicU64, Mutex, RwLock};
 use crate::value::erased_value::{AnyValue, ValueFactory, discard};
 use crate::value::hook::{HookQueue, ReadValue};
 use crate::value::{Context, LogTime};

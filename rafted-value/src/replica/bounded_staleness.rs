@@ -19,10 +19,9 @@
 //! answer such queries for at least `max / 2`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::raft::state_machine::Shared;
@@ -31,6 +30,7 @@ use crate::replica::read_index::{Read, ReadError};
 use crate::rpc::{Answer, RequestBody};
 use crate::runtime::watch;
 use crate::stats;
+use crate::sync::{AtomicBool, Mutex};
 
 /// The maximum number of bounded-staleness queries that wait at one replica. Further queries are refused.
 pub(crate) const MAX_WAITING: usize = 16_384;

@@ -1,14 +1,13 @@
 //! Tracks whether a replica is awake or hibernating (*asleep*), and when it was last active. openraft's timers are
 //! disabled while the replica is asleep. `sleep_wake.rs` decides when the replica sleeps and wakes.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::clock::Clock;
 use crate::raft::state_machine::Raft;
+use crate::sync::{AtomicBool, AtomicU64, Mutex};
 
 type OnWake = Box<dyn Fn() + Send + Sync>;
 

@@ -6,13 +6,14 @@
 //! numbered *rounds* (`decisions.rs`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::error::{CommandError, NotHappened, UnknownOutcome};
 use crate::status::{Member, ReplicaId};
+use crate::sync::AtomicUsize;
 
 /// Why a proposal did not return a reply.
 #[derive(Debug, Clone, PartialEq)]

@@ -12,7 +12,6 @@
 use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use parking_lot::Mutex;
 
 use crate::disk;
 use crate::error::NotHappened;
@@ -20,6 +19,7 @@ use crate::raft::state_machine::{Raft, Shared};
 use crate::raft_types::{SnapshotMeta, Vote};
 use crate::rpc::{Answer, SnapshotForm, SnapshotId};
 use crate::storage::snapshot::{ReceiveError, Refusal, SnapshotStore};
+use crate::sync::Mutex;
 use crate::transport::Body;
 
 /// Receives the snapshots that are sent to one replica.

@@ -2,7 +2,7 @@
 //! change in several steps.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::{ChangeMembers, ReadPolicy};
@@ -15,6 +15,7 @@ use crate::error::{DeleteError, MembersError, MembershipError, NotHappened, Stor
 use crate::membership::plan::{self, Change, Step};
 use crate::rpc::{ANY_INCARNATION, Answer, Request, RequestBody};
 use crate::status::{Member, ReplicaId, Role, Status};
+use crate::sync::{AtomicBool, AtomicU64};
 
 /// How often the leader checks whether a replica has caught up, or whether the leadership has changed.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -4,10 +4,8 @@
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -30,6 +28,7 @@ use crate::rpc::sender_identity::SenderIdentity;
 use crate::runtime;
 use crate::storage::snapshot::{SnapshotError, SnapshotStore};
 use crate::storage::store::Store;
+use crate::sync::{AtomicBool, Mutex};
 use crate::transport::Transport;
 use crate::value::erased_value::ValueFactory;
 

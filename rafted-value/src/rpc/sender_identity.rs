@@ -1,12 +1,13 @@
 //! The identity with which a replica sends requests to the other replicas of its group.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 use crate::rpc::{ClusterTag, Envelope, Request, RequestBody};
 use crate::status::ReplicaId;
+use crate::sync::AtomicU64;
 
 /// The identity of a replica in its requests. Clones share the incarnation.
 #[derive(Debug, Clone)]

@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+
+use crate::sync::Mutex;
 
 /// How long a job waits for the jobs before it, until it gets another thread.
 const MAX_WAIT: Duration = Duration::from_millis(2);

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
-use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
+
+use crate::sync::{AtomicU64, AtomicUsize, RwLock, RwLockReadGuard};
 
 pub(crate) struct OrderedWatch;
 

@@ -3,9 +3,8 @@
 
 use std::ops::RangeInclusive;
 
-use parking_lot::Mutex;
-
 use crate::sessions::session_table::{Moved, Sessions, read_moved};
+use crate::sync::Mutex;
 use crate::value::{HookMessage, Host, LogTime, MalformedRecords, SessionRecords};
 
 /// The requests of one command. They are behind a lock because a [`Context`](crate::Context) may be shared. The lock is

@@ -31,7 +31,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 
 pub(crate) use self::verify::verify;
@@ -52,6 +51,7 @@ use crate::runtime;
 use crate::runtime::threads::Threads;
 use crate::sessions::session_table::Sessions;
 use crate::storage::wal::{Done, SnapshotPointer, Wal, until_written};
+use crate::sync::Mutex;
 use crate::transport::Body;
 use crate::value::erased_value::{AnyValue, ValueFactory};
 use crate::value::snapshot_pieces::{PieceError, PieceSink, PieceSource};

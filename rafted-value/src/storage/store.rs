@@ -23,7 +23,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use self::config::{StoreConfig, StoreConfigBuilder};
@@ -43,6 +42,7 @@ use crate::storage::snapshot::{self, SnapshotLimits, SnapshotStore, SnapshotThro
 #[cfg(test)]
 use crate::storage::wal::WalConfig;
 use crate::storage::wal::{Done, ReplicaLogState, ReplicaRecord, Wal, WalError, WalStats, until_written};
+use crate::sync::Mutex;
 
 /// The storage of a node: one log for all of its groups. Clones refer to the same store. The store is closed by
 /// [`Store::close`], or when the last clone is dropped.
@@ -210,6 +210,24 @@ impl Store {
     ) -> Result<Self, StoreError> {
         let open_log = |disk, dir: &Path| Wal::open(disk, dir, config);
         Self::open_in(StoreEnvironment::system(), disk, dir.to_owned(), name.to_owned(), open_log)
+    }
+
+    /// Opens a directory on a test's disk. User code runs on the blocking threads of the current runtime. These threads
+    /// and the log's thread pause at random: see `crate::sync`.
+    #[cfg(test)]
+    pub(crate) fn open_pausing(
+        disk: &disk::faulty::FaultyDisk,
+        dir: &Path,
+        name: &str,
+        clock: Arc<dyn Clock>,
+        config: WalConfig,
+    ) -> Result<Self, StoreError> {
+        let seed = crate::sync::pauses::random(u64::MAX);
+        disk.during_sync(move || crate::sync::pauses::seed_this_thread(seed));
+        let threads = Threads::of(tokio::runtime::Handle::current());
+        let environment = StoreEnvironment { clock, threads, apply_threads: None };
+        let open_log = |disk, dir: &Path| Wal::open(disk, dir, config);
+        Self::open_in(environment, Arc::new(disk.clone()), dir.to_owned(), name.to_owned(), open_log)
     }
 
     /// Creates a store in memory that uses `clock` instead of the machine's clocks, for instance in a test.

@@ -560,6 +560,10 @@ impl WalShared {
 
 /// Locks a mutex even if a thread has panicked while it held the lock. This is safe, because no code under these locks
 /// can leave the data half updated.
+#[cfg_attr(test, track_caller)]
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A `Condvar` needs the mutex of `std`, so the log cannot use the pausing mutex of `crate::sync`.
+    #[cfg(test)]
+    crate::sync::pauses::pause();
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,6 +10,7 @@
 //!           |-- ledger    commands and answers: each runs once, none is lost, no read is stale
 //!           '-- counts    checks that each kind of event happens often enough
 //!   plant    deliberately planted bugs, which the simulation must find
+//!   thread_races   runs the same nodes, clients and checks on real threads and in real time, instead of `world`
 //! ```
 //!
 //! `RAFTED_VALUE_SEEDS=1000 cargo test --release -p rafted-value simulation` runs 1,000 seeds instead of the default
@@ -20,6 +21,7 @@
 //! (`disk.rs`). To get the same trace from the same seed, the crate's `select!` calls poll their branches in a fixed
 //! order, and its watch channels wake their receivers in a fixed order (`runtime/watch_channel.rs`).
 
+mod thread_races;
 mod world;
 mod members;
 mod node;

@@ -16,15 +16,15 @@
 use std::any::Any;
 use std::future::Future;
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::stats;
 use crate::status::Member;
+use crate::sync::{AtomicU64, Mutex};
 use crate::transport::BoxFuture;
 use crate::value::wire::decode;
 use crate::value::{Context, HookMessage, LogTime, Value, read_command};

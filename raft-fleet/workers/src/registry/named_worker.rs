@@ -1,9 +1,8 @@
 //! Starts a named worker on this node, and cleans up after it has ended.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -15,6 +14,7 @@ use crate::names::call::Event;
 use crate::names::run::{Bytes, Name};
 use crate::stop_reason::StopReason;
 use crate::supervisor_task::NewWorker;
+use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::core::{BoxFuture, Core, StateSaver};
 use crate::worker::{Failure, Origin, Worker};

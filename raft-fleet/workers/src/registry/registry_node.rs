@@ -8,11 +8,10 @@
 //! its inbox, and has no supervisor.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Wire, encode,
 };
@@ -38,6 +37,7 @@ use crate::overview::RegistryOverview;
 use crate::state_store::StateStore;
 use crate::stop_reason::StopReason;
 use crate::supervisor::When;
+use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::core::{BoxFuture, Core, Ref};
 use crate::worker::{Handoff, Worker};

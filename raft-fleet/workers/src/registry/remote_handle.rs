@@ -1,10 +1,9 @@
 //! References that address a worker by its name. They stay valid when the worker restarts or moves.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use raft_fleet::batched_comm::{CallError, SendError, encode};
 use raft_fleet::rafted_value::Backoff;
 use tokio::runtime::Handle;
@@ -19,6 +18,7 @@ use crate::error::{AskError, NotHappened, TellError, UnknownOutcome};
 use crate::names::call::{Answer, Call};
 use crate::names::run::{Name, ProcessId, Run};
 use crate::stop_reason::StopReason;
+use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::Worker;
 use crate::worker::core::{BoxFuture, Delivered, Ref, RefTarget, RemoteHandle, RemoteRecipient};

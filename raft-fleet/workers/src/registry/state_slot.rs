@@ -5,7 +5,7 @@
 
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_fleet::batched_comm::{Wire, encode};
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::START_TIMEOUT;
 use crate::state_store::{MAX_SAVED_BYTES, Saved, StateStore, StateStoreError};
+use crate::sync::AtomicU64;
 use crate::wire::read;
 use crate::worker::core::{BoxFuture, StateSaver};
 use crate::worker::{Failure, Worker};

@@ -8,10 +8,9 @@ use std::hash::{Hash, Hasher};
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::error::Elapsed;
 
@@ -23,6 +22,7 @@ use crate::mailbox::{Common, Envelope, Mailbox, Numbered, Receipt, WaitingSender
 use crate::state_store::StateStoreError;
 use crate::stop_reason::StopReason;
 use crate::supervisor::MemberEvent;
+use crate::sync::{AtomicBool, AtomicU64, Mutex};
 
 pub(crate) type MailOf<W> = Envelope<<W as Worker>::Message, <W as Worker>::Reply>;
 pub(crate) type CommonOf<W> = Common<<W as Worker>::Message, <W as Worker>::Reply>;

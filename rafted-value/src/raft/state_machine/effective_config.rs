@@ -3,9 +3,8 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use crate::config::GroupConfig;
+use crate::sync::Mutex;
 
 /// The settings in effect. The agreed settings are also stored in the replicated state, but a slow command may hold the
 /// lock on that state for a long time. This copy is for threads that must not wait for that lock.

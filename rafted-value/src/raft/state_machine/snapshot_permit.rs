@@ -6,10 +6,11 @@
 //!   snapshotter --permit--> BuildRequests --permit--> Builder --Built--> snapshotter
 //! ```
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
+
+use crate::sync::{AtomicBool, Mutex};
 
 /// How a build ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

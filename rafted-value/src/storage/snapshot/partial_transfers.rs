@@ -19,13 +19,13 @@ use std::io::{self, Write};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::file::Spool;
 use crate::clock::Clock;
 use crate::rpc::SnapshotId;
 use crate::runtime;
+use crate::sync::Mutex;
 
 /// The maximum number of snapshots that a node receives concurrently. Further senders are refused and must try again
 /// later. A sender also needs a permit from its own node, which limits concurrent sends. The two limits cannot cause a

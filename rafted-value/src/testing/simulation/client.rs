@@ -72,6 +72,7 @@ struct Invocation {
 }
 
 pub(crate) struct Client {
+    /// If this is the name of a node, the client calls that node's replica directly.
     pub(crate) name: String,
     pub(crate) nodes: Vec<String>,
     pub(crate) network: SimulatedNetwork,
@@ -81,12 +82,14 @@ pub(crate) struct Client {
     /// Whether the client stays with the last known leader until an answer names another leader. Such a client also
     /// uses short timeouts. The simulation needs this client so that deposed leaders get requests.
     pub(crate) is_stubborn: bool,
+    /// The maximum pause between two operations.
+    pub(crate) max_pause_millis: u64,
 }
 
 impl Client {
     pub(crate) async fn run(self) {
         let (here, nodes, leader) = (self.name.clone(), self.nodes.clone(), Mutex::new(None));
-        let route = ClientRoute { here, nodes, leader, is_stubborn: self.is_stubborn };
+        let route = ClientRoute { here, nodes, network: self.network.clone(), leader, is_stubborn: self.is_stubborn };
         let groups = GroupClient::new(Arc::new(route), self.network.transport(&self.name));
         let mut session = ClientSession::random();
         for count in 1.. {
@@ -96,7 +99,7 @@ impl Client {
             if count % SESSION_OPERATIONS == 0 {
                 session = ClientSession::random();
             }
-            tokio::time::sleep(Duration::from_millis(random_range(0..60))).await;
+            tokio::time::sleep(Duration::from_millis(random_range(0..self.max_pause_millis))).await;
             // Mix short and long timeouts. A client with a short timeout gives up on a node, tries another one, and
             // returns to the first. Meanwhile, clients with long timeouts are still waiting for the first node.
             let timeout = match random_range(0..2) {
@@ -232,10 +235,10 @@ fn filled(change: ChainChange) -> Order {
     Order { change, filler: vec![0xF1; random_range(0..longest)], decision: None }
 }
 
-#[derive(Debug)]
 struct ClientRoute {
     here: String,
     nodes: Vec<String>,
+    network: SimulatedNetwork,
     leader: Mutex<Option<String>>,
     /// Whether the client stays with the last known leader until an answer names another leader.
     is_stubborn: bool,
@@ -246,7 +249,7 @@ impl Route for ClientRoute {
         &self.here
     }
     fn local(&self, _: &str) -> Option<UntypedReplica> {
-        None
+        self.network.replica_on(&self.here)
     }
     fn nodes(&self, _: &str) -> Vec<String> {
         self.nodes.clone()

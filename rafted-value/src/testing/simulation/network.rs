@@ -96,6 +96,11 @@ impl SimulatedNetwork {
         self.state.lock().hosts.remove(node);
     }
 
+    /// The newest replica of a running node.
+    pub(crate) fn replica_on(&self, node: &str) -> Option<UntypedReplica> {
+        self.host(node)?.replicas.pop()
+    }
+
     /// Breaks every link from a node in `from` to a node in `to`.
     pub(crate) fn cut(&self, from: &BTreeSet<String>, to: &BTreeSet<String>) {
         let mut state = self.state.lock();

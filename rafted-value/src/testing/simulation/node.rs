@@ -48,6 +48,8 @@ pub(crate) struct SharedEnvironment {
     pub(crate) checker: Arc<Checker>,
     pub(crate) plant: Plant,
     pub(crate) config: GroupConfig,
+    /// Whether the nodes write their logs and run user code on real threads, as they do outside tests.
+    pub(crate) has_threads: bool,
 }
 
 pub(crate) struct Node {
@@ -66,7 +68,8 @@ pub(crate) struct RunningNode {
     pub(crate) store: Store,
     pub(crate) replica: Option<UntypedReplica>,
     failed: watch::Receiver<Option<String>>,
-    writer: JoinHandle<()>,
+    /// The task that writes the log. `None` if a thread writes it.
+    writer: Option<JoinHandle<()>>,
 }
 
 /// How a node stops.
@@ -94,11 +97,15 @@ impl Node {
     pub(crate) async fn start(&mut self, environment: &SharedEnvironment, seed: u64) -> Result<(), StartError> {
         let scope = Scope::new(seed);
         let config = WalConfig::default().with_segment_bytes(SEGMENT_BYTES).with_cache_bytes(4096);
-        let disk = Arc::new(self.disk.clone());
-        let (store, appender) = scope
-            .run(async { Store::open_stepped(disk, Path::new(DIR), &self.name, self.clock.clone(), config) })
-            .await?;
-        let writer = scope.spawn(write(appender, self.max_sync.clone()));
+        let (dir, clock) = (Path::new(DIR), self.clock.clone());
+        let (store, writer) = if environment.has_threads {
+            (Store::open_pausing(&self.disk, dir, &self.name, clock, config)?, None)
+        } else {
+            let disk = Arc::new(self.disk.clone());
+            let (store, appender) =
+                scope.run(async { Store::open_stepped(disk, dir, &self.name, clock, config) }).await?;
+            (store, Some(scope.spawn(write(appender, self.max_sync.clone()))))
+        };
         environment.plant.on_start(&store);
         let failed = store.failed();
         let mut running = RunningNode { scope, store, replica: None, failed, writer };
@@ -153,12 +160,18 @@ impl Node {
         });
         let stopped = async {
             let _ = stopping.await;
-            let _ = (&mut running.writer).await;
+            if let Some(writer) = &mut running.writer {
+                let _ = writer.await;
+            }
         };
         let _ = tokio::time::timeout(OPERATION_TIMEOUT, stopped).await;
     }
 
     pub(crate) fn end(&mut self, environment: &SharedEnvironment, how: End, seed: u64) {
+        if environment.has_threads {
+            // The node's threads may run a little longer. They must not acknowledge writes that the next start misses.
+            self.disk.cut_power();
+        }
         if let Some(running) = self.running.take() {
             running.scope.end();
         }

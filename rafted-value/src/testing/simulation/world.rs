@@ -90,7 +90,7 @@ impl World {
             if plant == Plant::Nothing { [0.02, 0.08, 0.25][random.random_range(0..3)] } else { 0.25 };
         let start = Instant::now();
         let nodes: Vec<Node> = (1..=NODES).map(|n| Node::new(&format!("n{n}"), start, plant)).collect();
-        let environment = SharedEnvironment { network, checker, plant, config };
+        let environment = SharedEnvironment { network, checker, plant, config, has_threads: false };
         let (placement, shared) = (Placement::default(), Arc::default());
         let (steps, observations, lost_disks) = (0, BTreeMap::new(), BTreeSet::new());
         Self { random, fault_probability, nodes, environment, placement, shared, steps, observations, lost_disks }
@@ -160,6 +160,7 @@ impl World {
                 shared: self.shared.clone(),
                 checker: self.environment.checker.clone(),
                 is_stubborn: n == 1,
+                max_pause_millis: 60,
             };
             tasks.push(Scope::new(self.random.random()).spawn(client.run()));
         }

@@ -11,9 +11,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::Decision;
+use crate::sync::Mutex;
 use crate::value::hook::ReadValue;
 
 /// The decisions of a round so far.

@@ -1,6 +1,6 @@
 //! Tests how many snapshots a node sends at the same time, and how fast. The tests run in virtual time.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
@@ -130,7 +130,7 @@ fn client(throttle: &Arc<SnapshotThrottle>, receivers: &Arc<Receivers>, to: u64)
         throttle: throttle.clone(),
         asleep: Arc::default(),
     };
-    RaftClient { network, to, node: format!("n{to}"), warned_unreadable: AtomicBool::new(false) }
+    RaftClient { network, to, node: format!("n{to}"), warned_unreadable: false.into() }
 }
 
 async fn send(store: &SnapshotStore, client: RaftClient) {
