@@ -1,5 +1,5 @@
-//! Runs three nodes with agents for a benchmark. Only a node can call agents through the library, so the clients are
-//! tasks inside the nodes. Each node runs an equal share of the clients.
+//! Runs nodes with agents for a benchmark. Only a node can call agents through the library, so the clients are tasks
+//! inside the nodes. Each node runs an equal share of the clients.
 
 use std::ops::Range;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::child::{Peer, Round, foreign_share, number};
-use super::cluster::{check_lag, data_folder, start_nodes};
+use super::cluster::{NODES, check_lag, data_folder, start_nodes};
 use super::load::Work;
 use super::machine::{busy_time, cpu_time_of, memory_of};
 use super::profile;
@@ -50,22 +50,39 @@ pub struct Done {
 }
 
 impl AgentNodes {
-    /// Starts the nodes, and creates a thousand agents on them.
+    /// Starts three nodes, and creates a thousand agents on them.
     pub fn start(protocol: Protocol, tls: &Path) -> Result<Self> {
+        Self::start_many(protocol, NODES.len(), tls)
+    }
+
+    /// Starts `count` nodes, and creates a thousand agents on them.
+    pub fn start_many(protocol: Protocol, count: usize, tls: &Path) -> Result<Self> {
         let data = data_folder()?;
-        let (nodes, _) = start_nodes(protocol, 1, tls, data.path())?;
+        let (nodes, _) = start_nodes(protocol, count, 1, tls, data.path())?;
         let mut nodes = AgentNodes { protocol, nodes, _data: data };
-        let first = nodes.nodes.first_mut().context("no node")?;
-        first.send_command("quota")?;
-        first.json()?;
+        nodes.command_first("quota")?;
         nodes.divide_among_nodes("counters", 0..AGENTS)?;
         Ok(nodes)
     }
 
+    /// Returns the ids of the nodes' processes.
+    pub fn process_ids(&self) -> Vec<u32> {
+        self.nodes.iter().map(Peer::id).collect()
+    }
+
     /// Divides the agents into this number of shards, and keeps that number.
     pub fn set_shards(&mut self, shards: u32) -> Result<()> {
+        self.command_first(&format!("shards {shards}"))
+    }
+
+    /// Like `set_shards`, but all nodes lead about the same number of shards, as with the default policy for agents.
+    pub fn spread_shards(&mut self, shards: u32) -> Result<()> {
+        self.command_first(&format!("spread {shards}"))
+    }
+
+    fn command_first(&mut self, command: &str) -> Result<()> {
         let first = self.nodes.first_mut().context("no node")?;
-        first.send_command(&format!("shards {shards}"))?;
+        first.send_command(command)?;
         first.json().map(drop)
     }
 
@@ -150,8 +167,7 @@ impl AgentNodes {
             node.expect("begin")?;
         }
         let (busy, start, cpu) = (busy_time(), Instant::now(), self.cpu());
-        let nodes = self.nodes.iter().map(Peer::id).collect();
-        let sampling = profile::start(&format!("{:?}", self.protocol), vec![("nodes", nodes)])?;
+        let sampling = profile::start(&format!("{:?}", self.protocol), vec![("nodes", self.process_ids())])?;
         std::thread::sleep(work.measure.saturating_sub(start.elapsed()));
         let (busy_end, time, cpu_end) = (busy_time(), start.elapsed(), self.cpu());
         let (mut operations, mut per_second, mut p50_us, mut p99_us) = (0.0, 0.0, 0.0_f64, 0.0_f64);
@@ -174,7 +190,8 @@ impl AgentNodes {
         for node in &mut self.nodes {
             node.process.check_running()?;
         }
-        check_lag(before, &self.entries()?)
+        // In a larger cluster, the nodes have different groups, so their logs cannot be compared.
+        if self.nodes.len() > NODES.len() { Ok(()) } else { check_lag(before, &self.entries()?) }
     }
 }
 

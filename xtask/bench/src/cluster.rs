@@ -1,6 +1,7 @@
-//! Runs a cluster of three node processes and a client process for a benchmark. The nodes run either our code or an
-//! unmodified etcd. For PostgreSQL and Redis, the cluster has a single node.
+//! Runs a cluster of node processes, usually three, and a client process for a benchmark. The nodes run either our code
+//! or an unmodified etcd. For PostgreSQL and Redis, the cluster has a single node.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -18,7 +19,7 @@ use super::machine::{busy_time, children_of, cpu_time_of, cpu_time_with_children
 use super::profile::{self, Sampling};
 use super::protocols::{Protocol, Role};
 
-/// The names of the nodes.
+/// The names of the nodes in a cluster of the usual size.
 pub const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// The name of the client. Like the nodes, the client has a certificate with its name.
 const CLIENT: &str = "client";
@@ -49,10 +50,21 @@ pub enum Side {
     HttpBudgets,
     /// etcd.
     Etcd,
+    /// The `dist-agent` program, with its log on disk: commands to agents over HTTP, sent to chosen nodes.
+    HttpZones,
+    /// etcd, with puts that are sent to chosen nodes.
+    EtcdZones,
     /// Budgets in PostgreSQL, whose client has this number of connections.
     Postgres { connections: usize },
     /// Budgets in Redis, whose client has this number of connections.
     Redis { connections: usize },
+}
+
+/// The number of nodes, and how they reach each other.
+pub struct Layout<'a> {
+    pub nodes: usize,
+    /// Gets the addresses at which the nodes listen, and returns the addresses at which other nodes reach them.
+    pub advertise: &'a mut dyn FnMut(&[SocketAddr]) -> Result<Vec<SocketAddr>>,
 }
 
 /// The numbers of entries and batches written to the log, summed over all nodes.
@@ -100,6 +112,11 @@ pub fn has_etcd() -> Result<bool> {
 impl Cluster {
     /// Starts all processes, and waits until the cluster has answered a first request from the client.
     pub fn start(side: Side, tls: &Path) -> Result<Cluster> {
+        Cluster::start_with(side, tls, Layout { nodes: NODES.len(), advertise: &mut |listen| Ok(listen.to_vec()) })
+    }
+
+    /// Like `start`, but with another layout. Only the programs `dist-agent` and `etcd` use the layout.
+    pub fn start_with(side: Side, tls: &Path, layout: Layout) -> Result<Cluster> {
         let data = data_folder()?;
         let (client, nodes) = match side {
             Side::Ours { groups } => ours(Protocol::Raft, groups, tls, data.path())?,
@@ -108,11 +125,13 @@ impl Cluster {
             Side::InMemory => ours(Protocol::RaftInMemory, 1, tls, data.path())?,
             Side::InProcess => (Peer::spawn(Protocol::RaftInProcess, Role::Client, &[])?.0, Vec::new()),
             Side::Openraft => (Peer::spawn(Protocol::OpenraftAlone, Role::Client, &[])?.0, Vec::new()),
-            Side::Http => http(Protocol::Http, tls, None)?,
-            Side::HttpDurable => http(Protocol::Http, tls, Some(data.path()))?,
-            Side::HttpKeys => http(Protocol::HttpKeys, tls, Some(data.path()))?,
-            Side::HttpBudgets => http(Protocol::HttpBudgets, tls, Some(data.path()))?,
-            Side::Etcd => etcd(data.path())?,
+            Side::Http => http(Protocol::Http, tls, None, layout)?,
+            Side::HttpDurable => http(Protocol::Http, tls, Some(data.path()), layout)?,
+            Side::HttpKeys => http(Protocol::HttpKeys, tls, Some(data.path()), layout)?,
+            Side::HttpBudgets => http(Protocol::HttpBudgets, tls, Some(data.path()), layout)?,
+            Side::HttpZones => http(Protocol::HttpZones, tls, Some(data.path()), layout)?,
+            Side::Etcd => etcd(Protocol::Etcd, data.path(), layout)?,
+            Side::EtcdZones => etcd(Protocol::EtcdZones, data.path(), layout)?,
             Side::Postgres { connections } => {
                 let address = free_tcp_address()?;
                 let server = databases::postgres(data.path(), address, connections)?;
@@ -270,14 +289,25 @@ pub fn data_folder() -> Result<TempDir> {
 }
 
 fn ours(protocol: Protocol, groups: usize, tls: &Path, data: &Path) -> Result<(Peer, Vec<Node>)> {
-    let (nodes, client) = start_nodes(protocol, groups, tls, data)?;
+    let (nodes, client) = start_nodes(protocol, NODES.len(), groups, tls, data)?;
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, nodes.into_iter().map(Node::Ours).collect()))
 }
 
-/// Starts the nodes for `protocol`, as child processes that run the current executable. Returns the nodes, and the
+/// Returns the names of this number of nodes. The first names are those in [`NODES`].
+pub fn node_names(count: usize) -> Vec<String> {
+    (1..=count).map(|number| format!("n{number}")).collect()
+}
+
+/// Starts `count` nodes for `protocol`, as child processes that run the current executable. Returns the nodes, and the
 /// command-line arguments for their client.
-pub fn start_nodes(protocol: Protocol, groups: usize, tls: &Path, data: &Path) -> Result<(Vec<Peer>, Vec<OsString>)> {
-    let addresses = NODES.iter().map(|name| Ok((*name, free_address()?))).collect::<Result<Vec<_>>>()?;
+pub fn start_nodes(
+    protocol: Protocol,
+    count: usize,
+    groups: usize,
+    tls: &Path,
+    data: &Path,
+) -> Result<(Vec<Peer>, Vec<OsString>)> {
+    let addresses = node_names(count).into_iter().zip(distinct(count, free_address)?).collect::<Vec<_>>();
     let arguments = |name: &str| {
         let mut arguments: Vec<OsString> = vec!["--tls".into(), tls.into(), "--name".into(), name.into()];
         arguments.extend(["--groups".into(), groups.to_string().into()]);
@@ -312,17 +342,27 @@ fn watch(program: &OsStr, arguments: &[OsString], client: SocketAddr, signal: &s
     Ok(Node::Program { _watcher: watcher, id, client })
 }
 
+/// Calls `free` until it has returned `count` different addresses. The system may offer the same free port twice.
+fn distinct(count: usize, free: fn() -> Result<SocketAddr>) -> Result<Vec<SocketAddr>> {
+    let mut addresses = BTreeSet::new();
+    while addresses.len() < count {
+        addresses.insert(free()?);
+    }
+    Ok(addresses.into_iter().collect())
+}
+
 fn free_tcp_address() -> Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
 /// Starts regular dist-agent nodes and an HTTP client. The current executable acts as such a node if its first argument
 /// is `node`. Without a folder for data, the nodes keep everything in memory.
-fn http(protocol: Protocol, tls: &Path, data: Option<&Path>) -> Result<(Peer, Vec<Node>)> {
-    let members =
-        NODES.iter().map(|name| Ok((*name, free_address()?, free_tcp_address()?))).collect::<Result<Vec<_>>>()?;
+fn http(protocol: Protocol, tls: &Path, data: Option<&Path>, layout: Layout) -> Result<(Peer, Vec<Node>)> {
+    let (listen, http_addresses) = (distinct(layout.nodes, free_address)?, distinct(layout.nodes, free_tcp_address)?);
+    let advertised = (layout.advertise)(&listen)?;
     let (mut nodes, mut client) = (Vec::new(), Vec::<OsString>::new());
-    for (name, address, http) in &members {
+    for (node, name) in node_names(layout.nodes).iter().enumerate() {
+        let (address, http) = (listen[node], http_addresses[node]);
         let mut arguments: Vec<OsString> = ["node", "--name", name, "--tls-dir"].map(Into::into).into();
         arguments.extend([tls.into(), "--listen".into(), address.to_string().into()]);
         match data {
@@ -330,11 +370,12 @@ fn http(protocol: Protocol, tls: &Path, data: Option<&Path>) -> Result<(Peer, Ve
             None => arguments.push("--memory".into()),
         }
         arguments.extend(["--http".into(), http.to_string().into()]);
-        arguments.extend(["--bootstrap-expect".into(), members.len().to_string().into()]);
-        for (_, seed, _) in &members {
+        arguments.extend(["--bootstrap-expect".into(), layout.nodes.to_string().into()]);
+        arguments.extend(["--bootstrap-node", NODES[0], "--advertise", &advertised[node].to_string()].map(Into::into));
+        for seed in &advertised {
             arguments.extend(["--seed".into(), seed.to_string().into()]);
         }
-        nodes.push(watch(program()?.as_os_str(), &arguments, *http, "KILL")?);
+        nodes.push(watch(program()?.as_os_str(), &arguments, http, "KILL")?);
         client.extend(["--member".into(), format!("{name}={http}").into()]);
     }
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, nodes))
@@ -356,27 +397,26 @@ fn database(
 }
 
 /// Starts etcd with its default settings and without TLS. Each etcd member is a separate process.
-fn etcd(data: &Path) -> Result<(Peer, Vec<Node>)> {
-    let free = free_tcp_address;
-    let members = NODES.iter().map(|name| Ok((*name, free()?, free()?))).collect::<Result<Vec<_>>>()?;
-    let all: Vec<_> = members.iter().map(|(name, peer, _)| format!("{name}=http://{peer}")).collect();
-    let (all, mut nodes) = (all.join(","), Vec::new());
-    for (name, peer, client) in &members {
-        nodes.push(etcd_node(&data.join(name), name, *peer, *client, &all)?);
+fn etcd(protocol: Protocol, data: &Path, layout: Layout) -> Result<(Peer, Vec<Node>)> {
+    let (names, addresses) = (node_names(layout.nodes), distinct(2 * layout.nodes, free_tcp_address)?);
+    let (listen, clients) = addresses.split_at(layout.nodes);
+    let advertised = (layout.advertise)(listen)?;
+    let all: Vec<_> = names.iter().zip(&advertised).map(|(name, peer)| format!("{name}=http://{peer}")).collect();
+    let (all, mut nodes, mut arguments) = (all.join(","), Vec::new(), Vec::<OsString>::new());
+    for (node, name) in names.iter().enumerate() {
+        nodes.push(etcd_node(&data.join(name), name, [listen[node], advertised[node], clients[node]], &all)?);
+        arguments.extend(["--member".into(), format!("{name}={}", clients[node]).into()]);
     }
-    let member =
-        |(name, _, client): &(&str, SocketAddr, SocketAddr)| ["--member".into(), format!("{name}={client}").into()];
-    let arguments: Vec<OsString> = members.iter().flat_map(member).collect();
-    Ok((Peer::spawn(Protocol::Etcd, Role::Client, &arguments)?.0, nodes))
+    Ok((Peer::spawn(protocol, Role::Client, &arguments)?.0, nodes))
 }
 
-fn etcd_node(data: &Path, name: &str, peer: SocketAddr, client: SocketAddr, all: &str) -> Result<Node> {
-    let (peer_url, client_url) = (format!("http://{peer}"), format!("http://{client}"));
+fn etcd_node(data: &Path, name: &str, [listen, advertised, client]: [SocketAddr; 3], all: &str) -> Result<Node> {
+    let [listen_url, advertised_url, client_url] = [listen, advertised, client].map(|at| format!("http://{at}"));
     let mut arguments: Vec<OsString> = ["--name", name, "--data-dir"].map(Into::into).into();
     arguments.push(data.into());
     let addresses = [
-        ["--listen-peer-urls", &peer_url],
-        ["--initial-advertise-peer-urls", &peer_url],
+        ["--listen-peer-urls", &listen_url],
+        ["--initial-advertise-peer-urls", &advertised_url],
         ["--listen-client-urls", &client_url],
         ["--advertise-client-urls", &client_url],
     ];

@@ -10,6 +10,8 @@
 //!      '---> rafted_value (rows) --> cluster, one per side --> child, as `peer PROTOCOL ...`, or etcd
 //!      |---> dist_agent (rows) --> agent_nodes, as `peer agents ...`; cluster, as `node ...`, a group or a database
 //!      |---> commands (rows) --> agent_nodes or cluster, of this program and of an earlier one
+//!      |---> zones (rows) --> cluster, whose nodes are connected through relay or tcp_relay
+//!      |---> growth (rows) --> agent_nodes, each limited by cpu_shares
 //!      |---> quota (rows), in this process
 //!      |---> raft_fleet (rows) --> nodes of fleets, as `peer fleet server`
 //!      |---> workers (rows) --> nodes with live workers, as `peer workers server`
@@ -21,6 +23,8 @@
 //! With `--profile`, the module `profile` samples the processes of each round, and draws flame graphs. The result table
 //! is then not printed.
 
+mod zones;
+mod growth;
 mod commands;
 mod dist_agent;
 mod quota;
@@ -33,6 +37,12 @@ mod snapshots;
 mod side;
 mod agent_nodes;
 mod cluster;
+mod tcp_relay;
+/// The relay of `cargo xtask chaos`. Some code in the file is used only by that command.
+#[allow(dead_code)]
+#[path = "../../src/cluster/relay.rs"]
+mod relay;
+mod cpu_shares;
 mod databases;
 mod child;
 mod protocols;
@@ -68,6 +78,13 @@ struct Cli {
 }
 
 impl Options {
+    /// Whether the rows of this layer are measured. If no layer is named, the flags that describe a network select the
+    /// layer `zones`.
+    fn measures(&self, layer: Layer) -> bool {
+        let named = self.layer.or(self.network.is_given().then_some(Layer::Zones));
+        named.is_none_or(|named| named == layer)
+    }
+
     /// Whether `--only` selects any of these rows. Without `--only`, all rows are selected.
     fn selects(&self, names: &[&str]) -> bool {
         let is_named = |only: &str, name: &str| match only.strip_suffix('*') {
@@ -123,29 +140,35 @@ fn measure(options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     let mut rows = Vec::new();
-    if matches!(options.layer, None | Some(Layer::BatchedComm)) {
+    if options.measures(Layer::BatchedComm) {
         rows.extend(batched_comm::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::RaftedValue)) {
+    if options.measures(Layer::RaftedValue) {
         rows.extend(rafted_value::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::RaftFleet)) {
+    if options.measures(Layer::RaftFleet) {
         rows.extend(raft_fleet::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::Workers)) {
+    if options.measures(Layer::Workers) {
         rows.extend(workers::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::RaftKv)) {
+    if options.measures(Layer::RaftKv) {
         rows.extend(raft_kv::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::Quota)) {
+    if options.measures(Layer::Quota) {
         rows.extend(quota::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::DistAgent)) {
+    if options.measures(Layer::DistAgent) {
         rows.extend(dist_agent::measure(options)?);
     }
-    if matches!(options.layer, None | Some(Layer::Commands)) {
+    if options.measures(Layer::Commands) {
         rows.extend(commands::measure(options)?);
+    }
+    if options.measures(Layer::Zones) {
+        rows.extend(zones::measure(options)?);
+    }
+    if options.measures(Layer::Growth) {
+        rows.extend(growth::measure(options)?);
     }
     if let (true, Some(only)) = (rows.is_empty(), &options.only) {
         eprintln!("no row is named {only:?}; a trailing `*` matches any suffix, as in \"idle-*\"");
@@ -198,6 +221,19 @@ mod tests {
             let all = ["bench", "raft-fleet"].iter().chain(arguments);
             let options = Cli::try_parse_from(all).unwrap().options;
             assert_eq!(idle.map(|names| options.selects(names)), wanted, "{arguments:?}");
+        }
+    }
+
+    #[test]
+    fn the_flags_of_a_network_select_the_layer_zones() {
+        let parse = |arguments: &[&str]| Cli::try_parse_from([&["bench"], arguments].concat()).map(|cli| cli.options);
+        let options = parse(&["--delay", "0.5ms", "--loss", "1%"]).unwrap();
+        assert_eq!(options.network.delay, Some(std::time::Duration::from_micros(500)));
+        assert_eq!(options.network.loss, Some(0.01));
+        assert!(options.measures(Layer::Zones) && !options.measures(Layer::Quota));
+        assert!(parse(&["quota", "--delay", "2ms"]).unwrap().refusal().is_some());
+        for wrong in ["--delay=2", "--delay=-1ms", "--delay=NaNms", "--slow-link=201ms", "--loss=0.01", "--loss=21%"] {
+            assert!(parse(&[wrong]).is_err(), "{wrong}");
         }
     }
 

@@ -4,11 +4,16 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use clap::ValueEnum;
 
 /// The sampling frequency of `perf`. It is prime, so that sampling does not run in lockstep with periodic work.
 const SAMPLES_PER_SECOND: &str = "397";
+/// The longest round trip that a flag accepts. With much longer ones, both systems need other timeouts.
+const MAX_ROUND_TRIP_MS: f64 = 200.0;
+/// The highest loss that `--loss` accepts.
+const MAX_LOSS_PERCENT: f64 = 20.0;
 
 #[derive(clap::Args, Clone)]
 pub struct Options {
@@ -47,6 +52,65 @@ pub struct Options {
     /// use more, the round is repeated
     #[arg(long, default_value_t = 12.0)]
     pub max_foreign: f64,
+    #[command(flatten)]
+    pub network: Network,
+    #[command(flatten)]
+    pub per_node: PerNode,
+}
+
+/// The simulated network of the layer `zones`.
+#[derive(clap::Args, Clone)]
+#[command(next_help_heading = "The layer `zones` (each of these flags selects it)")]
+pub struct Network {
+    /// The round trip between any two nodes, such as 0.5ms or 40ms [default: 2ms]
+    #[arg(long, value_name = "TIME", value_parser = round_trip)]
+    pub delay: Option<Duration>,
+    /// The share of the datagrams that is lost in each direction, such as 1%. With loss, etcd is not measured
+    #[arg(long, value_name = "PERCENT", value_parser = loss)]
+    pub loss: Option<f64>,
+    /// The round trip between the leader and one of its followers [default: that of --delay]
+    #[arg(long, value_name = "TIME", value_parser = round_trip)]
+    pub slow_link: Option<Duration>,
+    /// The number of nodes, from 3 to 5. Each node has a replica [default: 3]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
+    pub nodes: Option<u8>,
+}
+
+/// The resources and the load of each node in the layer `growth`.
+#[derive(clap::Args, Clone)]
+#[command(next_help_heading = "The layer `growth`")]
+pub struct PerNode {
+    /// The percentage of one core that each node may use
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(5..=800))]
+    pub cpu_per_node: u32,
+    /// The number of shards, divided by the number of nodes
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub shards_per_node: u32,
+    /// The number of clients in each node
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=2_048))]
+    pub clients_per_node: u32,
+}
+
+impl Network {
+    /// Whether the command line has any of these flags.
+    pub fn is_given(&self) -> bool {
+        self.delay.is_some() || self.loss.is_some() || self.slow_link.is_some() || self.nodes.is_some()
+    }
+}
+
+fn round_trip(text: &str) -> Result<Duration, String> {
+    number_with_unit(text, "ms", MAX_ROUND_TRIP_MS).map(|ms| Duration::from_secs_f64(ms / 1e3))
+}
+
+/// Converts a percentage to a probability.
+fn loss(text: &str) -> Result<f64, String> {
+    number_with_unit(text, "%", MAX_LOSS_PERCENT).map(|percent| percent / 100.0)
+}
+
+fn number_with_unit(text: &str, unit: &str, max: f64) -> Result<f64, String> {
+    let number = text.strip_suffix(unit).and_then(|number| number.parse().ok());
+    let allowed = number.filter(|number| (0.0..=max).contains(number));
+    allowed.ok_or_else(|| format!("write a number from 0 to {max} and then `{unit}`, such as 0.5{unit}"))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -59,6 +123,8 @@ pub enum Layer {
     Quota,
     DistAgent,
     Commands,
+    Zones,
+    Growth,
 }
 
 impl Options {
@@ -67,6 +133,10 @@ impl Options {
         let seconds = self.seconds;
         if !(0.1..=600.0).contains(&seconds) {
             return Some(format!("--seconds {seconds}: must be between 0.1 and 600"));
+        }
+        if self.network.is_given() && self.layer.is_some_and(|layer| layer != Layer::Zones) {
+            let flags = "--delay, --loss, --slow-link and --nodes";
+            return Some(format!("only the layer `zones` uses {flags}; name that layer, or none"));
         }
         if let Some(earlier) = &self.earlier {
             let given = earlier.display();

@@ -13,9 +13,11 @@
 
 mod http;
 mod agents;
+mod etcd;
 mod postgres;
 mod redis;
 mod pool;
+mod zones;
 mod budget_load;
 mod fleet;
 mod workers;
@@ -23,7 +25,6 @@ mod in_process;
 mod keyspace;
 mod shard;
 mod raft;
-mod etcd;
 mod openraft_alone;
 mod grpc;
 mod ours;
@@ -129,6 +130,8 @@ pub enum Protocol {
     OpenraftAlone,
     /// A client of etcd; the nodes run the `etcd` program
     Etcd,
+    /// A client of etcd that sends its puts to chosen nodes
+    EtcdZones,
     /// raft-fleet: a node
     Fleet,
     /// fleet-workers: a node with named workers
@@ -139,6 +142,8 @@ pub enum Protocol {
     AgentsInMemory,
     /// An HTTP client that sends commands to agents on regular dist-agent nodes
     Http,
+    /// An HTTP client that sends commands to agents through chosen nodes
+    HttpZones,
     /// An HTTP client that puts and gets keys on regular dist-agent nodes
     HttpKeys,
     /// An HTTP client that uses budgets on regular dist-agent nodes
@@ -201,7 +206,9 @@ pub fn run(options: PeerOptions) -> Result<()> {
                 Protocol::RaftInProcess
                 | Protocol::OpenraftAlone
                 | Protocol::Etcd
+                | Protocol::EtcdZones
                 | Protocol::Http
+                | Protocol::HttpZones
                 | Protocol::HttpKeys
                 | Protocol::HttpBudgets
                 | Protocol::Postgres
@@ -218,6 +225,8 @@ pub fn run(options: PeerOptions) -> Result<()> {
             (Role::Client, Protocol::RaftInProcess) => work(in_process::connect().await?).await,
             (Role::Client, Protocol::OpenraftAlone) => work(openraft_alone::connect().await?).await,
             (Role::Client, Protocol::Etcd) => work(etcd::connect(&options).await?).await,
+            (Role::Client, Protocol::EtcdZones) => zones::run(etcd::connect_to_each(&options).await?).await,
+            (Role::Client, Protocol::HttpZones) => zones::run(http::connect_to_each(&options).await?).await,
             (Role::Client, Protocol::Http) => work(http::connect_to_agents(&options).await?).await,
             (Role::Client, Protocol::HttpKeys) => work(http::connect_to_keys(&options).await?).await,
             (Role::Client, Protocol::HttpBudgets) => budget_load::run(http::connect_to_budgets(&options).await?).await,
@@ -234,7 +243,7 @@ pub fn run(options: PeerOptions) -> Result<()> {
 fn runtime(options: &PeerOptions) -> io::Result<Runtime> {
     let has_one_thread = match options.protocol {
         Protocol::Raft | Protocol::Shard | Protocol::RaftInMemory => options.groups == 1,
-        Protocol::Etcd | Protocol::Http | Protocol::HttpKeys => true,
+        Protocol::Etcd | Protocol::EtcdZones | Protocol::Http | Protocol::HttpZones | Protocol::HttpKeys => true,
         Protocol::HttpBudgets | Protocol::Postgres | Protocol::Redis => true,
         Protocol::Agents | Protocol::AgentsInMemory if agents::has_one_thread() => {
             // Use the same runtime settings as a node of the `dist-agent` program.

@@ -2,12 +2,14 @@
 //!
 //! ```text
 //!   "quota"                     --> {}: creates a quota without a limit
-//!   "count"                     --> {"entries", "cpu_us"}: the node's log entries and CPU time
+//!   "count"                     --> {"entries", "cpu_us", ...}: the work that the node has done, and its groups
 //!   "shards COUNT"              --> {"seconds"}: divides the agents into COUNT shards
+//!   "spread COUNT"              --> {}: like "shards", and spreads the leaders evenly, as the default policy does
 //!   "counters FROM TO"          --> {"seconds"}: adds 1 to each counter in the range
 //!   "timers TICKS FROM TO"      --> {"seconds"}: sets a timeout of TICKS ticks on each timer agent in the range
 //!   "fired FROM TO"             --> {"fired"}: how many timeouts have run on the timer agents in the range
 //!   "existing work KIND ..."    --> "begin", {"operations", ...}: commands to random existing agents
+//!   "among COUNT work KIND ..." --> "begin", {"operations", ...}: commands to random agents among the first COUNT
 //!   "new work KIND ..."         --> "begin", {"operations", ...}: each command activates a new agent
 //!   "budgets ...", "orders ..." --> see the modules with these names
 //! ```
@@ -26,12 +28,12 @@ use dist_agent::modules::{After, Counter, CounterCommand, Timer, TimerCommand, T
 use dist_agent::{AGENTS_KEYSPACE, Agents, AgentsConfig, Registry};
 use futures_util::{StreamExt, TryStreamExt};
 use raft_fleet::Fleet;
-use raft_fleet::batched_comm::Identity;
-use raft_kv::{KeyedTypes, Kv};
+use raft_fleet::batched_comm::{Identity, Traffic};
+use raft_kv::{KeyedTypes, Kv, Policy};
 use serde_json::{Value as Json, json};
 
 use super::budget_load::Tally;
-use super::keyspace::resize;
+use super::keyspace::{resize, resize_with};
 use super::shard::scattered;
 use super::{Client, PeerOptions, Protocol, do_work, input, now_us, parse};
 use crate::machine::own_cpu_time;
@@ -120,12 +122,16 @@ impl Node {
                 self.agents.quotas().put(QUOTA, None, TIMEOUT).await?;
                 json!({})
             }
-            ["count"] => {
-                let entries = self.kv.fleet().store().log_stats().entries;
-                json!({ "entries": entries, "cpu_us": own_cpu_time().as_secs_f64() * 1e6 })
+            ["count"] => self.count(),
+            ["among", agents, ref work @ ..] => {
+                self.tally.measure(&Among { node: self.clone(), agents: agents.parse()? }, work).await?
             }
             ["shards", count] => {
                 json!({ "seconds": resize(&self.kv, AGENTS_KEYSPACE, count.parse()?).await?.as_secs_f64() })
+            }
+            ["spread", count] => {
+                resize_with(&self.kv, AGENTS_KEYSPACE, Policy::by_load(), count.parse()?).await?;
+                json!({})
             }
             ["counters", from, to] => {
                 each(from.parse()?..to.parse()?, |agent| async move { self.add(&key(agent)).await.map(drop) }).await?
@@ -145,6 +151,22 @@ impl Node {
         };
         println!("{answer}");
         Ok(())
+    }
+
+    fn count(&self) -> Json {
+        let fleet = self.kv.fleet();
+        let (log, peers) = (fleet.store().log_stats(), fleet.endpoint().peers());
+        let sent = |pick: fn(&Traffic) -> u64| peers.iter().map(|peer| pick(&peer.traffic)).sum::<u64>();
+        json!({
+            "cpu_us": own_cpu_time().as_secs_f64() * 1e6,
+            "commands": self.tally.operations(),
+            "entries": log.entries,
+            "syncs": log.syncs,
+            "messages": sent(|traffic| traffic.messages_sent),
+            "batches": sent(|traffic| traffic.batches_sent),
+            "leads": fleet.led_groups().len(),
+            "replicas": fleet.local_replicas().len(),
+        })
     }
 
     /// Adds 1 to a counter, and returns its new value.
@@ -180,6 +202,23 @@ impl Client for Existing {
         let agent = key(scattered(self.0.next.fetch_add(1, Ordering::Relaxed)) % AGENTS);
         let value = self.0.add(&agent).await?;
         ensure!(value > 1, "{agent} did not exist: its value is {value}");
+        Ok(())
+    }
+}
+
+/// Sends commands to the first `agents` agents, which must exist. Each node picks them in a different order.
+#[derive(Clone)]
+struct Among {
+    node: Node,
+    agents: u64,
+}
+
+impl Client for Among {
+    async fn write(&self, _task: u64, _body: &[u8]) -> Result<()> {
+        let agent = key(self.node.tally.random() % self.agents);
+        let value = self.node.add(&agent).await?;
+        ensure!(value > 1, "{agent} did not exist: its value is {value}");
+        self.node.tally.acknowledge(0);
         Ok(())
     }
 }

@@ -66,6 +66,11 @@ impl Tally {
         self.units.add(units);
     }
 
+    /// Returns the number of operations that the system has acknowledged so far.
+    pub fn operations(&self) -> u64 {
+        self.commands.get()
+    }
+
     /// Runs one measurement, and returns the results. `work` holds the words `work KIND ...` of the control command.
     /// `client` must call [`Self::acknowledge`] for each operation.
     ///

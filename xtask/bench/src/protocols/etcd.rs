@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use http::uri::PathAndQuery;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use super::grpc::BytesCodec;
+use super::zones::Entrance;
 use super::{Client, PeerOptions};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -19,14 +21,14 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// How long the members may take to start and to elect a leader.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// The number of connections to the leader. Requests are spread over them by key. A single connection seemed to limit
+/// The number of connections to a member. Requests are spread over them by key. A single connection seemed to limit
 /// etcd's throughput.
 const CONNECTIONS: usize = 8;
 
-/// An etcd client. Clones share the connections.
+/// A client of one etcd member. Clones share the connections.
 #[derive(Clone)]
 pub struct Etcd {
-    leader: Vec<Channel>,
+    channels: Vec<Channel>,
 }
 
 /// Connects to the leader, once there is one.
@@ -34,12 +36,10 @@ pub async fn connect(options: &PeerOptions) -> Result<Etcd> {
     let deadline = Instant::now() + WAIT_LIMIT;
     loop {
         for member in &options.members {
-            if let Ok(true) = leads(member.address).await {
-                let mut leader = Vec::new();
-                for _ in 0..CONNECTIONS {
-                    leader.push(channel(member.address).await?);
-                }
-                return Ok(Etcd { leader });
+            if let Ok(etcd) = Etcd::connect(member.address).await
+                && let Ok(true) = etcd.leads().await
+            {
+                return Ok(etcd);
             }
         }
         ensure!(Instant::now() < deadline, "etcd has no leader after {WAIT_LIMIT:?}");
@@ -47,16 +47,20 @@ pub async fn connect(options: &PeerOptions) -> Result<Etcd> {
     }
 }
 
-async fn channel(address: SocketAddr) -> Result<Channel> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect().await?)
+/// Connects to each member, once there is a leader.
+pub async fn connect_to_each(options: &PeerOptions) -> Result<Vec<Etcd>> {
+    connect(options).await?;
+    try_join_all(options.members.iter().map(|member| Etcd::connect(member.address))).await
 }
 
-async fn leads(address: SocketAddr) -> Result<bool> {
-    let status = unary(channel(address).await?, STATUS, Bytes::new()).await?;
-    // StatusResponse { header: 1 { member_id: 2 }, leader: 4 }
-    let header = bytes_field(&status, 1)?.context("no header")?;
-    let (member, leader) = (number_field(header, 2)?, number_field(&status, 4)?);
-    Ok(leader.is_some() && member == leader)
+impl Entrance for Etcd {
+    async fn leads(&self) -> Result<bool> {
+        let status = unary(self.channel(0), STATUS, Bytes::new()).await?;
+        // StatusResponse { header: 1 { member_id: 2 }, leader: 4 }
+        let header = bytes_field(&status, 1)?.context("no header")?;
+        let (member, leader) = (number_field(header, 2)?, number_field(&status, 4)?);
+        Ok(leader.is_some() && member == leader)
+    }
 }
 
 async fn unary(channel: Channel, path: &'static str, message: Bytes) -> Result<Bytes> {
@@ -66,8 +70,13 @@ async fn unary(channel: Channel, path: &'static str, message: Bytes) -> Result<B
 }
 
 impl Etcd {
+    async fn connect(member: SocketAddr) -> Result<Etcd> {
+        let endpoint = Endpoint::from_shared(format!("http://{member}"))?.tcp_nodelay(true);
+        Ok(Etcd { channels: try_join_all((0..CONNECTIONS).map(|_| endpoint.connect())).await? })
+    }
+
     fn channel(&self, key: u64) -> Channel {
-        self.leader[key as usize % self.leader.len()].clone()
+        self.channels[key as usize % self.channels.len()].clone()
     }
 }
 

@@ -9,13 +9,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use dist_agent::AGENTS_KEYSPACE;
 use futures_util::{StreamExt, TryStreamExt};
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::agents::{AGENTS, QUOTA, key};
 use super::budget_load::{Budgets, UNITS};
 use super::shard::scattered;
+use super::zones::Entrance;
 use super::{Client, PeerOptions};
 
 /// The name of the keyspace (a named set of keys) that holds all keys of the benchmark.
@@ -63,8 +66,12 @@ impl Nodes {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
+        Ok(Nodes::new(addresses))
+    }
+
+    fn new(addresses: Vec<SocketAddr>) -> Nodes {
         let (free, connected) = (Mutex::default(), AtomicU64::new(0));
-        Ok(Nodes { inner: Arc::new(Inner { addresses, free, connected }) })
+        Nodes { inner: Arc::new(Inner { addresses, free, connected }) }
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<Connection>> {
@@ -91,6 +98,38 @@ impl Nodes {
     /// Creates the quota of the benchmark's agents, without a limit.
     async fn create_quota(&self) -> Result<()> {
         self.put(&request("PUT", &format!("/v1/quotas/{QUOTA}"), JSON, br#"{"limit":null}"#), 204).await
+    }
+
+    /// Sends a `GET`, and returns the JSON in its answer.
+    async fn get(&self, path: &str) -> Result<Value> {
+        let mut connection = self.take().await?;
+        let (status, body) = connection.exchange(&request("GET", path, "", &[])).await?;
+        ensure!(status == 200, "GET {path} was answered with {status}: {}", String::from_utf8_lossy(body));
+        let answer = serde_json::from_slice(body)?;
+        self.give_back(connection);
+        Ok(answer)
+    }
+
+    /// Returns the description of the first agent, which names the leader and the replicas of its shard.
+    async fn first_agent(&self) -> Result<Value> {
+        self.get(&format!("/v1/agents/{QUOTA}/counter/{}", key(0))).await
+    }
+
+    /// Puts all agents into one shard, which has a replica on every node.
+    async fn use_one_shard(&self) -> Result<()> {
+        let (path, replicas) = (format!("/v1/keyspaces/{AGENTS_KEYSPACE}"), self.inner.addresses.len());
+        let policy = json!({ "min_shards": 1, "max_shards": 1, "replicas": replicas }).to_string();
+        self.put(&request("PUT", &path, JSON, policy.as_bytes()), 204).await?;
+        let start = Instant::now();
+        loop {
+            let (keyspace, agent) = (self.get(&path).await?, self.first_agent().await?);
+            let is_everywhere = agent["replicas"].as_array().is_some_and(|nodes| nodes.len() == replicas);
+            if keyspace["shards"] == 1 && keyspace["moves"] == 0 && is_everywhere {
+                return Ok(());
+            }
+            ensure!(start.elapsed() < WAIT_LIMIT, "{policy} is not reached after {WAIT_LIMIT:?}: {keyspace}, {agent}");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Sends a `PUT`, and expects an answer with this status.
@@ -149,6 +188,36 @@ impl Client for Commands {
     }
 }
 
+/// Sends commands to agents through a single node.
+#[derive(Clone)]
+pub struct OneNode {
+    name: String,
+    commands: Commands,
+}
+
+/// Creates the agents, and puts them into one shard that every node replicates. Returns a client for each node.
+pub async fn connect_to_each(options: &PeerOptions) -> Result<Vec<OneNode>> {
+    let all = connect_to_agents(options).await?;
+    all.nodes.use_one_shard().await?;
+    let clients = options.members.iter().map(|member| OneNode {
+        name: member.name.clone(),
+        commands: Commands { nodes: Nodes::new(vec![member.address]), ..all.clone() },
+    });
+    Ok(clients.collect())
+}
+
+impl Client for OneNode {
+    async fn write(&self, task: u64, body: &[u8]) -> Result<()> {
+        self.commands.write(task, body).await
+    }
+}
+
+impl Entrance for OneNode {
+    async fn leads(&self) -> Result<bool> {
+        Ok(self.commands.nodes.first_agent().await?["leader"] == self.name.as_str())
+    }
+}
+
 /// Sends requests to budgets.
 #[derive(Clone)]
 pub struct HttpBudgets {
@@ -178,7 +247,7 @@ impl HttpBudgets {
 
 impl Budgets for HttpBudgets {
     async fn create(&self, budget: u64) -> Result<()> {
-        let set = serde_json::json!({ "set": { "credits": { "units": UNITS } } }).to_string();
+        let set = json!({ "set": { "credits": { "units": UNITS } } }).to_string();
         self.post(budget, "command", &set, r#"{"reply":"#).await.map(drop)
     }
 
@@ -188,7 +257,7 @@ impl Budgets for HttpBudgets {
 
     async fn used(&self, budget: u64) -> Result<u64> {
         let text = self.post(budget, "query", r#""usage""#, r#"{"answer":"#).await?;
-        let answer: serde_json::Value = serde_json::from_str(&text)?;
+        let answer: Value = serde_json::from_str(&text)?;
         answer["answer"]["usage"]["credits"]["used"].as_u64().with_context(|| format!("no used units in {text}"))
     }
 }

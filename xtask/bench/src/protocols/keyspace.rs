@@ -68,8 +68,13 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
 
 /// Splits or merges the shards of `keyspace` until it has this number of shards. Returns how long that took.
 pub async fn resize(kv: &Kv, keyspace: &str, shards: u32) -> Result<Duration> {
+    resize_with(kv, keyspace, Policy::new(), shards).await
+}
+
+/// Like `resize`, but takes the policy's other settings from `base`.
+pub async fn resize_with(kv: &Kv, keyspace: &str, base: Policy, shards: u32) -> Result<Duration> {
     let start = Instant::now();
-    kv.set_policy(keyspace, policy(shards)?).await?;
+    kv.set_policy(keyspace, base.with_shards(shards..=shards)?).await?;
     loop {
         let info = kv.keyspace_info(keyspace).await?;
         if u64::from(shards) == info.shards as u64 && info.moves == 0 {
