@@ -8,7 +8,7 @@
 //! curl -d 'null' localhost:8101/v1/agents/default/raffle/spring/query
 //! ```
 //!
-//! `cargo xtask chaos` runs this program, and checks that the replicas stay equal.
+//! `cargo xtask chaos` runs this agent, and checks that the replicas stay equal.
 
 use std::process::ExitCode;
 
@@ -20,16 +20,16 @@ const KEPT: usize = 100;
 const QUIET_TICKS: u64 = 2;
 
 messages! {
-    struct Raffle {
+    pub struct Raffle {
         sold: u64,
         /// The numbers of the latest tickets.
         latest: Vec<u64>,
         winner: Option<u64>,
     }
 
-    enum RaffleCommand { Buy }
+    pub enum RaffleCommand { Buy }
 
-    struct Ticket {
+    pub struct Ticket {
         /// The ticket's position in the order of sale, starting at 1.
         place: u64,
         number: u64,

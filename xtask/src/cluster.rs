@@ -9,9 +9,9 @@ mod chaos;
 mod demo;
 mod history;
 
-mod clocks;
 #[cfg(test)]
 mod defective;
+mod machines;
 mod relay;
 
 use std::{
@@ -30,6 +30,7 @@ use dist_agent_dev::{
 use self::{
     client::Client,
     console::Console,
+    machines::Machines,
     nodes::{Environment, MAX_NODES, Nodes, Setup},
     session::{AtEndOfInput, Session, exit_code},
 };
@@ -91,6 +92,10 @@ pub struct ChaosOptions {
     /// Start the nodes from this executable instead of building one
     #[arg(long, value_name = "FILE", conflicts_with = "debug")]
     program: Option<PathBuf>,
+    /// Start the cluster with this executable of an earlier release. During the first fifth of the test, nodes are also
+    /// upgraded and rolled back
+    #[arg(long, value_name = "OLD_PROGRAM")]
+    upgrade_from: Option<PathBuf>,
     /// Keep the nodes' data and logs if the test fails
     #[arg(long)]
     keep: bool,
@@ -157,7 +162,13 @@ pub fn run_upgrade(options: &UpgradeOptions) -> ExitCode {
 
 fn chaos(options: &ChaosOptions) -> Result<()> {
     signals::install().context("cannot install signal handlers")?;
-    let program = program(options.program.as_deref(), RAFFLE, !options.debug)?;
+    let old = options.upgrade_from.as_deref().map(|old| program(Some(old), NODE, false)).transpose()?;
+    let new = program(options.program.as_deref(), CHAOS_NODE, !options.debug)?;
+    let upgrade_to = old.is_some().then_some(new.as_path());
+    if old.is_none() {
+        println!("skipped: upgrades and rollbacks (pass --upgrade-from OLD_PROGRAM)");
+    }
+    let program = old.unwrap_or_else(|| new.clone());
     signals::check()?;
     let temporary = tempfile::Builder::new().prefix("xtask-chaos-").tempdir()?;
     let founders = options.nodes as usize;
@@ -168,14 +179,11 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
         one.advertise = Some(relays.front_address(index));
     }
     let (directory, flags) = (temporary.path().to_owned(), chaos_flags(&program)?);
-    let clocks = clocks::Clocks::new(&directory).inspect_err(|error| println!("skipped: clock skew ({error:#})")).ok();
-    let setup = Setup {
-        program,
-        directory: directory.clone(),
-        memory: false,
-        flags,
-        environment: clocks.clone().map(environment),
-    };
+    let machines = Machines::new(&directory);
+    let machines = machines.inspect_err(|error| println!("skipped: clock skew and full disks ({error:#})")).ok();
+    let sink = chaos::Sink::start()?;
+    let environment = Some(environment(machines.clone(), sink.setting()));
+    let setup = Setup { program, directory: directory.clone(), memory: false, flags, environment };
     let mut nodes = Nodes::new(setup, &addresses, founders);
     let client = Client::new(nodes.http());
     let seed = options.seed.unwrap_or_else(random::number);
@@ -184,7 +192,9 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
         nodes: &mut nodes,
         client: &client,
         relays: &relays,
-        clocks: clocks.as_ref(),
+        machines: machines.as_ref(),
+        sink: &sink,
+        upgrade_to,
         directory: &directory,
         shards: options.shards,
         founders,
@@ -194,13 +204,21 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     };
     let result = chaos::run(plan);
     stop_after(&result, nodes, temporary, options.keep);
-    let repeat = format!("--nodes {founders} --shards {} --seconds {} --seed {seed}", options.shards, time.as_secs());
+    let mut repeat =
+        format!("--nodes {founders} --shards {} --seconds {} --seed {seed}", options.shards, time.as_secs());
+    if let Some(old) = &options.upgrade_from {
+        repeat.push_str(&format!(" --upgrade-from {}", old.display()));
+    }
     result.with_context(|| format!("the test failed (to repeat it: cargo xtask chaos {repeat})"))
 }
 
-/// Returns the environment variables that give each node its own adjustable clock.
-fn environment(clocks: clocks::Clocks) -> Environment {
-    Arc::new(move |node| clocks.environment(node).to_vec())
+/// Returns the environment variables that give each node the sink, and its own adjustable clock and disk. The sink is
+/// not passed as a flag, because an old executable would refuse an unknown flag.
+fn environment(machines: Option<Machines>, sink: String) -> Environment {
+    Arc::new(move |node| {
+        let own = machines.iter().flat_map(|machines| machines.environment(node));
+        own.chain([("DIST_AGENT_SINK".to_owned(), sink.clone())]).collect()
+    })
 }
 
 fn upgrade(options: &UpgradeOptions) -> Result<()> {
@@ -251,13 +269,12 @@ const SLEEP_FLAG: &str = "--sleep-after";
 const SLEEP_AFTER: &str = "5s";
 
 /// The cargo target of the standard node, as it is shipped to users.
-const NODE: [&str; 2] = ["--bin", "dist-agent"];
-/// The cargo target of the example `raffle`. It is a node with an additional agent type, whose handlers draw random
-/// numbers.
-const RAFFLE: [&str; 2] = ["--example", "raffle"];
+const NODE: &[&str] = &["--bin", "dist-agent"];
+/// The cargo target of a node that also has live workers, and an agent type whose handlers draw random numbers.
+const CHAOS_NODE: &[&str] = &["--example", "chaos", "--features", "dist-agent/workers"];
 
 /// Returns the path of the nodes' executable: `given` if it is set, and otherwise a fresh build of `target`.
-fn program(given: Option<&Path>, target: [&str; 2], release: bool) -> Result<PathBuf> {
+fn program(given: Option<&Path>, target: &[&str], release: bool) -> Result<PathBuf> {
     if let Some(program) = given {
         return std::path::absolute(program).context("no such program");
     }

@@ -169,6 +169,13 @@ impl Nodes {
         self.wait_up_at(&indexes, client)
     }
 
+    /// Sets the executable for a node's next starts. A running node continues with its current executable.
+    pub fn set_program(&mut self, name: &str, program: &Path) -> Result<()> {
+        let index = self.index(name)?;
+        self.nodes[index].process.set_program(program.to_owned());
+        Ok(())
+    }
+
     /// Waits until nodes that were started with [`launch`](Self::launch) are ready.
     pub fn wait_up(&mut self, which: &NodeSelection, client: &Client) -> Result<()> {
         let indexes = self.indexes(which, |process| process.pid().is_some(), "does not run")?;

@@ -7,14 +7,16 @@
 mod assistant;
 #[path = "../../examples/cart.rs"]
 mod cart;
+// This program includes the example `raffle`.
+#[cfg(feature = "workers")]
+#[path = "../programs/chaos.rs"]
+mod chaos;
 #[path = "../../examples/chat/main.rs"]
 mod chat;
 #[path = "../../examples/embedded.rs"]
 mod embedded;
 #[path = "../../examples/locks.rs"]
 mod locks;
-#[path = "../../examples/raffle.rs"]
-mod raffle;
 #[path = "../../examples/room.rs"]
 mod room;
 #[path = "../../examples/scheduler.rs"]

@@ -3,14 +3,12 @@
 //! ```text
 //! counting clients  Each client increments its own counters, writes and reads its own keys, and checks every reply.
 //! history clients   They share registers, counters and keys. Their recorded operations must be linearizable.
-//! buyers            They buy tickets from shared raffles, whose handlers draw random numbers. Each ticket must be sold
-//!                   once, and all replicas of a raffle must be equal.
-//! faults            Kills, pauses, one-way and two-way partitions, joins, drains, wipes, clock skew, splits and merges
-//!                   of shards, and rolling restarts. Several faults can be active at the same time.
-//! final checks      All nodes run. Each Raft group has an ordered list of assigned nodes. Every node must report that
-//!                   each group is on those nodes, and is led by the first of them. No more elections happen, all
-//!                   acknowledged values are there, and the usage of memory and disk is about the same as before the
-//!                   faults.
+//! workloads         Clients of raffles, budgets, expiring keys, watches, listeners, sinks and live workers.
+//! faults            Kills, pauses, partitions, joins, drains, wipes, full disks, clock skew, splits and merges of
+//!                   shards, rolling restarts, upgrades and rollbacks. Several faults can be active at the same time.
+//! final checks      All nodes run, and each Raft group has the right replicas and the right leader. No more
+//!                   elections happen, and all acknowledged values are there. The nodes use about as much memory
+//!                   and disk as before the faults.
 //! ```
 //!
 //! The same seed gives the same faults. Their durations can still vary, because they also depend on how fast the nodes
@@ -19,33 +17,32 @@
 mod fault_injector;
 pub mod upgrade;
 
-mod raffles;
 mod replicas;
+mod workloads;
 
 mod health;
+mod statistics;
 mod usage;
 
 mod faults;
 
 use std::{
     path::Path,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::Ordering,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, bail, ensure};
 
-use self::{
-    fault_injector::{FaultInjector, RunResult},
-    usage::Usage,
-};
+pub use self::workloads::Sink;
+use self::{fault_injector::FaultInjector, statistics::Statistics, usage::Usage, workloads::Run};
 use super::{
     client::Client,
-    clocks::Clocks,
     command::{NodeSelection, Plant},
     counting::{self, Anomaly, Counting, KEYSPACE, QUOTA, Tally},
     history::{self, Histories},
+    machines::Machines,
     nodes::Nodes,
     relay::Relays,
     signals,
@@ -62,8 +59,9 @@ const OBJECTS_PER_KIND: usize = 2;
 /// The number of clients per shared object.
 const CLIENTS_PER_OBJECT: usize = 5;
 /// Before the first fault, the clients warm up for `Plan::time / WARM_UP_SHARE`, where `Plan::time` is the test's
-/// duration.
+/// duration, but at most for `MAX_WARM_UP`.
 const WARM_UP_SHARE: u32 = 8;
+const MAX_WARM_UP: Duration = Duration::from_secs(40);
 /// The number of internal Raft groups. One stores the list of keyspaces (named sets of keys), and one stores the quotas
 /// (the tenants' limits). These groups exist in addition to the shards that store the clients' keys and agents.
 const INTERNAL_GROUPS: usize = 2;
@@ -78,7 +76,10 @@ pub struct Plan<'a> {
     pub nodes: &'a mut Nodes,
     pub client: &'a Client,
     pub relays: &'a Relays,
-    pub clocks: Option<&'a Clocks>,
+    pub machines: Option<&'a Machines>,
+    pub sink: &'a Sink,
+    /// The new executable, if `nodes` start with an old one.
+    pub upgrade_to: Option<&'a Path>,
     pub directory: &'a Path,
     /// The number of shards of the clients' keyspace. Each shard is a Raft group.
     pub shards: u64,
@@ -108,23 +109,21 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
     // Warm up before measuring the memory baseline. openraft has a buffer in each replica that fills as commands pass
     // through. The test compares the baseline with the memory usage at the end, when the buffers are full. If the
     // baseline were measured with empty buffers, their growth would look like a leak.
-    let warm = Instant::now() + plan.time / WARM_UP_SHARE;
+    let warm = Instant::now() + MAX_WARM_UP.min(plan.time / WARM_UP_SHARE);
     let clients = counting::run_all(clients, |client| client.rounds(warm))?;
+    let run = Run::new(client, &tally, plan.sink, plan.seed, plan.upgrade_to.is_some());
+    workloads::warm_up(&run)?;
     // Wait again until every group is on its assigned nodes. The groups that store the agents did not exist before the
     // warm-up, because the first command to an agent creates them.
     health::settle(client, &members, groups)?;
-    if plan.clocks.is_some_and(|clocks| !members.iter().all(|member| clocks.is_read_by(member))) {
-        println!("skipped: clock skew (the nodes do not read the time through the shared C library)");
-        plan.clocks = None;
-    }
-    let has_raffles = raffles::is_available(client)?;
-    if !has_raffles {
-        println!("skipped: handlers with random numbers (the nodes do not run the example `raffle`)");
+    if plan.machines.is_some_and(|machines| !members.iter().all(|member| machines.is_loaded_by(member))) {
+        println!("skipped: clock skew and full disks (the nodes do not use the shared C library)");
+        plan.machines = None;
     }
     let before = usage::of(plan.nodes, &members, plan.directory);
     println!("before: {}", usage::summary(&before));
 
-    let stop = AtomicBool::new(false);
+    let stop = &run.stop;
     let (seed, plant) = (plan.seed, plan.plant);
     let recording = history::Plan {
         seed,
@@ -133,30 +132,26 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
         time: Duration::MAX,
         plant,
     };
-    let (injected, clients, histories, sales) = thread::scope(|scope| {
-        let counting = scope.spawn(|| counting::run_all(clients, |client| client.run(&stop)));
-        let recording = scope.spawn(|| history::record(client, recording, &stop));
-        let buying = has_raffles.then(|| scope.spawn(|| raffles::buy(client, &tally, seed, &stop)));
-        let injected = FaultInjector::new(&mut plan, members.clone(), spares, groups).run();
+    let (injected, clients, histories, summaries) = thread::scope(|scope| {
+        let counting = scope.spawn(|| counting::run_all(clients, |client| client.run(stop)));
+        let recording = scope.spawn(|| history::record(client, recording, stop, &run.recorded));
+        let working = scope.spawn(|| workloads::run(&run));
+        let injected = FaultInjector::new(&mut plan, &run, (&members, &spares), groups).run();
         stop.store(true, Ordering::SeqCst);
         if let Err(error) = &injected
             && !signals::interrupted()
         {
             eprintln!("FAILED: {error:#}\nclients before the failure: {}", tally.summary());
         }
-        (injected, counting.join(), recording.join(), buying.map(|buying| buying.join()))
+        (injected, counting.join(), recording.join(), working.join())
     });
     let Ok(histories) = histories else { bail!("a client that records histories has panicked") };
     let verified = histories.and_then(Histories::verify);
     if let (Err(_), Err(error)) = (&injected, &verified) {
         eprintln!("FAILED: {error:#}");
     }
-    let sales = match sales {
-        None => None,
-        Some(Err(_)) => bail!("the clients that buy raffle tickets have panicked"),
-        Some(Ok(sales)) => Some(sales?),
-    };
-    let raffles = sales.map(|sales| sales.verify(&tally));
+    let Ok(summaries) = summaries else { bail!("a workload has panicked") };
+    summaries.iter().for_each(|summary| println!("{summary}"));
     let injected = injected?;
     verified?;
     let Ok(clients) = clients else { bail!("the clients have panicked") };
@@ -166,9 +161,7 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
     counting::run_all(clients?, Counting::round)?;
     health::settle(client, &members, groups)?;
     let after = usage::of(plan.nodes, &members, plan.directory);
-    if let Some(raffles) = raffles {
-        replicas::compare(plan.nodes, client, &raffles)?;
-    }
+    replicas::compare(plan.nodes, client, &run.replicated.lock())?;
     report((client, &tally), &injected, (&before, &after), plan.relays)
 }
 
@@ -187,12 +180,13 @@ fn bootstrap(plan: &mut Plan<'_>, members: &[String]) -> Result<()> {
 
 fn report(
     (client, tally): (&Client, &Tally),
-    injected: &RunResult,
+    injected: &Statistics,
     (before, after): (&[Usage], &[Usage]),
     relays: &Relays,
 ) -> Result<()> {
     let (passed, dropped) = relays.counts();
-    println!("faults: {:?}; the relay forwarded {passed} datagrams and dropped {dropped}", injected.faults);
+    println!("{injected}");
+    println!("the relay forwarded {passed} datagrams and dropped {dropped}");
     println!("clients: {}", tally.summary());
     println!("before: {}", usage::summary(before));
     println!("after:  {}", usage::summary(after));

@@ -82,7 +82,7 @@ pub fn run(console: &mut Console<'_>, plan: Plan) -> Result<()> {
         plant: None,
     };
     let (result, histories) = thread::scope(|scope| {
-        let recording = scope.spawn(|| history::record(client, recording, &stop));
+        let recording = scope.spawn(|| history::record(client, recording, &stop, &AtomicU64::new(0)));
         let result = run_steps(console, plan);
         stop.store(true, Ordering::SeqCst);
         (result, recording.join())

@@ -5,6 +5,7 @@
 //! ```text
 //! clients.rs          clients that share registers, counters and keys over HTTP, and record their operations
 //! linearizability.rs  searches for a valid order of the operations on each object
+//! second_checker.rs   has the same histories checked by a library that we did not write
 //! minimize.rs         if there is no valid order, finds a minimal counterexample
 //! ```
 
@@ -13,6 +14,7 @@ mod clients;
 mod minimize;
 
 mod linearizability;
+mod second_checker;
 
 mod operation;
 
@@ -20,7 +22,7 @@ use std::{
     collections::BTreeMap,
     io::Write as _,
     path::PathBuf,
-    sync::atomic::AtomicBool,
+    sync::atomic::{AtomicBool, AtomicU64},
     thread,
     time::{Duration, Instant},
 };
@@ -83,7 +85,7 @@ pub fn record_and_check(client: &Client, time: Duration, plant: Option<Plant>) -
     // `client` collects responses that indicate a bug in a node, and any such response makes this check fail. Discard
     // the responses from earlier console commands.
     client.take_defects();
-    let histories = record(client, plan, &AtomicBool::new(false))?;
+    let histories = record(client, plan, &AtomicBool::new(false), &AtomicU64::new(0))?;
     if plant.is_none() {
         return histories.verify();
     }
@@ -99,9 +101,12 @@ pub fn prepare(client: &Client) -> Result<()> {
     client.put(&format!("/v1/keyspaces/{KEYSPACE}"), r#"{"min_shards":2,"max_shards":2}"#)
 }
 
-/// Runs the clients until `stop` is set or `plan.time` has passed, and then reads each object once more.
-pub fn record(client: &Client, plan: Plan, stop: &AtomicBool) -> Result<Histories> {
+/// Runs the clients until `stop` is set or `plan.time` has passed, and then reads each object once more. Adds 1 to
+/// `answered` for each answer.
+pub fn record(client: &Client, plan: Plan, stop: &AtomicBool, answered: &AtomicU64) -> Result<Histories> {
     let (start, run) = (Instant::now(), super::random::number());
+    let teams = plan.objects_per_kind * KINDS.len();
+    let started: Vec<_> = (0..teams).map(|_| AtomicU64::new(0)).collect();
     let recorder = |number: usize| Recorder {
         client,
         stop,
@@ -110,13 +115,15 @@ pub fn record(client: &Client, plan: Plan, stop: &AtomicBool) -> Result<Historie
         plant: plan.plant,
         random: Random(plan.seed ^ (number as u64 + 1).wrapping_mul(0xD6E8_FEB8_6659_FD93)),
         team: number / plan.clients_per_object,
+        started: &started,
+        answered,
         number,
         run,
         serial: 0,
         known: BTreeMap::new(),
         recorded: Recorded::default(),
     };
-    let count = plan.objects_per_kind * KINDS.len() * plan.clients_per_object;
+    let count = teams * plan.clients_per_object;
     let mut recorded = thread::scope(|scope| {
         let clients: Vec<_> = (0..count).map(|number| scope.spawn(move || recorder(number).run())).collect();
         let mut all = Recorded::default();
@@ -156,10 +163,18 @@ impl Histories {
         let Recorded { mut histories, unexpected } = self.recorded;
         let start = Instant::now();
         let mut wrong = Vec::new();
+        let mut confirmed = 0;
         for (object, history) in &mut histories {
             history.sort_by_key(|operation| operation.invoked);
+            let second_verdict = second_checker::is_linearizable(history);
             match check(history) {
-                Verdict::Linearizable => {}
+                Verdict::Linearizable if second_verdict == Some(false) => {
+                    let file = save(object, history, self.plan)?;
+                    wrong.push(format!(
+                        "{object}: our checker found a valid order, but the second checker did not{file}"
+                    ));
+                }
+                Verdict::Linearizable => confirmed += u64::from(second_verdict.is_some()),
                 Verdict::Violated { at } => wrong.push(describe(object, history, at, self.plan)?),
                 Verdict::Undecided { at } => {
                     let file = save(object, history, self.plan)?;
@@ -178,6 +193,7 @@ impl Histories {
             grouped(unknown as u64),
             start.elapsed().as_secs_f64()
         );
+        println!("histories: the second checker (todc-utils) confirms {confirmed} of {}", histories.len());
         let shown = &unexpected[..unexpected.len().min(MAX_SHOWN)];
         if !unexpected.is_empty() {
             wrong.iter().for_each(|wrong| eprintln!("{wrong}"));
@@ -232,7 +248,8 @@ mod tests {
         let request = super::super::client::Request::get("/v1/stats").within(Duration::from_millis(100));
         client.send(&request, || false).unwrap_err();
         let plan = Plan { seed: 7, objects_per_kind: 1, clients_per_object: 1, time: Duration::ZERO, plant: None };
-        let error = record(&client, plan, &AtomicBool::new(false)).unwrap().verify().unwrap_err().to_string();
+        let histories = record(&client, plan, &AtomicBool::new(false), &AtomicU64::new(0));
+        let error = histories.unwrap().verify().unwrap_err().to_string();
         assert!(error.contains("internal"), "{error}");
     }
 

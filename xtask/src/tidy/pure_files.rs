@@ -159,6 +159,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "cluster/history/linearizability.rs",
             "cluster/history/minimize.rs",
             "cluster/history/operation.rs",
+            "cluster/history/second_checker.rs",
             "tidy/modules.rs",
             "tidy/rules.rs",
             "tidy/source.rs",

@@ -6,45 +6,60 @@
 //! Pause          --> Paused ------------> ended            Wipe --> Removing --> Starting --> ended
 //! Split, Cut, …  --> Cut ---------------> ended            Drain -> Draining --> Starting, or a spare again
 //! SetClock       --> ClockSkewed -------> ended            RestartAll --> Restarting, node by node --> ended
-//! Reshard        --> Resharding --------> ended
+//! Reshard        --> Resharding --------> ended            Upgrade, RollBack --> Starting --> ended
+//! FillDisk       --> Filling --> Full --> ended            Slow --> Slow --> ended
 //! ```
 //!
 //! One thread polls all open faults. Each step that waits for a node has a timeout.
 //!
 //! From time to time, the injector stops for a *calm period*. It waits until all faults have ended and the cluster has
 //! recovered, and then checks that no election happens.
+//!
+//! If the cluster starts with an old executable, nodes are upgraded and rolled back during the first part of the test.
+//! The injector then upgrades all nodes, and releases the upgrade.
+
+mod membership;
+mod network;
+mod programs;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use super::{
-    super::{client::Request, command::NodeSelection, random::Random},
+    super::{client::Request, command::NodeSelection, machines::Machines, random::Random, relay::Link},
     Plan,
     faults::{Fault, Situation, choose},
     health::{self, Calm},
+    statistics::Statistics,
+    workloads::Run,
 };
 
 /// The minimum and maximum time between the starts of two faults, in ms.
 const FAULT_INTERVAL_MS: (u64, u64) = (500, 4_000);
 /// The minimum and maximum duration of a fault, in ms. This applies to kills, pauses, partitions and clock skew.
 const FAULT_DURATION_MS: (u64, u64) = (200, 8_000);
+/// The links of a node with the fault `Slow`.
+const SLOW_LINK: Link = Link { delay: Duration::from_millis(40), loss: 0.05 };
 /// The maximum number of open faults.
 const MAX_OPEN: usize = 3;
 /// The timeout for a started node to become ready. Other nodes may stop and start during this time.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// The timeout for removing or draining a node. Other nodes may stop and start during this time.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout for a keyspace to reach the requested number of shards. Nodes may stop and start during this time.
 const RESHARD_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time until the first calm period. Later calm periods are at least `CALM_EVERY / 3` apart. Some faults, such as a
 /// wipe (the deletion of a node's data), start only when no other fault is open. After the start of such a fault, the
 /// next calm period is also at least `CALM_EVERY / 3` away.
 const CALM_EVERY: Duration = Duration::from_secs(75);
+/// The time within which a full disk should stop a node's log. Until then, the log fills the segments that it has.
+const FILL_TIMEOUT: Duration = Duration::from_secs(40);
+/// The upgrade is released after `Plan::time / UPGRADE_SHARE`, where `Plan::time` is the test's duration.
+const UPGRADE_SHARE: u32 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between requests while waiting for a node to leave, or for a keyspace to be resharded.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
@@ -52,27 +67,31 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Injects faults into a running cluster.
 pub struct FaultInjector<'a, 'b> {
     plan: &'a mut Plan<'b>,
+    run: &'a Run<'a>,
     groups: usize,
     random: Random,
     start: Instant,
     members: Vec<String>,
     spares: Vec<String>,
     open: Vec<OpenFault>,
-    /// A fault or calm period that is due, but has to wait until all open faults have ended.
+    /// A step that is due, but has to wait until all open faults have ended.
     pending: Option<Pending>,
-    faults: BTreeMap<&'static str, u32>,
-    inconclusive: u32,
+    /// The nodes that have the old executable. `None` if no upgrade is under way.
+    old_nodes: Option<BTreeSet<String>>,
+    statistics: Statistics,
 }
 
 #[derive(Debug)]
 enum Pending {
     Fault(Fault),
     Calm,
+    Release,
 }
 
 /// A fault that has begun and has not ended.
 #[derive(Debug)]
 struct OpenFault {
+    kind: &'static str,
     /// The affected nodes. They get no other fault while this one is open.
     nodes: Vec<String>,
     /// How many of `nodes` count as unreachable. New faults are chosen so that a majority of the nodes stays reachable.
@@ -93,6 +112,9 @@ enum State {
         links: Vec<(usize, usize)>,
         until: Instant,
     },
+    Slow {
+        until: Instant,
+    },
     Starting {
         since: Instant,
     },
@@ -108,6 +130,14 @@ enum State {
     ClockSkewed {
         until: Instant,
     },
+    /// The node's disk is full, but its log still has room. `refused` is the node's earlier count of refused writes.
+    Filling {
+        since: Instant,
+        refused: i64,
+    },
+    Full {
+        until: Instant,
+    },
     Resharding {
         keyspace: &'static str,
         shards: u64,
@@ -121,40 +151,42 @@ enum State {
     },
 }
 
-/// The statistics of a completed test.
-#[derive(Debug)]
-pub struct RunResult {
-    pub faults: BTreeMap<&'static str, u32>,
-    /// The number of calm periods in which the machine was too busy to check for unexpected elections.
-    pub inconclusive: u32,
-}
-
 impl<'a, 'b> FaultInjector<'a, 'b> {
     /// Returns an injector for a cluster that consists of `members`. The nodes in `spares` may join it later.
-    pub fn new(plan: &'a mut Plan<'b>, members: Vec<String>, spares: Vec<String>, groups: usize) -> Self {
+    pub fn new(
+        plan: &'a mut Plan<'b>,
+        run: &'a Run<'a>,
+        (members, spares): (&[String], &[String]),
+        groups: usize,
+    ) -> Self {
         Self {
             random: Random(plan.seed),
+            old_nodes: plan.upgrade_to.map(|_| plan.nodes.names().into_iter().collect()),
             plan,
+            run,
             groups,
             start: Instant::now(),
-            members,
-            spares,
+            members: members.to_vec(),
+            spares: spares.to_vec(),
             open: Vec::new(),
             pending: None,
-            faults: BTreeMap::new(),
-            inconclusive: 0,
+            statistics: Statistics::new(run.answered()),
         }
     }
 
     /// Injects faults for `plan.time`. Then waits until all faults have ended, and restores the original membership.
     /// Finishes with a calm period. If `plan.plant` is set, that period is skipped. In such a run, the clients record
     /// false answers on purpose, and the only aim is to test the linearizability check.
-    pub fn run(mut self) -> Result<RunResult> {
+    pub fn run(mut self) -> Result<Statistics> {
         let members = self.members.clone();
         let mut next = Instant::now();
         let mut calm = Instant::now() + CALM_EVERY;
         while self.start.elapsed() < self.plan.time {
             let now = Instant::now();
+            if self.pending.is_none() && self.old_nodes.is_some() && now >= self.start + self.plan.time / UPGRADE_SHARE
+            {
+                self.pending = Some(Pending::Release);
+            }
             if self.pending.is_none() && now >= calm {
                 self.pending = Some(Pending::Calm);
             }
@@ -172,13 +204,14 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             self.proceed()?;
         }
         self.heal()?;
+        self.release()?;
         self.restore(&members)?;
         let settled = health::settle(self.plan.client, &members, self.groups)?;
         self.log(&format!("no more faults: settled after {:.1} s", settled.as_secs_f64()));
         if self.plan.plant.is_none() {
             self.calm(&members)?;
         }
-        Ok(RunResult { faults: self.faults, inconclusive: self.inconclusive })
+        Ok(self.statistics)
     }
 
     fn begin_another(&mut self) -> Result<()> {
@@ -201,14 +234,19 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
         match pending {
             Pending::Fault(fault) => self.begin(&fault),
             Pending::Calm => self.calm(&members),
+            Pending::Release => self.release(),
         }
+    }
+
+    fn machines(&self) -> Result<&'b Machines> {
+        self.plan.machines.context("clocks and disks cannot be changed on this system")
     }
 
     fn calm(&mut self, members: &[String]) -> Result<()> {
         match health::watch_for_elections(self.plan.client, members)? {
             Calm::NoElection => self.log("calm period: no leader changed"),
             Calm::Inconclusive => {
-                self.inconclusive += 1;
+                self.statistics.inconclusive += 1;
                 self.log("calm period: the machine was too busy to check for elections");
             }
         }
@@ -222,18 +260,27 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             busy: self.open.iter().flat_map(|open| open.nodes.iter().cloned()).collect(),
             unreachable_count: self.open.iter().map(|open| open.unreachable_count).sum(),
             is_changing: self.open.iter().any(|open| open.changes_membership),
-            has_clocks: self.plan.clocks.is_some(),
+            has_machines: self.plan.machines.is_some(),
+            old_nodes: self.old_nodes.clone(),
         }
     }
 
     fn begin(&mut self, fault: &Fault) -> Result<()> {
         self.log(&format!("{fault:?}"));
-        *self.faults.entry(fault.kind()).or_default() += 1;
+        self.count_operations();
+        let kind = fault.kind();
+        self.statistics.count_fault(kind);
         let nodes = fault.nodes();
         let state = self.start_fault(fault).with_context(|| format!("cannot inject {fault:?}"))?;
         let Some(state) = state else { return Ok(()) };
         let unreachable_count = if fault.makes_unreachable() { nodes.len() } else { 0 };
-        self.open.push(OpenFault { nodes, unreachable_count, changes_membership: fault.changes_membership(), state });
+        self.open.push(OpenFault {
+            kind,
+            nodes,
+            unreachable_count,
+            changes_membership: fault.changes_membership(),
+            state,
+        });
         self.apply_cuts();
         Ok(())
     }
@@ -255,6 +302,10 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             Fault::Split(_) | Fault::Deafen(_) | Fault::Silence(_) | Fault::Cut(..) => {
                 State::Cut { links: self.links(fault)?, until }
             }
+            Fault::Slow(node) => {
+                self.set_links(node, SLOW_LINK)?;
+                State::Slow { until }
+            }
             Fault::Join(node) => {
                 self.spares.retain(|spare| spare != node);
                 self.plan.nodes.launch(node)?;
@@ -274,6 +325,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                     self.plan.nodes.launch(&node)?;
                     let state = State::Starting { since: now };
                     self.open.push(OpenFault {
+                        kind: fault.kind(),
                         nodes: vec![node],
                         unreachable_count: 1,
                         changes_membership: false,
@@ -283,8 +335,18 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                 return Ok(None);
             }
             Fault::SetClock(node, ahead) => {
-                self.plan.clocks.context("clock skew is not available")?.set_ahead(node, *ahead)?;
+                self.machines()?.set_ahead(node, *ahead)?;
                 State::ClockSkewed { until }
+            }
+            Fault::FillDisk(node) => {
+                let refused = self.machines()?.refused_log_writes(node);
+                self.machines()?.set_disk_full(node, true)?;
+                State::Filling { since: now, refused }
+            }
+            Fault::Upgrade(node) | Fault::RollBack(node) => {
+                self.set_program(node, matches!(fault, Fault::RollBack(_)))?;
+                self.plan.nodes.restart(node, self.plan.client)?;
+                State::Starting { since: now }
             }
             Fault::Reshard(keyspace, shards) => {
                 // Drop any earlier resharding of this keyspace. It would never finish, because the new resharding
@@ -305,51 +367,22 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                     self.plan.nodes.restart(first, self.plan.client)?;
                 }
                 let state = State::Restarting { since: now };
-                self.open.push(OpenFault { nodes, unreachable_count: MAX_OPEN, changes_membership: true, state });
+                self.open.push(OpenFault {
+                    kind: fault.kind(),
+                    nodes,
+                    unreachable_count: MAX_OPEN,
+                    changes_membership: true,
+                    state,
+                });
                 return Ok(None);
             }
         }))
     }
 
-    /// Returns the links that the fault blocks, as `(source, target)` pairs of node indexes.
-    fn links(&self, fault: &Fault) -> Result<Vec<(usize, usize)>> {
-        let all = || 0..self.plan.nodes.names().len();
-        let index = |name: &String| self.index(name);
-        Ok(match fault {
-            Fault::Split(side) => {
-                let side = side.iter().map(index).collect::<Result<BTreeSet<_>>>()?;
-                let apart = |(one, other): &(usize, usize)| side.contains(one) != side.contains(other);
-                all().flat_map(|one| all().map(move |other| (one, other))).filter(apart).collect()
-            }
-            Fault::Deafen(node) => {
-                let node = index(node)?;
-                all().map(|other| (other, node)).collect()
-            }
-            Fault::Silence(node) => {
-                let node = index(node)?;
-                all().map(|other| (node, other)).collect()
-            }
-            Fault::Cut(source, target) => vec![(index(source)?, index(target)?)],
-            _ => Vec::new(),
-        })
-    }
-
-    /// Blocks the links that the open faults require, and unblocks all other links.
-    fn apply_cuts(&self) {
-        let cut = self.open.iter().filter_map(|open| match &open.state {
-            State::Cut { links, .. } => Some(links),
-            _ => None,
-        });
-        let cut: BTreeSet<_> = cut.flatten().copied().collect();
-        let count = self.plan.nodes.names().len();
-        for direction in (0..count).flat_map(|one| (0..count).map(move |other| (one, other))) {
-            self.plan.relays.set_cut(direction.0, direction.1, cut.contains(&direction));
-        }
-    }
-
     /// Takes the next step of each open fault.
     fn proceed(&mut self) -> Result<()> {
         health::wait(POLL_INTERVAL)?;
+        self.count_operations();
         for open in std::mem::take(&mut self.open) {
             let nodes = open.nodes.clone();
             if let Some(open) = self.step(open).with_context(|| format!("during a fault on {nodes:?}"))? {
@@ -357,9 +390,15 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             }
         }
         self.apply_cuts();
+        let is_filling = self.open.iter().any(|open| matches!(open.state, State::Filling { .. }));
+        self.run.is_filling_a_disk.store(is_filling, Ordering::SeqCst);
         let leave = |open: &OpenFault| matches!(open.state, State::Draining { .. }).then(|| open.nodes.clone());
         let leaving: Vec<_> = self.open.iter().filter_map(leave).flatten().collect();
         self.plan.nodes.check_alive(&leaving)
+    }
+
+    fn count_operations(&mut self) {
+        self.statistics.count_operations(self.run.answered(), self.open.iter().map(|open| open.kind).collect());
     }
 
     /// Takes the next step of a fault; returns `None` if it has ended.
@@ -371,8 +410,19 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
         let Some(node) = open.nodes.first().cloned() else { return Ok(None) };
         open.state = match open.state {
             State::ClockSkewed { until } if now >= until => {
-                self.plan.clocks.context("clock skew is not available")?.set_ahead(&node, 0)?;
+                self.machines()?.set_ahead(&node, 0)?;
                 self.log(&format!("{node}'s clock is correct again"));
+                return Ok(None);
+            }
+            State::Filling { refused, .. } if self.machines()?.refused_log_writes(&node) > refused => {
+                self.log(&format!("{node}'s log cannot grow"));
+                self.statistics.stopped_logs += 1;
+                State::Full { until: now + self.between(FAULT_DURATION_MS) }
+            }
+            State::Filling { since, .. } if since.elapsed() > FILL_TIMEOUT => State::Full { until: now },
+            State::Full { until } if now >= until => {
+                self.machines()?.set_disk_full(&node, false)?;
+                self.log(&format!("{node}'s disk has space again"));
                 return Ok(None);
             }
             State::Restarting { since } if self.plan.nodes.is_up(&node, self.plan.client)? => {
@@ -395,6 +445,10 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             }
             State::Cut { until, .. } if now >= until => {
                 self.log(&format!("{:?} can be reached again", open.nodes));
+                return Ok(None);
+            }
+            State::Slow { until } if now >= until => {
+                self.set_links(&node, Link::default())?;
                 return Ok(None);
             }
             State::Starting { since } => {
@@ -462,57 +516,6 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
         Ok(Some(open))
     }
 
-    /// Stops the process of a node that has left the cluster, and deletes its data. If `comes_back` is set, starts the
-    /// node again.
-    fn drained(&mut self, mut open: OpenFault, comes_back: bool) -> Result<Option<OpenFault>> {
-        let Some(node) = open.nodes.first().cloned() else { return Ok(None) };
-        self.plan.nodes.end(&node, self.plan.client)?;
-        self.wipe(&node)?;
-        self.members.retain(|member| *member != node);
-        if !comes_back {
-            self.log(&format!("{node} has left"));
-            self.spares.push(node);
-            return Ok(None);
-        }
-        self.plan.nodes.launch(&node)?;
-        open.state = State::Starting { since: Instant::now() };
-        Ok(Some(open))
-    }
-
-    /// Returns whether `node` has left the cluster. If the node is still a member and its state is one of `states`,
-    /// also sends `request`, which asks the cluster to remove or drain the node.
-    fn has_left(&mut self, node: &str, since: Instant, request: &Request<'_>, states: &[&str]) -> Result<bool> {
-        let busy = self.situation().busy;
-        let other = self.members.iter().find(|other| *other != node && !busy.contains(*other));
-        let mut last = None;
-        if let Some(other) = other {
-            match health::fetch_view(self.plan.client, other).map(|view| view.nodes.get(node).cloned()) {
-                Ok(None) => {
-                    self.log(&format!("{node} has left the cluster after {:.1} s", since.elapsed().as_secs_f64()));
-                    return Ok(true);
-                }
-                Ok(Some(state)) if states.contains(&state.as_str()) => {
-                    // An error is not fatal, because a refusal may be temporary. The next poll shows whether the
-                    // request took effect.
-                    last = self.plan.client.send_to(other, request).err().map(anyhow::Error::new);
-                }
-                Ok(Some(state)) => last = Some(anyhow!("{other} reports the node's state as {state}")),
-                Err(error) => last = Some(error),
-            }
-        }
-        if since.elapsed() > LEAVE_TIMEOUT {
-            let why = last.map_or_else(String::new, |error| format!(": {error:#}"));
-            bail!("{node} has not left the cluster within {LEAVE_TIMEOUT:?}{why}");
-        }
-        Ok(false)
-    }
-
-    fn wipe(&mut self, node: &str) -> Result<()> {
-        let data = self.plan.directory.join(node);
-        std::fs::remove_dir_all(&data).with_context(|| format!("cannot wipe {}", data.display()))?;
-        self.plan.nodes.rejoin_at_next_start(node)
-    }
-
     /// Waits until all open faults have ended.
     fn heal(&mut self) -> Result<()> {
         while !self.open.is_empty() {
@@ -521,25 +524,8 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
         Ok(())
     }
 
-    /// Adds and drains nodes until the cluster consists of `members`.
-    fn restore(&mut self, members: &[String]) -> Result<()> {
-        for node in members.iter().filter(|node| !self.members.contains(node)).cloned().collect::<Vec<_>>() {
-            self.begin(&Fault::Join(node))?;
-            self.heal()?;
-        }
-        for node in self.members.clone().into_iter().filter(|node| !members.contains(node)) {
-            self.begin(&Fault::Drain { node, comes_back: false })?;
-            self.heal()?;
-        }
-        Ok(())
-    }
-
     fn between(&mut self, (lower, upper): (u64, u64)) -> Duration {
         Duration::from_millis(lower + self.random.below(upper - lower))
-    }
-
-    fn index(&self, name: &str) -> Result<usize> {
-        self.plan.nodes.names().iter().position(|node| node == name).ok_or_else(|| anyhow!("no node is named {name:?}"))
     }
 
     fn log(&self, what: &str) {

@@ -38,6 +38,8 @@ pub enum Fault {
     Silence(String),
     /// No datagram passes from the first node to the second.
     Cut(String, String),
+    /// Datagrams to and from the node are delayed, and some are lost.
+    Slow(String),
     /// A spare node, which is not a member yet, starts and joins the cluster.
     Join(String),
     /// The node moves all its replicas to other nodes, leaves the cluster, and is wiped. If `comes_back` is set, it
@@ -49,6 +51,12 @@ pub enum Fault {
     KillAll,
     /// The wall clock of the node is wrong by this many milliseconds for a while.
     SetClock(String, i64),
+    /// The node's files cannot grow for a while.
+    FillDisk(String),
+    /// The node is stopped gracefully, and started with the new executable.
+    Upgrade(String),
+    /// The node is stopped gracefully, and started with the old executable.
+    RollBack(String),
     /// The keyspace's shards are split or merged until there are this many.
     Reshard(&'static str, u64),
     /// Each node is stopped gracefully and started again, one after another.
@@ -68,8 +76,10 @@ pub struct Situation {
     pub unreachable_count: usize,
     /// Whether a node is joining or leaving.
     pub is_changing: bool,
-    /// Whether clocks can be set on this system.
-    pub has_clocks: bool,
+    /// Whether clocks can be set and disks can be filled on this system.
+    pub has_machines: bool,
+    /// The nodes that have the old executable. `None` if no upgrade is under way.
+    pub old_nodes: Option<BTreeSet<String>>,
 }
 
 impl Fault {
@@ -83,11 +93,15 @@ impl Fault {
             Fault::Deafen(_) => "deafen",
             Fault::Silence(_) => "silence",
             Fault::Cut(..) => "cut one way",
+            Fault::Slow(_) => "slow links",
             Fault::Join(_) => "join",
             Fault::Drain { .. } => "drain",
             Fault::Wipe(_) => "wipe",
             Fault::KillAll => "kill all",
             Fault::SetClock(..) => "set clock",
+            Fault::FillDisk(_) => "full disk",
+            Fault::Upgrade(_) => "upgrade",
+            Fault::RollBack(_) => "rollback",
             Fault::Reshard(..) => "split and merge",
             Fault::RestartAll => "rolling restart",
         }
@@ -106,6 +120,9 @@ impl Fault {
             // Either end of the link may consider the other end dead, but only the source counts as unreachable.
             Fault::Cut(source, _) => vec![source.clone()],
             Fault::Join(node) | Fault::Drain { node, .. } | Fault::Wipe(node) => vec![node.clone()],
+            Fault::Slow(node) | Fault::FillDisk(node) | Fault::Upgrade(node) | Fault::RollBack(node) => {
+                vec![node.clone()]
+            }
             // A node with a wrong clock counts as unreachable. Only a minority may be unreachable, so a majority of the
             // nodes always has correct clocks. Without such a majority, the cluster's shared time (the timestamps in
             // the Raft logs) could be wrong.
@@ -133,7 +150,7 @@ impl Situation {
 
 /// Draws the next fault. Returns `None` if that fault is not allowed in the current situation.
 pub fn choose(random: &mut Random, now: &Situation) -> Option<Fault> {
-    let kind = random.below(25);
+    let kind = random.below(36);
     let idle: Vec<&String> = now.members.iter().filter(|name| !now.busy.contains(*name)).collect();
     // Always draw all random values, even those that this fault does not need. Each call then consumes the same number
     // of values. So the same seed is more likely to give the same faults, even if the cluster's state differs between
@@ -154,11 +171,16 @@ pub fn choose(random: &mut Random, now: &Situation) -> Option<Fault> {
         16 | 17 => Fault::Drain { node, comes_back: coin },
         18 => Fault::Wipe(node),
         19 => Fault::KillAll,
-        20 | 21 if now.has_clocks => Fault::SetClock(node, ahead),
-        20 | 21 => return None,
+        20 | 21 if now.has_machines => Fault::SetClock(node, ahead),
         22 => Fault::Reshard(AGENTS, shards),
         23 => Fault::Reshard(history::KEYSPACE, shards),
-        _ => Fault::RestartAll,
+        24 => Fault::RestartAll,
+        25 if now.has_machines => Fault::FillDisk(node),
+        26 | 27 => Fault::Slow(node),
+        28.. if now.old_nodes.as_ref()?.contains(&node) => Fault::Upgrade(node),
+        // Rollbacks are rarer than upgrades, so that at times most nodes run the new executable.
+        31.. => Fault::RollBack(node),
+        _ => return None,
     };
     let leaves = matches!(fault, Fault::Drain { .. } | Fault::Wipe(_));
     let fits = !fault.makes_unreachable() || fault.must_run_alone() || fault.nodes().len() <= now.failure_budget();
@@ -174,7 +196,7 @@ mod tests {
     fn situation(members: usize) -> Situation {
         let names = |range: std::ops::RangeInclusive<usize>| range.map(|n| format!("n{n}")).collect::<Vec<_>>();
         let (members, spares) = (names(1..=members), names(members + 1..=members + 2));
-        Situation { members, spares, has_clocks: true, ..Situation::default() }
+        Situation { members, spares, has_machines: true, ..Situation::default() }
     }
 
     fn drawn(seed: u64, now: &Situation) -> Vec<Fault> {
@@ -187,10 +209,12 @@ mod tests {
         let now = situation(5);
         assert_eq!(drawn(7, &now), drawn(7, &now));
         assert_ne!(drawn(7, &now), drawn(8, &now));
-        let kinds: BTreeSet<_> = drawn(7, &now).iter().map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 14, "{kinds:?}");
-        let without = Situation { has_clocks: false, ..now };
-        assert!(drawn(7, &without).iter().all(|fault| fault.kind() != "set clock"));
+        let kinds = |now: &Situation| drawn(7, now).iter().map(Fault::kind).collect::<BTreeSet<_>>();
+        let missing = |less: &Situation, more: &Situation| Vec::from_iter(&kinds(more) - &kinds(less));
+        assert_eq!(kinds(&now).len(), 16, "{:?}", kinds(&now));
+        assert_eq!(missing(&Situation { has_machines: false, ..now.clone() }, &now), ["full disk", "set clock"]);
+        let upgrading = Situation { old_nodes: Some(BTreeSet::from(["n1".to_owned()])), ..now.clone() };
+        assert_eq!(missing(&now, &upgrading), ["rollback", "upgrade"]);
     }
 
     #[test]

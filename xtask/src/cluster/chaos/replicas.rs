@@ -19,7 +19,7 @@ use super::super::{
 };
 use super::health;
 
-/// The timeout for a replica to become the leader and return the states of all agents.
+/// The timeout for a replica to become the leader and return the state of the next agent.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two requests to a replica while its group has no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,8 +66,9 @@ fn led_by(
     replicas: &[String],
     paths: &[&String],
 ) -> Result<Vec<Value>> {
-    let start = Instant::now();
-    loop {
+    // A leader soon hands over to the group's preferred leader. So one term may be too short to read all agents.
+    let (mut states, mut start) = (Vec::new(), Instant::now());
+    while states.len() < paths.len() {
         let others = || replicas.iter().filter(|other| *other != replica);
         for other in others() {
             nodes.kill(&NodeSelection::One(other.clone()), client)?;
@@ -75,9 +76,7 @@ fn led_by(
         for other in others() {
             nodes.launch(other)?;
         }
-        let mut states = Vec::new();
-        let mut leads = true;
-        while leads && states.len() < paths.len() {
+        while states.len() < paths.len() {
             ensure!(start.elapsed() < LEAD_TIMEOUT, "the replica did not become the leader within {LEAD_TIMEOUT:?}");
             // The group has no leader until one of the other nodes is back.
             let Ok(answer) = client.send_to(replica, &Request::get(paths[states.len()])) else {
@@ -85,13 +84,14 @@ fn led_by(
                 continue;
             };
             let mut agent = answer.json()?;
-            leads = agent["leader"] == replica.as_str();
+            if agent["leader"] != replica.as_str() {
+                break;
+            }
             ensure!(!agent["state"].is_null(), "the answer has no state: {agent}");
             states.push(agent["state"].take());
+            start = Instant::now();
         }
         nodes.wait_up(&NodeSelection::All, client)?;
-        if leads {
-            return Ok(states);
-        }
     }
+    Ok(states)
 }

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
@@ -22,11 +22,9 @@ use super::{
     operation::{Answer, Call, Operation, State},
 };
 
-/// The clients use an object for this many seconds, and then move on to the next object. The previous objects are then
-/// idle, so their Raft groups can hibernate (stop their heartbeats).
-const TURN_SECONDS: u64 = 4;
-/// The number of objects that each team cycles through. A team is a set of clients that share their objects.
-const OBJECTS: u64 = 8;
+/// After this many operations, the clients move on to a new object. The histories are so short because the second
+/// checker's cost grows with the square of their length.
+const OPERATIONS_PER_OBJECT: u64 = 128;
 /// To test the linearizability check, the clients can falsify their records on purpose (`Plant`). Each kind of error
 /// applies only to certain operations; for example, a stale read applies only to reads. On average, one in
 /// `PLANT_ONE_IN` of those operations is falsified.
@@ -62,6 +60,10 @@ pub struct Recorder<'a> {
     pub plant: Option<Plant>,
     pub random: Random,
     pub team: usize,
+    /// For each team, the number of operations that its clients have started.
+    pub started: &'a [AtomicU64],
+    /// The number of answers that all clients have got.
+    pub answered: &'a AtomicU64,
     pub number: usize,
     /// A random id of this recording. It keeps object names and idempotency keys distinct from those of other
     /// recordings.
@@ -96,7 +98,7 @@ impl Recorder<'_> {
     pub fn run(mut self) -> Recorded {
         let is_over = || self.stop.load(Ordering::SeqCst) || signals::interrupted();
         while !is_over() && self.start.elapsed() < self.time {
-            let turn = self.start.elapsed().as_secs() / TURN_SECONDS % OBJECTS;
+            let turn = self.started[self.team].fetch_add(1, Ordering::Relaxed) / OPERATIONS_PER_OBJECT;
             let kind = KINDS[self.team % KINDS.len()];
             let object = format!("{kind:?}-{}-{turn}", self.team).to_lowercase();
             let call = self.choose(kind, &object);
@@ -171,6 +173,7 @@ impl Recorder<'_> {
     }
 
     fn record(&mut self, object: &str, call: Call, invoked: u64, returned: Option<(u64, Answer)>) {
+        self.answered.fetch_add(returned.is_some().into(), Ordering::Relaxed);
         let operation = Operation { client: self.number, call, invoked, returned };
         self.recorded.histories.entry(object.to_owned()).or_default().push(operation);
     }
@@ -206,7 +209,7 @@ impl Recorder<'_> {
         }
         if call != Call::Read && self.number.is_multiple_of(2) {
             self.serial += 1;
-            request = request.once(format!("history-{:x}-{}:{}", self.run, self.number, self.serial));
+            request = request.once_short_lived(format!("history-{:x}-{}:{}", self.run, self.number, self.serial));
         }
         let sent = self.client.send(&request, || self.stop.load(Ordering::SeqCst));
         let etag = sent.as_ref().ok().and_then(Response::etag);

@@ -1,7 +1,10 @@
 //! Tests the linearizability check on histories of a simulated object, and compares its verdicts with those of a
 //! brute-force search.
 
-use super::{super::minimize::minimize, *};
+use super::{
+    super::{minimize::minimize, second_checker},
+    *,
+};
 use crate::cluster::{command::Plant, random::Random};
 
 /// Tries all orders by brute force. An operation cannot come next if another remaining operation returned before it
@@ -98,7 +101,7 @@ fn falsify(random: &mut Random, history: &mut [Operation]) {
 }
 
 #[test]
-fn the_check_agrees_with_a_brute_force_search() {
+fn both_checkers_agree_with_a_brute_force_search() {
     let mut random = Random(11);
     let mut counts = [0, 0];
     for round in 0..10_000 {
@@ -112,6 +115,7 @@ fn the_check_agrees_with_a_brute_force_search() {
         let found = check(&history);
         assert!(!matches!(found, Verdict::Undecided { .. }));
         assert_eq!(found == Verdict::Linearizable, expected, "{found:?} of {history:#?}");
+        assert_eq!(second_checker::is_linearizable(&history), Some(expected), "{history:#?}");
         counts[usize::from(expected)] += 1;
     }
     assert!(counts[0] > 1_000 && counts[1] > 5_000, "{counts:?}");

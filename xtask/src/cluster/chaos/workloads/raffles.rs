@@ -6,21 +6,16 @@
 //! every ticket that was sold. A ticket's *place* is its position in the order of sale, starting at 1. Each place must
 //! have been sold exactly once, in an order that agrees with real time.
 
-use std::{
-    collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering},
-    thread,
-    time::Instant,
-};
+use std::{collections::BTreeMap, thread, time::Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use serde_json::Value;
 
-use super::super::{
+use super::run::Run;
+use crate::cluster::{
     client::{Client, Request},
     counting::{QUOTA, Tally},
     random::Random,
-    signals,
 };
 
 const MODULE: &str = "raffle";
@@ -34,7 +29,7 @@ const QUERY_ONE_IN: u64 = 8;
 
 /// The answers that all buyers got, by raffle.
 #[derive(Debug, Default)]
-pub struct Sales(BTreeMap<String, Sale>);
+struct Sales(BTreeMap<String, Sale>);
 
 #[derive(Debug, Default)]
 struct Sale {
@@ -79,13 +74,26 @@ pub fn is_available(client: &Client) -> Result<bool> {
     Ok(client.list("/v1/modules", "modules")?.iter().any(|module| module["name"] == MODULE))
 }
 
-/// Buys tickets until `stop` is set.
-pub fn buy(client: &Client, tally: &Tally, seed: u64, stop: &AtomicBool) -> Result<Sales> {
+pub fn run(run: &Run<'_>) -> Result<String> {
+    let Sales(mut sales) = buy(run)?;
+    for (path, sale) in &mut sales {
+        sale.tickets.sort_by_key(|ticket| ticket.what.place);
+        sale.check().map_err(|why| anyhow!("{why} ({path})"))?;
+        run.replicated.lock().push(path.clone());
+    }
+    let tickets: usize = sales.values().map(|sale| sale.tickets.len()).sum();
+    let queries: usize = sales.values().map(|sale| sale.queries.len()).sum();
+    Ok(format!("{tickets} tickets with random numbers in {} raffles, read {queries} times", sales.len()))
+}
+
+/// Buys tickets until the test is over.
+fn buy(run: &Run<'_>) -> Result<Sales> {
+    let Run { client, tally, seed, .. } = *run;
     let start = Instant::now();
     let buyer = |number: usize| {
         let mut random = Random(seed ^ (number as u64 + 1).wrapping_mul(0x9E6C_63D0_876A_3F6B));
         let (mut sales, mut serial) = (Sales::default(), 0);
-        while !stop.load(Ordering::SeqCst) && !signals::interrupted() {
+        while !run.is_over() {
             let path = path(start.elapsed().as_secs() / TURN_SECONDS % RAFFLES);
             let sale = sales.0.entry(path.clone()).or_default();
             if random.below(QUERY_ONE_IN) == 0 && !sale.tickets.is_empty() {
@@ -143,25 +151,6 @@ fn ticket(body: &Value) -> Option<Ticket> {
 fn query(body: &Value) -> Option<QueryAnswer> {
     let latest = body["answer"]["latest"].as_array()?.iter().map(Value::as_u64).collect::<Option<_>>()?;
     Some(QueryAnswer { sold: body["answer"]["sold"].as_u64()?, latest })
-}
-
-impl Sales {
-    /// Prints the number of tickets, records impossible answers in `tally`, and returns the URL paths of the raffles.
-    pub fn verify(self, tally: &Tally) -> Vec<String> {
-        let tickets: usize = self.0.values().map(|sale| sale.tickets.len()).sum();
-        let queries: usize = self.0.values().map(|sale| sale.queries.len()).sum();
-        println!("raffles: {tickets} tickets with random numbers in {} raffles, read {queries} times", self.0.len());
-        let verified = self.0.into_iter().map(|(path, mut sale)| {
-            sale.tickets.sort_by_key(|ticket| ticket.what.place);
-            if let Err(why) = sale.check()
-                && !signals::interrupted()
-            {
-                tally.record_anomaly(why, &path);
-            }
-            path
-        });
-        verified.collect()
-    }
 }
 
 impl Sale {

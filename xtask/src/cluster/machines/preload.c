@@ -1,15 +1,19 @@
-/* A library that lets xtask skew the wall clock of a node. It is loaded into the node with LD_PRELOAD, intercepts
-   `clock_gettime`, and adds an offset to the real time.
+/* A library that lets xtask skew the wall clock of a node, and fill its disk. It is loaded into the node with
+   LD_PRELOAD, and intercepts two calls. `clock_gettime` adds an offset to the real time. While the disk is full,
+   `pwrite64` refuses to make a file longer; overwriting still works, as it does on ext4.
 
-   The library maps the file that XTASK_CLOCK names into memory, so xtask can change the offset while the node runs. The
-   file holds two 64-bit numbers: the offset in milliseconds, and the number of times that the node has read its wall
-   clock. */
+   The library maps the file that XTASK_MACHINE names into memory, so xtask can change the settings while the node runs.
+   The file holds `struct shared`. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -17,6 +21,8 @@
 struct shared {
     volatile int64_t ahead_millis;
     volatile uint64_t reads;
+    volatile uint64_t is_disk_full;
+    volatile uint64_t refused_log_writes;
 };
 
 static struct shared *shared;
@@ -24,7 +30,7 @@ static int (*real)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void begin(void) {
     real = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
-    const char *path = getenv("XTASK_CLOCK");
+    const char *path = getenv("XTASK_MACHINE");
     int file = path ? open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600) : -1;
     if (file < 0)
         return;
@@ -46,4 +52,22 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
         shared->reads++;
     }
     return result;
+}
+
+/* Whether the file belongs to the write-ahead log. */
+static int is_log(int file) {
+    char link[32], path[4096] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/wal/");
+}
+
+ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
+    struct stat status;
+    if (shared && shared->is_disk_full && fstat(file, &status) == 0 && offset + (off64_t)count > status.st_size) {
+        if (is_log(file))
+            shared->refused_log_writes++;
+        errno = ENOSPC;
+        return -1;
+    }
+    return syscall(SYS_pwrite64, file, bytes, count, offset);
 }

@@ -1,0 +1,84 @@
+//! Clients that use the features beyond plain commands and keys while the faults happen. Each workload checks the
+//! promises of one feature.
+//!
+//! A workload is a function that runs until [`Run::is_over`], and then returns a summary. If a promise is broken, it
+//! returns an error instead, which fails the test.
+
+mod budgets;
+mod expiry;
+mod large_values;
+mod raffles;
+mod sinks;
+mod streams;
+mod workers;
+
+mod run;
+
+use std::{sync::atomic::Ordering, thread};
+
+use anyhow::Result;
+
+pub use self::{large_values::warm_up, run::Run, sinks::Sink};
+use super::super::signals;
+
+struct Workload {
+    name: &'static str,
+    run: fn(&Run<'_>) -> Result<String>,
+    needs: Needs,
+}
+
+/// The executable that a workload needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Needs {
+    AnyVersion,
+    /// A node of today's version. The workload waits until an upgrade is released.
+    NewVersion,
+    /// Like `NewVersion`, but with the agents and workers of the program `chaos`.
+    ChaosProgram,
+}
+
+const WORKLOADS: [Workload; 10] = [
+    Workload { name: "large values", run: large_values::run, needs: Needs::AnyVersion },
+    Workload { name: "budgets", run: budgets::run, needs: Needs::NewVersion },
+    Workload { name: "expiring keys", run: expiry::run, needs: Needs::NewVersion },
+    Workload { name: "watched keys", run: streams::watch_keys, needs: Needs::NewVersion },
+    Workload { name: "watched agent", run: streams::watch_agent, needs: Needs::NewVersion },
+    Workload { name: "listener", run: streams::listen, needs: Needs::NewVersion },
+    Workload { name: "sinks", run: sinks::run, needs: Needs::NewVersion },
+    Workload { name: "raffles", run: raffles::run, needs: Needs::ChaosProgram },
+    Workload { name: "consistent workers", run: workers::consistent, needs: Needs::ChaosProgram },
+    Workload { name: "available workers", run: workers::available, needs: Needs::ChaosProgram },
+];
+
+/// Runs all workloads, and returns a line for each. Records each broken promise in `run.tally` immediately.
+pub fn run(run: &Run<'_>) -> Vec<String> {
+    let summary = |workload: &Workload| {
+        let (name, summary) = (workload.name, run_one(run, workload));
+        if let Err(error) = &summary
+            && !signals::interrupted()
+        {
+            run.tally.record_anomaly(format!("{name}: {error:#}"), "");
+        }
+        format!("{name}: {}", summary.unwrap_or_else(|_| "failed".to_owned()))
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = WORKLOADS.iter().map(|workload| scope.spawn(|| summary(workload))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+fn run_one(run: &Run<'_>, workload: &Workload) -> Result<String> {
+    while workload.needs != Needs::AnyVersion && run.is_upgrading.load(Ordering::SeqCst) {
+        if run.is_over() {
+            return Ok("skipped, because the upgrade was not released".to_owned());
+        }
+        run.pause()?;
+    }
+    if workload.needs == Needs::ChaosProgram && !raffles::is_available(run.client)? {
+        return Ok("skipped, because the nodes do not run the example `chaos`".to_owned());
+    }
+    (workload.run)(run)
+}
