@@ -133,6 +133,7 @@ struct Inner {
     /// A summary of the agents whose effects (outgoing messages) are stuck. It covers the shards that this node leads.
     stuck: Mutex<Option<StuckEffects>>,
     hubs: listening::Hubs,
+    switched_shards: listening::SwitchedShards,
     access: Access,
     /// The background tasks. They are aborted when this field is dropped.
     tasks: Mutex<JoinSet<()>>,
@@ -319,6 +320,7 @@ impl Agents {
             counts,
             stuck: Mutex::default(),
             hubs: listening::Hubs::default(),
+            switched_shards: listening::SwitchedShards::default(),
             access,
             tasks: Mutex::default(),
         };

@@ -167,8 +167,9 @@ pub(crate) fn take_outgoing(
     let effects = std::mem::take(&mut handled.effects);
     let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
     // If the log entry has an older format that cannot store messages, drop the messages. No listener misses them,
-    // because listening is refused until the shard has switched to the new format. Just after the switch, an entry may
-    // still have an older format. So if the agent already has a feed, keep the messages.
+    // because listening is refused until the shard has switched to the new format. From then on, the leader converts
+    // each command to that format. Only a command that was already on its way can still have an older format. So if the
+    // agent already has a feed, keep the messages.
     let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });

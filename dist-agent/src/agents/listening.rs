@@ -7,14 +7,13 @@
 //! An agent's *feed* is the list of its latest messages. A *hub* keeps a copy of one agent's feed up to date. It does
 //! so with a *watch*, a query that the shard answers again after each change. A hub exists as long as it has listeners.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_kv::Watch;
+use raft_kv::{HashRange, Watch};
 use rafted_value::awaited;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -30,6 +29,8 @@ use crate::id::AgentId;
 
 /// The maximum number of agents that one process can listen to. Each such agent costs a watch at its shard's leader.
 const MAX_LISTENED_AGENTS: usize = 1_024;
+/// The maximum number of ranges in [`SwitchedShards`]. Splits and merges leave outdated ranges behind.
+const MAX_SWITCHED_SHARDS: usize = 8_192;
 /// The pause after a hub has failed to read its agent.
 const RETRY: Duration = Duration::from_millis(250);
 /// The retry delay that is suggested if a process has reached [`MAX_LISTENED_AGENTS`].
@@ -109,6 +110,11 @@ pub(crate) struct EncodedListener {
 /// The hubs of a process, by the address of their agent.
 #[derive(Debug, Default)]
 pub(super) struct Hubs(Arc<Mutex<HashMap<String, Weak<Hub>>>>);
+
+/// The hash ranges of the shards that are known to use a format that stores messages. Finding this out takes a command,
+/// so a process does it only once per shard.
+#[derive(Debug, Default)]
+pub(super) struct SwitchedShards(Mutex<HashSet<HashRange>>);
 
 #[derive(Debug)]
 struct Hub {
@@ -203,8 +209,8 @@ impl Hubs {
         }
         let (publish, state) = watch::channel(HubState { copy: FeedCopy::EMPTY, failures: 0, error: None });
         let (joining, joiners) = mpsc::unbounded_channel();
-        let task = HubTask { agents: agents.clone(), id: id.clone(), publish, keeps_messages: AtomicBool::new(false) };
-        let task = tokio::spawn(task.run(joiners)).abort_handle();
+        let task =
+            tokio::spawn(HubTask { agents: agents.clone(), id: id.clone(), publish }.run(joiners)).abort_handle();
         let hub = Arc::new(Hub { agent: id.stored(), state, joining, task, hubs: Self(self.0.clone()) });
         hubs.insert(id.stored(), Arc::downgrade(&hub));
         Ok(hub)
@@ -227,8 +233,6 @@ struct HubTask {
     agents: Agents,
     id: AgentId,
     publish: watch::Sender<HubState>,
-    /// Whether the agent's shard is known to use a format that stores messages.
-    keeps_messages: AtomicBool,
 }
 
 impl HubTask {
@@ -297,12 +301,22 @@ impl HubTask {
     /// Returns an error if the agent's shard would drop messages. After an upgrade is released, a shard keeps its old
     /// format until all its replicas are reachable, and the old format cannot store messages.
     async fn require_kept_messages(&self) -> Result<(), AgentError> {
+        let inner = &self.agents.inner;
+        let range = inner.keyspace.range_of(self.id.as_stored());
         let has_feed = self.publish.borrow().copy.end() != Position::START;
-        if !has_feed && !self.keeps_messages.load(Ordering::Relaxed) {
-            let request = self.agents.inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
-            request.await.map_err(|error| as_not_happened(error.into()))?;
+        if has_feed || range.is_some_and(|range| inner.switched_shards.0.lock().contains(&range)) {
+            return Ok(());
         }
-        self.keeps_messages.store(true, Ordering::Relaxed);
+        let request = inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
+        request.await.map_err(|error| as_not_happened(error.into()))?;
+        // If the table of shards has changed meanwhile, the command may have reached a shard with another range.
+        if range == inner.keyspace.range_of(self.id.as_stored()) {
+            let mut switched = inner.switched_shards.0.lock();
+            if switched.len() >= MAX_SWITCHED_SHARDS {
+                switched.clear();
+            }
+            switched.extend(range);
+        }
         Ok(())
     }
 
