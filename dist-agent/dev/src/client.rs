@@ -398,7 +398,7 @@ impl Client {
                         }
                     }
                     if has_begun {
-                        call.reset_for_reconnect(start.elapsed() + self.deadline());
+                        call.reset_for_reconnect(start.elapsed() + rules.deadline);
                         if let ControlFlow::Break(end) = on_event(Seen::Lost(node)) {
                             return Ok(end);
                         }

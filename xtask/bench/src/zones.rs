@@ -59,24 +59,24 @@ struct Results {
 }
 
 /// The relays between the nodes of one system.
-enum Wires {
+enum Links {
     Udp(Relays),
     Tcp(TcpRelays),
 }
 
-impl Wires {
-    fn start(side: Side, nodes: &[SocketAddr]) -> Result<Wires> {
+impl Links {
+    fn start(side: Side, nodes: &[SocketAddr]) -> Result<Links> {
         Ok(if side == Side::EtcdZones {
-            Wires::Tcp(TcpRelays::start(nodes)?)
+            Links::Tcp(TcpRelays::start(nodes)?)
         } else {
-            Wires::Udp(Relays::start(nodes)?)
+            Links::Udp(Relays::start(nodes)?)
         })
     }
 
     fn front_address(&self, node: usize) -> SocketAddr {
         match self {
-            Wires::Udp(relays) => relays.front_address(node),
-            Wires::Tcp(relays) => relays.front_address(node),
+            Links::Udp(relays) => relays.front_address(node),
+            Links::Tcp(relays) => relays.front_address(node),
         }
     }
 
@@ -87,8 +87,8 @@ impl Wires {
             let is_slow = slow == Some([source, target]) || slow == Some([target, source]);
             let delay = network.slow_link.filter(|_| is_slow).unwrap_or(round_trip(options)) / 2;
             match self {
-                Wires::Udp(relays) => relays.set_link(source, target, Link { delay, loss: loss(options) }),
-                Wires::Tcp(relays) => relays.set_delay(source, target, delay),
+                Links::Udp(relays) => relays.set_link(source, target, Link { delay, loss: loss(options) }),
+                Links::Tcp(relays) => relays.set_delay(source, target, delay),
             }
         }
     }
@@ -98,21 +98,21 @@ impl Wires {
 struct System {
     name: &'static str,
     cluster: Cluster,
-    wires: Wires,
+    links: Links,
     results: Results,
 }
 
 impl System {
     fn start(options: &Options, name: &'static str, side: Side, tls: &Path) -> Result<System> {
-        let mut wires = None;
+        let mut links = None;
         let mut advertise = |listen: &[SocketAddr]| {
-            let wires = wires.insert(Wires::start(side, listen)?);
-            wires.set_links(options, None);
-            Ok((0..listen.len()).map(|node| wires.front_address(node)).collect())
+            let links = links.insert(Links::start(side, listen)?);
+            links.set_links(options, None);
+            Ok((0..listen.len()).map(|node| links.front_address(node)).collect())
         };
         let cluster = Cluster::start_with(side, tls, Layout { nodes: node_count(options), advertise: &mut advertise });
         let cluster = cluster.with_context(|| format!("{name} does not start"))?;
-        Ok(System { name, cluster, wires: wires.context("no relay was started")?, results: Results::default() })
+        Ok(System { name, cluster, links: links.context("no relay was started")?, results: Results::default() })
     }
 
     /// Runs one round of each workload.
@@ -120,7 +120,7 @@ impl System {
         let nodes = node_count(options);
         let leader = number(&self.cluster.command_client("leader")?, "node")? as usize;
         let follower = (leader + 1) % nodes;
-        self.wires.set_links(options, Some([leader, follower]));
+        self.links.set_links(options, Some([leader, follower]));
         let (round, _) = self.round(options, "zones-leader", &[leader], 1)?;
         self.results.at_leader.add(&round);
         let (round, _) = self.round(options, "zones-follower", &[follower], 1)?;
@@ -173,7 +173,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
     for _ in 0..options.rounds {
         systems.iter_mut().try_for_each(|system| system.rounds(options))?;
     }
-    if let Wires::Udp(relays) = &systems[0].wires {
+    if let Links::Udp(relays) = &systems[0].links {
         let (passed, dropped) = relays.counts();
         println!("  the relay forwarded {passed} datagrams and dropped {dropped}");
     }

@@ -44,6 +44,8 @@ pub const KEYSPACE: &str = "history";
 /// The maximum number of impossible answers to print. An answer is impossible if a correct node would never give it,
 /// whatever the order of the operations.
 const MAX_SHOWN: usize = 5;
+/// The minimum share of the histories that the second checker must confirm. It gives up if a search takes too long.
+const MIN_CONFIRMED_PERCENT: u64 = 50;
 
 /// The settings for a recording.
 #[derive(Debug, Clone, Copy)]
@@ -194,6 +196,9 @@ impl Histories {
             start.elapsed().as_secs_f64()
         );
         println!("histories: the second checker (todc-utils) confirms {confirmed} of {}", histories.len());
+        if wrong.is_empty() && confirmed * 100 < histories.len() as u64 * MIN_CONFIRMED_PERCENT {
+            wrong.push("the second checker has exceeded its limit of steps in too many histories".to_owned());
+        }
         let shown = &unexpected[..unexpected.len().min(MAX_SHOWN)];
         if !unexpected.is_empty() {
             wrong.iter().for_each(|wrong| eprintln!("{wrong}"));

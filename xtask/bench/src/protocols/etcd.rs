@@ -12,7 +12,7 @@ use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use super::grpc::BytesCodec;
-use super::zones::Entrance;
+use super::zones::NodeClient;
 use super::{Client, PeerOptions};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -53,7 +53,7 @@ pub async fn connect_to_each(options: &PeerOptions) -> Result<Vec<Etcd>> {
     try_join_all(options.members.iter().map(|member| Etcd::connect(member.address))).await
 }
 
-impl Entrance for Etcd {
+impl NodeClient for Etcd {
     async fn leads(&self) -> Result<bool> {
         let status = unary(self.channel(0), STATUS, Bytes::new()).await?;
         // StatusResponse { header: 1 { member_id: 2 }, leader: 4 }

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use super::agents::{AGENTS, QUOTA, key};
 use super::budget_load::{Budgets, UNITS};
 use super::shard::scattered;
-use super::zones::Entrance;
+use super::zones::NodeClient;
 use super::{Client, PeerOptions};
 
 /// The name of the keyspace (a named set of keys) that holds all keys of the benchmark.
@@ -212,7 +212,7 @@ impl Client for OneNode {
     }
 }
 
-impl Entrance for OneNode {
+impl NodeClient for OneNode {
     async fn leads(&self) -> Result<bool> {
         Ok(self.commands.nodes.first_agent().await?["leader"] == self.name.as_str())
     }

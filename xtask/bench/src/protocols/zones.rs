@@ -15,13 +15,13 @@ use super::budget_load::Tally;
 use super::{Client, input};
 
 /// A client that sends all its requests to the same node.
-pub trait Entrance: Client {
+pub trait NodeClient: Client {
     /// Whether the node is the leader of the Raft group that gets the writes.
     fn leads(&self) -> impl Future<Output = Result<bool>> + Send;
 }
 
 /// Runs the command loop. `nodes` has a client for each node.
-pub async fn run<E: Entrance>(nodes: Vec<E>) -> Result<()> {
+pub async fn run<E: NodeClient>(nodes: Vec<E>) -> Result<()> {
     println!("ready");
     let mut input = input();
     while let Some(line) = input.recv().await {
@@ -30,7 +30,7 @@ pub async fn run<E: Entrance>(nodes: Vec<E>) -> Result<()> {
     Ok(())
 }
 
-async fn answer<E: Entrance>(nodes: &[E], line: &str) -> Result<Json> {
+async fn answer<E: NodeClient>(nodes: &[E], line: &str) -> Result<Json> {
     match line.split_whitespace().collect::<Vec<_>>()[..] {
         ["leader"] => {
             for (number, node) in nodes.iter().enumerate() {
@@ -57,7 +57,7 @@ struct Spread<E> {
     tally: Tally,
 }
 
-impl<E: Entrance> Client for Spread<E> {
+impl<E: NodeClient> Client for Spread<E> {
     async fn write(&self, task: u64, body: &[u8]) -> Result<()> {
         self.nodes[task as usize % self.nodes.len()].write(task, body).await?;
         self.tally.acknowledge(0);

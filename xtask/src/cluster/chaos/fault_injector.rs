@@ -320,6 +320,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                 State::Removing { since: now, last_request: now }
             }
             Fault::KillAll => {
+                self.run.kills_of_all.fetch_add(1, Ordering::SeqCst);
                 self.plan.nodes.kill(&NodeSelection::All, self.plan.client)?;
                 for node in self.members.clone() {
                     self.plan.nodes.launch(&node)?;

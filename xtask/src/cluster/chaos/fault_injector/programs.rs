@@ -24,6 +24,16 @@ impl FaultInjector<'_, '_> {
         }
         health::settle(self.plan.client, &self.members, self.groups)?;
         self.plan.client.send(&Request::post("/v1/upgrade/release", b"").idempotent(), || false)?;
+        // A node refuses the new features until it has learned of the release.
+        for member in &self.members {
+            self.run.wait_until(&format!("{member} knows of the release"), || {
+                let Ok(answer) = self.plan.client.send_to(member, &Request::get("/v1/upgrade")) else {
+                    return Ok(false);
+                };
+                let upgrade = answer.json()?;
+                Ok(upgrade["forms"] == upgrade["newest_forms"])
+            })?;
+        }
         self.log("the upgrade is released");
         self.old_nodes = None;
         self.run.is_upgrading.store(false, Ordering::SeqCst);

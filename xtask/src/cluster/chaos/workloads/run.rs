@@ -33,6 +33,8 @@ pub struct Run<'a> {
     pub is_filling_a_disk: AtomicBool,
     /// The number of answered operations that `tally` does not count.
     pub recorded: AtomicU64,
+    /// How often all nodes were killed together.
+    pub kills_of_all: AtomicU64,
     /// The URL paths of the agents whose replicas are compared at the end.
     pub replicated: Mutex<Vec<String>>,
     /// The number of idempotency keys that `once` has used.
@@ -50,6 +52,7 @@ impl<'a> Run<'a> {
             is_upgrading: AtomicBool::new(is_upgrading),
             is_filling_a_disk: AtomicBool::new(false),
             recorded: AtomicU64::new(0),
+            kills_of_all: AtomicU64::new(0),
             replicated: Mutex::default(),
             keys: AtomicU64::new(0),
         }
@@ -59,7 +62,7 @@ impl<'a> Run<'a> {
         self.stop.load(Ordering::SeqCst) || signals::interrupted()
     }
 
-    /// Returns the number of operations that all clients have had answered.
+    /// Returns the number of answered operations of all clients.
     pub fn answered(&self) -> u64 {
         self.tally.answered() + self.recorded.load(Ordering::Relaxed)
     }
@@ -73,7 +76,7 @@ impl<'a> Run<'a> {
         let start = Instant::now();
         while !is_true()? {
             if start.elapsed() > ANSWER_TIMEOUT {
-                bail!("waited in vain for {ANSWER_TIMEOUT:?} until {what}");
+                bail!("timed out after {ANSWER_TIMEOUT:?} of waiting until {what}");
             }
             self.pause()?;
         }

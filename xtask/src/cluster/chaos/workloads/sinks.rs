@@ -45,6 +45,8 @@ struct Note {
 struct Received {
     /// The idempotency key of each note.
     keys: BTreeMap<Note, String>,
+    /// The note of each idempotency key.
+    notes: BTreeMap<String, Note>,
     calls: u64,
     /// The first broken promise.
     violation: Option<String>,
@@ -87,6 +89,10 @@ impl Received {
         let previous = note.number.checked_sub(1).map(|number| Note { number, ..note });
         if !note.is_echo && previous.is_some_and(|previous| !self.keys.contains_key(&previous)) {
             self.violation.get_or_insert(format!("{note:?} has overtaken the note before it"));
+        }
+        let owner = *self.notes.entry(key.to_owned()).or_insert(note);
+        if key.is_empty() || owner != note {
+            self.violation.get_or_insert(format!("{note:?} has no idempotency key of its own: {key:?}"));
         }
         let first = self.keys.entry(note).or_insert_with(|| key.to_owned());
         if first != key {
@@ -169,5 +175,7 @@ mod tests {
         assert!(!is_violation(&[(0, "a"), (1, "b"), (0, "a"), (2, "c")]));
         assert!(is_violation(&[(0, "a"), (2, "c"), (1, "b")]));
         assert!(is_violation(&[(0, "a"), (0, "b")]));
+        assert!(is_violation(&[(0, "a"), (1, "a")]));
+        assert!(is_violation(&[(0, "")]));
     }
 }

@@ -21,6 +21,8 @@ struct Known {
     last: Counted,
     /// The number of requests of unknown outcome whose increments have not appeared in the count so far.
     unresolved: u64,
+    /// The value of [`Run::kills_of_all`] before the last answered request.
+    kills_of_all: u64,
 }
 
 /// The reply of a worker.
@@ -48,10 +50,14 @@ fn count(run: &Run<'_>, mode: &str, is_always_unique: bool) -> Result<String> {
     let (mut replies, mut instances, mut registrations) = (0, 0, 0);
     let mut ask_all = |is_checked: bool| {
         workers.iter_mut().enumerate().try_for_each(|(name, known)| {
+            let kills_of_all = std::mem::replace(&mut known.kills_of_all, run.kills_of_all.load(Ordering::SeqCst));
             let counted = ask(run, &format!("/count/{mode}/w{name}"), known)?;
             replies += 1;
             instances += u64::from(counted.token != known.last.token);
-            registrations += u64::from(counted.start != known.last.start);
+            let is_registered_again = counted.start != known.last.start;
+            registrations += u64::from(is_registered_again);
+            let may_be_lost = !is_always_unique || run.kills_of_all.load(Ordering::SeqCst) > kills_of_all;
+            ensure!(may_be_lost || !is_registered_again, "the name w{name} was lost, although some nodes kept running");
             let checked = known.continue_with(counted);
             if is_checked { checked.with_context(|| format!("worker w{name}")) } else { Ok(()) }
         })
@@ -88,9 +94,9 @@ fn ask(run: &Run<'_>, path: &str, known: &mut Known) -> Result<Counted> {
 impl Known {
     /// Records a reply. Returns an error if a single worker could not have sent it after the previous one.
     fn continue_with(&mut self, counted: Counted) -> Result<()> {
-        let Known { last, unresolved } = *self;
+        let Known { last, unresolved, .. } = *self;
         let ran = counted.count.saturating_sub(last.count + 1);
-        *self = Known { last: counted, unresolved: unresolved.saturating_sub(ran) };
+        *self = Known { last: counted, unresolved: unresolved.saturating_sub(ran), ..*self };
         ensure!(counted.count > last.count, "a saved count is lost: {counted:?} follows {last:?}");
         ensure!(
             ran <= unresolved,
@@ -109,7 +115,7 @@ mod tests {
     fn a_reply_must_continue_the_count_with_the_same_or_a_newer_token() {
         // (count, token, whether the reply is possible)
         for (count, token, is_possible) in [(6, 3, true), (7, 4, true), (5, 3, false), (8, 3, false), (6, 2, false)] {
-            let mut known = Known { last: Counted { start: 0, count: 5, token: 3 }, unresolved: 1 };
+            let mut known = Known { last: Counted { start: 0, count: 5, token: 3 }, unresolved: 1, kills_of_all: 0 };
             assert_eq!(known.continue_with(Counted { start: 0, count, token }).is_ok(), is_possible, "{count} {token}");
         }
     }
