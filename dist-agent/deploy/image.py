@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ENGINE_FILES = ["/etc/hosts", "/dev/null", "/dev/urandom"]
+ENGINE_FILES = ["/etc/hosts", "/dev/null", "/dev/random", "/dev/urandom"]
 """Files that a container engine adds to every container."""
 
 
