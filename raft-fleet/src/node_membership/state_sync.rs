@@ -26,6 +26,8 @@ pub(crate) const FOLLOW_WAIT: Duration = Duration::from_secs(10);
 /// The margin for the network: a `Follow` request times out after `FOLLOW_WAIT + SLACK`.
 const SLACK: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
+/// The pause after the list of nodes could not be stored.
+const STORE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// This node regularly asks the cluster group's leader to confirm that the local replica is still a member. A
 /// confirmation is valid for this long, and is renewed after half of this time.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
@@ -198,18 +200,27 @@ pub(crate) async fn serve(node: &Node, since: u64) -> Followed {
 pub(crate) async fn apply_changes(node: &Arc<Node>) {
     let mut changes = node.view.subscribe();
     let mut before = Arc::new(Cluster::default());
+    let mut is_stored = true;
     loop {
         let after = changes.borrow_and_update().clone();
         update_peers(node, &before, &after);
-        store_known_nodes(node, &after).await;
+        // If the disk is broken, the store stops the node. A full disk must not, so just retry.
+        let stored = store_known_nodes(node, &after).await;
+        if is_stored && let Err(error) = &stored {
+            tracing::warn!(node = %node.name, %error, "could not store the list of nodes, retrying");
+        }
+        is_stored = stored.is_ok();
         check_own_record(node, &before, &after).await;
         warn_of_unknown_types(node, &before, &after);
         if before.changed_at > 0 {
             emit_events(node, &before, &after);
         }
         before = after;
-        if changes.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = changes.changed() => if changed.is_err() {
+                return;
+            },
+            () = tokio::time::sleep(STORE_RETRY_PAUSE), if !is_stored => {}
         }
     }
 }
@@ -232,17 +243,15 @@ fn update_peers(node: &Node, before: &Cluster, after: &Cluster) {
 }
 
 /// Writes the list of nodes to the node's state file if the list has changed.
-async fn store_known_nodes(node: &Node, cluster: &Cluster) {
+async fn store_known_nodes(node: &Node, cluster: &Cluster) -> Result<(), NodeFailure> {
     let entry = |record: &cluster::NodeRecord| KnownNode { address: record.address.clone(), start: start_of(record) };
     let known: BTreeMap<_, _> = cluster.nodes().map(|(name, record)| (name.clone(), entry(record))).collect();
     // The list is empty if the cluster's state has not arrived yet. In that case, keep the list from before the
     // restart.
     if known.is_empty() || known == node.state_file.get().known {
-        return;
+        return Ok(());
     }
-    if let Err(failure) = node.state_file.update(|stored| stored.known = known).await {
-        node.fail(failure);
-    }
+    node.state_file.update(|stored| stored.known = known).await
 }
 
 /// Stops this node with a failure if the cluster has removed it or replaced it with another node. These two failures

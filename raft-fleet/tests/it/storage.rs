@@ -1,4 +1,4 @@
-//! Tests of the sizes of a node's files.
+//! Tests of a node's files: their sizes, and a full disk.
 
 use raft_fleet::Fleet;
 use raft_fleet::rafted_value::StoreConfig;
@@ -40,4 +40,26 @@ async fn log_files_have_the_size_that_is_configured_at_each_start() {
         assert_eq!(longest(&world), segment_bytes);
         shutdown_all(vec![fleet]).await;
     }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_full_disk_keeps_running_and_stores_the_list_of_nodes_later() {
+    use crate::harness::eventually;
+
+    let world = World::real(1, 2).on_disk();
+    let mut fleets = world.start_all(0..1).await;
+    // Each write of the node file begins with this file. A write to /dev/full fails like a write to a full disk.
+    let unfinished = world.directory(0).join("node.tmp");
+    eventually("the link is created", || std::os::unix::fs::symlink("/dev/full", &unfinished).ok()).await;
+    let stored = fleets[0].store().node().extra;
+    fleets.extend(world.start_all(1..2).await);
+    fleets[0].add_group::<Int>("g", 2).await.unwrap();
+    assert_eq!(increment(&fleets[0], "g").await, 0);
+    assert_eq!(fleets[0].store().node().extra, stored);
+
+    std::fs::remove_file(&unfinished).unwrap();
+    eventually("the list is stored", || (fleets[0].store().node().extra != stored).then_some(())).await;
+    assert_eq!(increment(&fleets[0], "g").await, 1);
+    shutdown_all(fleets).await;
 }
