@@ -22,7 +22,7 @@ impl Worker for Bell {
         Ok(Self(*rang, me.clone()))
     }
     async fn run(&mut self, inbox: &mut Inbox<Self>) -> Result<(), Failure> {
-        // Save immediately, because registering a name deletes the state that was saved under it.
+        // Registering this bell has deleted the count that was saved under its name. So save the count again now.
         self.1.save(&self.0).await?;
         while let Some(letter) = inbox.recv().await {
             self.0 += letter.message;

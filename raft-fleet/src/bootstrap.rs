@@ -20,7 +20,7 @@
 //! A node stores and syncs each state before it reports the state to another node. Three rules prevent a second
 //! cluster. First, the initiator reaches `Decided` only with the promises of `expect - 1` other nodes. Second, a
 //! promise is bound to one cluster id. Third, a node that is `Decided` or `Promised` never switches to another cluster
-//! id. A `Collecting` node may switch only until it receives another node's promise.
+//! id. A `Collecting` node may still switch, but only while it has no promise except its own.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +47,8 @@ messages! {
         Member { cluster: ClusterKey },
     }
 
-    /// The id and the generation of a cluster. The generation increases each time that the whole cluster is recovered
-    /// or restored.
+    /// The id and the generation of a cluster. The generation is a counter. It increases each time that an operator
+    /// recovers or restores the whole cluster.
     #[derive(Copy, Eq, PartialOrd, Ord)]
     pub(crate) struct ClusterKey {
         pub(crate) id: u128,
@@ -132,8 +132,8 @@ impl Bootstrap {
                 promises.insert(promise.node.clone(), promise);
                 match role {
                     BootstrapRole::Initiator { expect } => Self::collect(cluster, promises, expect),
-                    // The configuration no longer names this node as the initiator, although the bootstrap is not
-                    // complete. Keep the promises until the configuration is changed back.
+                    // This node began to collect promises as the initiator, but its configuration has changed since.
+                    // Keep the promises, in case the node is configured as the initiator again.
                     BootstrapRole::Founder | BootstrapRole::Joiner => Collecting { cluster, promises },
                 }
             }

@@ -1,6 +1,6 @@
 //! The cluster group is the Raft group that stores the state of the cluster. This module defines that state: the nodes,
-//! the groups, and the removed groups whose replicas are not deleted yet. The code is pure, and every change is a
-//! command. Every node also keeps a read-only *copy* of the state, which it updates with deltas (see
+//! the groups, and the removed groups whose replicas are not deleted yet. The code does no I/O, and the state changes
+//! only through commands. Every node also keeps a read-only *copy* of the state, which it updates with deltas (see
 //! [`Cluster::delta`]).
 //!
 //! ```text
@@ -22,19 +22,19 @@
 //! `Found` (from "to found") records these replicas. Only the recorded replicas may be initialized as the group's first
 //! Raft members. Before `Found`, the group has only empty replicas, so `Reform` can choose other founders. After
 //! `Found`, `Reform` is allowed only if all founders have lost their data, because then nothing is left of the group. A
-//! new group waits in `Forming` until it has enough founders: more than half as many as it has assigned nodes. For
-//! example, a group with five assigned nodes needs three founders.
+//! new group waits in `Forming` until it has enough founders. A group with N assigned nodes needs more than N / 2
+//! founders, for example three if N is five.
 //!
-//! A group's *value* is the state that it replicates. A client can add a group with an initial value. The cluster group
-//! stores this value, because the client may crash before the new replicas have received it. The cluster group drops
-//! the value when the new group is `Running`, because a majority of the new group's replicas then has it. The size of
-//! initial values is limited, and the nodes' copies of the state do not include them.
+//! A group's *value* is the state that it replicates. A client can add a group with an initial value. The client may
+//! crash before the new replicas have received this value, so the cluster group stores the value for them. Once the new
+//! group is `Running`, a majority of its replicas has the value, and the cluster group drops it. The size of initial
+//! values is limited, and the nodes' copies of the state do not include them.
 //!
 //! `AddGroup`, `Reform` and `Recover` each begin a new *incarnation* of a group: a separate Raft group under the same
 //! name. The incarnation's number is the log index of the command, so no two incarnations have the same number.
 //!
-//! Each data directory has a random number, its *directory number* (`node_id`). It distinguishes nodes that have had
-//! the same name at different times.
+//! Each data directory has a random number, its *directory number* (`node_id`). A node that restarts with an empty
+//! directory keeps its name, but gets a new directory number. The cluster treats it as a different node.
 
 mod groups;
 mod nodes;
@@ -48,8 +48,8 @@ use rafted_value::{Context, EncodedValue, Member, ReplicaId, StoredReplica, Valu
 
 use crate::cluster::replica_report::Recovery;
 
-/// The name of the cluster group. No other group can have this name. As for any other group, the name determines on
-/// which nodes the voters are placed.
+/// The name of the cluster group. No other group can have this name. A hash of this name determines which nodes hold
+/// the cluster group's replicas, just as it does for other groups.
 pub(crate) const CLUSTER_GROUP: &str = "cluster";
 /// The incarnation number of the cluster group, which never changes. A recovery of the whole cluster may *set aside*
 /// some replicas of this group: they stay on disk, but are not used. To mark such a replica, the recovery sets the
@@ -69,8 +69,8 @@ messages! {
     pub(crate) struct Cluster {
         /// The log index of the last command that changed anything.
         pub(crate) changed_at: u64,
-        /// The log index up to which removals of nodes and groups have been dropped from the list `forgotten`, to keep
-        /// that list short.
+        /// The field `forgotten` lists only the latest removals of nodes and groups, and drops older ones. `horizon` is
+        /// the log index of the last removal that it has dropped.
         horizon: u64,
         nodes: BTreeMap<String, Arc<NodeRecord>>,
         groups: BTreeMap<String, Arc<GroupRecord>>,
@@ -91,8 +91,8 @@ messages! {
         pub(crate) node_id: u64,
         pub(crate) boot: u64,
         /// Each start of a node gets a random number, which the node records in its data directory. This field holds
-        /// the number of the latest start that the node has registered. If the directory has no record of this number,
-        /// the directory was *rolled back*: it was replaced by an older copy.
+        /// the number of the latest start that the node has registered. If this number is missing from the node's
+        /// directory at a later start, the directory was *rolled back*: it was replaced by an older copy.
         pub(crate) number: u64,
         /// The random id of the node's process. The process sends this id on its connections.
         pub(crate) start: u64,
@@ -217,9 +217,9 @@ messages! {
         /// Adds a group. If `value` is `None`, the group starts with the default value of its type.
         AddGroup { group: String, type_name: String, replicas: u32, value: Option<EncodedValue> },
         /// Chooses other founders for a group that is forming. In the phase `Founded`, this is allowed only if all
-        /// founders have lost their data. The nodes in `without` failed to create a replica, so they are not chosen as
-        /// founders, and get their replicas later. In the phase `Forming`, the command succeeds even if too few
-        /// founders are available. The group then waits for more nodes.
+        /// founders have lost their data. `without` lists the nodes that failed to create a replica. They are not
+        /// chosen as founders, but get their replicas later. In the phase `Forming`, the command succeeds even if too
+        /// few founders are available. The group then waits for more nodes.
         Reform { group: String, incarnation: u64, without: Vec<String> },
         /// Records the replicas that the founders have created, as `(node, directory number, replica id)`. They become
         /// the group's first members.
@@ -323,9 +323,9 @@ messages! {
     /// The answer to a query.
     #[derive(Eq)]
     pub(crate) enum Answer {
-        /// `current` is the incarnation of the group; `None` if the group does not exist. Replicas of older
-        /// incarnations are not needed, except for those in `spared`. The replicas in `spared` have survived a
-        /// recovery, and become replicas of the current incarnation.
+        /// `current` is the incarnation of the group; `None` if the group does not exist. `spared` lists the replicas
+        /// that a recovery has kept. They will move to the current incarnation. All other replicas of older
+        /// incarnations can be deleted.
         Incarnation { current: Option<u64>, spared: Vec<u64>, index: u64 },
         /// The initial value; `None` if the group runs already, or if its incarnation differs from the one in the
         /// query.
@@ -428,9 +428,10 @@ impl Cluster {
         self.nodes().filter(|(_, node)| node.phase == NodePhase::Active)
     }
 
-    /// Returns an upper bound for the log index of the last change to any node. The result is at least `horizon`, the
-    /// index of the last removal that was dropped from `forgotten`. That removal may have concerned a group instead of
-    /// a node, so the result can be too high. Copies of the same state return the same index.
+    /// Returns a log index after which no node has changed. The last change to a node may be earlier than this index.
+    /// The reason is that the state forgets old removals, and keeps only the index `horizon` of the last forgotten one.
+    /// That removal may have concerned a node or a group, so this function assumes a node. Copies of the same state
+    /// return the same index.
     pub(crate) fn nodes_changed_at(&self) -> u64 {
         let removed = self.forgotten.iter().rev().find(|(_, forgotten)| matches!(forgotten, Forgotten::Node(_)));
         let nodes = self.nodes.values().map(|node| node.changed_at);
@@ -498,8 +499,8 @@ impl Cluster {
         placement::place(group, active, replicas as usize)
     }
 
-    /// Returns those of the group's assigned nodes whose program has not registered the group's type. Such a node gets
-    /// its replica once it runs a program with that type.
+    /// Returns the assigned nodes that cannot hold a replica of the group, because their programs lack the group's
+    /// type. Such a node gets its replica once it runs a program with that type.
     pub(crate) fn assigned_without_type(&self, name: &str, group: &GroupRecord) -> Vec<&str> {
         let mut places = self.places(name, group.replicas);
         places.retain(|place| self.node(place).is_some_and(|node| !node.types.contains(&group.type_name)));
@@ -528,9 +529,8 @@ impl Cluster {
             >= self.founders_needed(name, group.replicas)
     }
 
-    /// Whether a founder of a forming group is draining, dead or removed. If so, the group needs a new incarnation, so
-    /// that the founder can delete its empty replica. A node may delete such a replica only after the replica's
-    /// incarnation has been replaced.
+    /// Whether a founder of a forming group is draining, dead or removed. Such a founder may hold an empty replica,
+    /// which it may delete only after the replica's incarnation has ended. So the group then needs a new incarnation.
     pub(crate) fn has_leaving_founder(&self, group: &GroupRecord) -> bool {
         let GroupPhase::Forming { founders } = &group.phase else { return false };
         founders.iter().any(|founder| self.node(founder).is_none_or(|node| node.phase != NodePhase::Active))

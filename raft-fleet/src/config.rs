@@ -60,16 +60,16 @@ impl Default for FleetConfig {
             // Longer than it takes to restart a node or repair a cable, so that no replicas are moved because of such
             // an outage.
             purge_after: Duration::from_secs(600),
-            // The periodic check finds changes for which no event was sent. In an idle cluster, the placement of
-            // replicas causes no work apart from this check.
+            // At this interval, a node checks that replicas are on the right nodes, in case it has missed an event. In
+            // an idle cluster, this check is the only work that the placement of replicas causes.
             reconcile_interval: Duration::from_secs(10),
             // Long enough for several elections, so that requests survive a failover.
             request_timeout: Duration::from_secs(5),
             // Longer than the pause that most clients make between two commands.
             sleep_after: Some(Duration::from_secs(5)),
-            // An upgrade becomes irreversible after this time. Bugs in the new program should show within a day. With
-            // exactly 24 hours, the period ends at the time of day at which the upgrade was installed, when operators
-            // are probably at work.
+            // An upgrade becomes irreversible after this time. Bugs in the new program should show within a day.
+            // Operators were at work when they installed the upgrade, so they are probably at work again exactly 24
+            // hours later.
             release_after: Duration::from_secs(24 * 3_600),
             // Less than the free space on the disk of a small node.
             max_kept_log_bytes: 10 << 30,
@@ -80,12 +80,13 @@ impl Default for FleetConfig {
 /// Returns group settings whose heartbeat interval and election timeouts are four times as long as those of
 /// `GroupConfig::default()`.
 ///
-/// Idle groups *hibernate*: they send no messages until they are woken. But if hundreds of groups on a node are awake,
-/// heartbeats are most of the node's work. Heartbeats are also the first messages to be delayed when the node is
-/// overloaded. If the timeouts were shorter and hundreds of groups woke at the same time, these groups would miss
-/// heartbeats and hold one election after another. If a whole node dies, the other nodes detect the failure before
-/// these timeouts expire (`failover/leader_failover.rs`). So the longer timeouts delay a failover only when a replica
-/// fails while its node keeps running.
+/// Idle groups *hibernate*: they send no messages until they are woken. But hundreds of groups on a node may wake at
+/// the same time. Heartbeats are then most of the node's work, and an overloaded node delays heartbeats before any
+/// other messages. With shorter timeouts, the groups would miss heartbeats and hold one election after another.
+///
+/// The long timeouts rarely delay a failover. If a whole node dies, the other nodes detect the failure before the
+/// timeouts expire (`failover/leader_failover.rs`). A group waits for its timeout only if a replica fails while its
+/// node keeps running.
 fn long_timers() -> GroupConfig {
     let ms = Duration::from_millis;
     GroupConfig::default().with_timing(ms(200), ms(600), ms(1_200)).unwrap_or_default()

@@ -57,8 +57,9 @@ pub enum FleetError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeFailure {
     /// This node's data directory and its seeds belong to different clusters. The *seeds* are the nodes through which
-    /// this node is configured to find its cluster. If `own` equals `other`, the directory and the seeds belong to
-    /// different *generations* of one cluster. Each recovery or restore of the whole cluster begins a new generation.
+    /// this node is configured to find its cluster. The two cluster ids `own` and `other` can be equal. In that case,
+    /// the directory and the seeds belong to different *generations* of one cluster. Each recovery or restore of the
+    /// whole cluster begins a new generation.
     #[error(
         "this node belongs to cluster {own:032x}, but its seeds belong to {}; correct the seeds, or wipe the data \
          directory so that the node joins as a new member",
@@ -205,8 +206,8 @@ pub enum GroupError {
         /// The reason.
         reason: String,
     },
-    /// Too many groups that were added with an initial value are still waiting for their first leader. Their number is
-    /// limited, because the cluster group must store the initial value of each such group.
+    /// The cluster already stores the maximum number of initial values. It stores a new group's initial value until
+    /// that group has elected its first leader.
     #[error("{max} groups with an initial value have no leader yet (the maximum); retry once one has a leader")]
     TooManyWaiting {
         /// The maximum number of such groups.
@@ -470,8 +471,8 @@ pub enum UpgradeRefused {
         /// The names of these nodes.
         nodes: Vec<String>,
     },
-    /// A concurrent request has reversed this request's change. For example, this request set a hold, and the other
-    /// request lifted it, or the other way round.
+    /// Another request has undone this request's change at the same time. For example, this request set a hold, and the
+    /// other request lifted the hold.
     #[error("another request changed the upgrade at the same time; check its state and try again")]
     Overtaken,
     /// While this request ran, other nodes were trying to release the upgrade. They have not reported the outcome. So

@@ -47,10 +47,11 @@ pub const MAX_GROUP_NAME_BYTES: usize = 255;
 /// takes memory on every voter of the cluster group.
 pub const MAX_INITIAL_VALUE_BYTES: usize = 1 << 20;
 /// How long [`Fleet::reaches_cluster`] keeps returning `true` after an answer from the cluster group. Health checks
-/// call that method periodically. This duration is longer than the interval between two health checks, so that a single
-/// election in the cluster group does not make all nodes appear cut off.
+/// call that method periodically, and get no answer while the cluster group holds an election. This duration is long
+/// enough that the previous check's answer still counts then. Otherwise, one election would make all nodes appear cut
+/// off.
 const REACHED_FOR: Duration = Duration::from_secs(15);
-/// The timeout for a change to groups or nodes. Such changes are rare, and retries are safe because each change is
+/// The timeout for a change to groups or nodes. Such changes are rare. A change is retried until this timeout, and is
 /// applied only once.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// [`Fleet::drain`] returns an error if the drain makes no progress for this long.
@@ -68,8 +69,8 @@ pub struct Fleet {
 struct FleetInner {
     node: Arc<Node>,
     types: Types,
-    /// Whether all expected nodes (`FleetBuilder::bootstrap_expect`) have ever been registered at the same time. The
-    /// flag stays set, so that the node stays ready when other nodes leave later.
+    /// Whether the number of registered nodes has ever reached `FleetBuilder::bootstrap_expect`. The flag stays set, so
+    /// that the node stays ready when other nodes leave later.
     was_complete: AtomicBool,
     /// When the cluster group last answered [`Fleet::reaches_cluster`].
     cluster_answered: Mutex<Option<Instant>>,
@@ -230,8 +231,8 @@ impl Fleet {
         &self.node().access.session
     }
 
-    /// The client that sends encoded commands to any group, for layers that encode commands themselves. A [`Group`]
-    /// handle first waits until this node has learned of the group, but this client skips that wait.
+    /// A low-level client, which sends commands to any group as bytes. Use it if you encode commands yourself. A
+    /// [`Group`] handle first waits until this node has learned of the group, but this client skips that wait.
     pub fn client(&self) -> &GroupClient {
         &self.node().access.client
     }
@@ -572,8 +573,8 @@ impl fmt::Debug for Fleet {
 }
 
 /// Returns the result of adding a group, or `None` if the caller should keep waiting for the group's first leader.
-/// Unreachable nodes may return soon, so the caller waits for them. If too few nodes have registered the group's type,
-/// the result is an error, because a node cannot register a type without a restart.
+/// Unreachable nodes may return soon, so the caller waits for them. But waiting does not help if too few nodes know the
+/// group's type, because these nodes must first be restarted. The result is then an error.
 fn settled(cluster: &Cluster, name: &str, added_at: u64) -> Option<Result<(), GroupError>> {
     if cluster.changed_at < added_at {
         return None;

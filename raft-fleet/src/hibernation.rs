@@ -50,9 +50,8 @@ use crate::routing::peer_liveness::Peers;
 const BACKUP_AFTER: Duration = Duration::from_secs(1);
 /// The minimum time that a replica sleeps after it starts. This gives an existing leader time to contact the replica.
 const AFTER_START: Duration = Duration::from_millis(500);
-/// The timeout in the function `retry`, which asks a leader to contact its lagging members immediately. The leader must
-/// accept the request within this time. A timeout only causes a delay, because the leader contacts these members anyway
-/// when its replication backoff expires.
+/// How long the function `retry` waits for a leader to accept its request. That request asks the leader to contact its
+/// lagging members immediately. If the request times out, the leader contacts them later, at its next regular attempt.
 const TIMEOUT: Duration = Duration::from_millis(100);
 /// The maximum number of woken replicas that run elections concurrently. Without a limit, the elections would slow each
 /// other down so much that none finishes. A replica is exempt from the limit if a request is waiting for its group.
@@ -161,8 +160,8 @@ async fn wake(node: &Node, wake_up: WakeUp) {
     }
 }
 
-/// Whether the group has a leader whose node answers. The node must be checked, because the replica may still follow a
-/// leader that has failed. The leader's last heartbeat can arrive after the failure.
+/// Whether the group has a leader whose node answers. The replica's own view is not enough: a leader's last heartbeat
+/// can arrive after the leader has failed, and the replica then still follows that leader.
 fn is_led(node: &Node, hosted: &Hosted) -> bool {
     let is_there = |leader: String| !is_unreachable(node, &leader);
     hosted.replica.leads() || (!hosted.replica.misses_leader() && hosted.replica.leader_node().is_some_and(is_there))
@@ -218,8 +217,9 @@ fn elects_first(node: &Node, hosted: &Hosted, failed: Option<&str>) -> bool {
     election_rank(node, hosted, failed) == Some(0)
 }
 
-/// Handles the return of the node `name`. Each leader on this node contacts its member on `name`. If `name` has not
-/// restarted, it may still lead its own groups, so the elections queued for those groups are cancelled.
+/// Handles the return of the node `name`. For each group that this node leads, contacts the group's member on `name`.
+/// If `name` has not restarted, it may still lead its own groups, so the elections queued for those groups are
+/// cancelled.
 async fn on_node_back(node: &Node, name: &str, restarted: bool) {
     for hosted in node.replicas.all().into_iter().filter(|hosted| !hosted.is_cluster()) {
         if hosted.replica.leads() {
@@ -252,8 +252,8 @@ fn sleeping(replicas: &Replicas) -> impl Iterator<Item = Hosted> {
 }
 
 /// Handles the message that the node `from` no longer leads a group. Sleeping members on this node that still follow
-/// `from` are queued for an election. `term` is the latest term known to `from`. That node may have led the group in an
-/// earlier term.
+/// `from` are queued for an election. `term` is the latest term known to `from`. It may be later than the term in which
+/// `from` was the leader.
 pub(crate) fn lost_leader(node: &Node, from: &str, group: &str, incarnation: u64, term: u64) {
     for hosted in node.replicas.all_of_group(group) {
         let is_meant = hosted.incarnation() == incarnation && hosted.replica.is_asleep() && !hosted.replica.leads();

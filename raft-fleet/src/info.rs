@@ -173,8 +173,7 @@ pub struct UpgradeInfo {
     /// the older program's format, so that program could not read a snapshot. Keeping the log keeps a downgrade
     /// possible.
     pub keeping_log: Vec<String>,
-    /// All groups on this node write to one shared log. This is the size of that log in bytes. It is reported as 0 if
-    /// `keeping_log` is empty.
+    /// The size in bytes of the log that all groups on this node share. It is reported as 0 if `keeping_log` is empty.
     pub kept_log_bytes: u64,
     /// The limit for `kept_log_bytes`
     /// ([`FleetConfigBuilder::max_kept_log_bytes`](crate::FleetConfigBuilder::max_kept_log_bytes)).

@@ -35,8 +35,8 @@ messages! {
         pub(crate) status: BootstrapStatus,
         /// The names and addresses of the nodes that the replying node knows.
         pub(crate) nodes: BTreeMap<String, String>,
-        /// The node that is registered under the requesting node's name, if any. It may be the requesting node itself,
-        /// or another node with the same name.
+        /// The cluster's entry for the requesting node's name, if there is one. The entry may describe the requesting
+        /// node itself, or another node with the same name.
         pub(crate) namesake: Option<Namesake>,
     }
 
@@ -72,8 +72,8 @@ messages! {
         pub(crate) taken: bool,
     }
 
-    /// Asks for the sender's latest start, according to the receiver's records. The sender uses the answer to detect
-    /// whether its data directory was replaced by an older copy.
+    /// Asks the receiver which start of the sender it has recorded last. If that start is missing from the sender's
+    /// data directory, the directory was replaced by an older copy.
     pub(crate) struct LastStart {
         pub(crate) address: String,
     }
@@ -132,8 +132,8 @@ messages! {
         pub(crate) incarnation: u64,
         pub(crate) type_name: String,
         /// The log position of the group's current membership, or `None` if the replica is one of the group's first
-        /// members. A node creates at most one replica for each such position. Only the first membership change after
-        /// this position can add the replica to the group.
+        /// members. If the request is repeated with the same position, the node returns the replica that it has already
+        /// created. The replica can join the group only in the very next membership change.
         pub(crate) after: Option<LogEnd>,
         /// Before the receiver answers, its copy of the cluster's state must have reached this log index.
         pub(crate) known_at: u64,

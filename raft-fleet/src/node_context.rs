@@ -77,8 +77,8 @@ pub(crate) struct Profile {
     pub(crate) zone: String,
     /// The address at which other nodes reach this one.
     pub(crate) address: SocketAddr,
-    /// The attributes that the node will send with its next registration. Each registration also contains an attribute
-    /// with the `upgrade_state`, which is not stored in this map.
+    /// The attributes that the node will send with its next registration. The registration contains one more attribute,
+    /// which is generated from the field `upgrade_state`.
     pub(crate) attributes: Mutex<BTreeMap<String, String>>,
     /// The names of the value types that this node's program has registered.
     pub(crate) types: BTreeSet<String>,
@@ -304,8 +304,8 @@ impl Node {
     }
 
     /// Whether this node's data directory was replaced by an older copy. The directory records every start of the
-    /// node's process, and `seen` is a start that another node remembers. The directory is an older copy if it has no
-    /// record of that start, although the start has this directory's `node_id`.
+    /// node's process, and `seen` is a start that another node remembers. If `seen` has this directory's `node_id`, the
+    /// directory must have a record of it. A missing record shows that the directory is an older copy.
     pub(crate) fn is_rolled_back(&self, seen: NodeStart) -> bool {
         seen.node_id == self.start.node_id
             && self.store.starts().lack(DirectoryStart { boot: seen.boot, number: seen.number })

@@ -28,11 +28,12 @@
 //! The nodes of a lost majority may return later. Their entries are not merged into the recovered group: that group has
 //! new entries by then, and conflicts could not be resolved automatically. The replicas on these nodes are deleted.
 //! Keeping them would cause two problems. First, all groups on a node share one log, and these replicas would prevent
-//! the node from deleting old segments of that log. Second, the node could never be drained (emptied of replicas). An
-//! operator would therefore have to remove the replicas by hand on each node. The printed plan warns of the deletion,
-//! and advises copying the data directory to keep the data. Replicas of the cluster group are the exception: they are
-//! set aside (kept, but not used). They are few and small, and an operator recovers that group by hand anyway
-//! (`cluster_recovery.rs`).
+//! the node from deleting old segments of that log. Second, the node could never be drained (emptied of replicas). To
+//! avoid these problems, an operator would have to remove the replicas by hand on each node.
+//!
+//! The printed plan warns of the deletion, and advises copying the data directory to keep the data. Only abandoned
+//! replicas of the cluster group stay on disk, where they are no longer used. They are few and small, and an operator
+//! recovers that group by hand anyway (`cluster_recovery.rs`).
 
 pub(crate) mod executor;
 pub(crate) mod survey;
@@ -133,8 +134,9 @@ pub struct LeaderlessGroup {
     /// The members, according to the most up-to-date replica that answers. Each item has the name of the member's node.
     /// If the member does not answer, the item also has the reason. The list is empty if no replica answers.
     pub members: Vec<(String, Option<AbsenceReason>)>,
-    /// Whether the group has lost its majority permanently, even counting the unreachable nodes that may return. If so,
-    /// the group needs a recovery before it can elect a leader.
+    /// Whether the group has lost its majority permanently: it would lack a majority even if all unreachable nodes
+    /// returned. Nodes that were declared dead count as lost. If so, the group needs a recovery before it can elect a
+    /// leader.
     pub is_majority_lost: bool,
 }
 

@@ -4,11 +4,12 @@
 //! putting upgrades on *hold*. This module does no I/O.
 //!
 //! Each node reports its own upgrade state in one of its attributes, which are key-value pairs that all nodes can read.
-//! A node with an older program may not know this attribute. Such a node stores the other nodes' attributes without
-//! interpreting them, and reports no upgrade state itself. One part of the state, `Agreed`, is common to all nodes.
-//! Each node copies this part into its own attribute, so that the part is not lost when a node is removed. A release
-//! and a hold may be requested at the same time, on different nodes. Each of these nodes takes the following steps, so
-//! that only one request wins:
+//! A node with an older program may report no upgrade state. It still stores the other nodes' attributes, without
+//! interpreting them. One part of the state, `Agreed`, is common to all nodes. Each node copies this part into its own
+//! attribute, so that the part is not lost when a node is removed.
+//!
+//! One node may get a request for a release while another node gets a request for a hold. The two nodes take the
+//! following steps, so that only one request wins:
 //!
 //! ```text
 //! release:  report `releasing` --> does any node report a hold? --no--> report `released`
@@ -20,10 +21,10 @@
 //! group's log, and only then checks the other nodes' states. So if two nodes report at the same time, the node with
 //! the later log entry sees the other node's state.
 //!
-//! The cluster agrees on a single format number, which stands for a whole set of data formats. Each command in a
-//! group's log has a version. The format number determines the highest version that a new command may have
-//! (`Value::version_in`). A group's snapshots have a version, too: the highest version of any command that the group
-//! has run. So the format number controls the formats of both commands and snapshots.
+//! The cluster agrees on a single *format number*, which controls the formats of all commands and snapshots. Each
+//! command in a group's log has a version, and the format number limits the version of new commands
+//! (`Value::version_in`). A snapshot has the highest version of any command that its group has run. So the same limit
+//! applies to snapshots.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -79,9 +80,9 @@ pub(crate) struct Hold {
 }
 
 /// The time since which all nodes have been running the newest program. A countdown starts at this time, and the new
-/// formats are released automatically when it expires. When states are merged, the `Complete` with the highest `turn`
-/// wins. If the turns are equal, the later time wins. So a new or newly upgraded node can reset the countdown by
-/// incrementing `turn`.
+/// formats are released automatically when it expires. `turn` counts how often the countdown has been started or reset.
+/// When the nodes' states are merged, the `Complete` with the highest `turn` wins. If the turns are equal, the later
+/// time wins. So a new or newly upgraded node can reset the countdown by incrementing `turn`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Complete {
     pub(crate) turn: u64,

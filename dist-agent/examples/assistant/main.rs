@@ -1,5 +1,5 @@
-//! An assistant: each agent is one session with a language model. It remembers the talk, calls the model and a tool,
-//! and waits up to a week for a person's approval. `docs/assistant.md` explains it.
+//! An assistant: each agent is one session with a language model. It remembers the conversation (the *talk*), calls the
+//! model and a tool, and waits up to a week for a person's approval. `docs/assistant.md` explains it.
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example assistant -- dev
@@ -16,9 +16,11 @@ use dist_agent::{Agent, AgentId, Caller, Effect, Moment, Node, OnTick, Outcome, 
 
 /// A request for approval is withdrawn after this many ticks. A tick is one second by default.
 const APPROVAL_TICKS: u64 = 7 * 86_400;
-/// If the model or the tool has not answered after this many ticks, the person may continue.
+/// If the model or the tool has not answered after this many ticks, the session stops waiting, and accepts the person's
+/// next message.
 const ANSWER_TICKS: u64 = 3_600;
-/// The maximum length of a text. A person's longer text is refused, and a sink's longer text is cut.
+/// The maximum length of a text. A longer text is refused if it comes from a person, and truncated if it comes from the
+/// model or the tool.
 const MAX_TEXT_CHARS: usize = 8_000;
 /// The maximum size of the talk as JSON. If the talk grows larger, its older half is forgotten.
 const MAX_TALK_BYTES: usize = 128 << 10;

@@ -9,7 +9,8 @@ use super::{Assistant, Command, Entry};
 /// A call that takes longer is cancelled and retried.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Adds both stand-ins, unless the variable `NO_STAND_INS` has a value. Flags such as `--sink` must then add the sinks.
+/// Adds both stand-ins as sinks. To use a real model and tool instead, set the environment variable `NO_STAND_INS`, and
+/// add the sinks with flags such as `--sink`.
 pub(super) fn add_to(node: NodeBuilder) -> NodeBuilder {
     if std::env::var_os("NO_STAND_INS").is_some_and(|value| !value.is_empty()) {
         return node;

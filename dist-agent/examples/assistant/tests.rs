@@ -100,7 +100,7 @@ fn only_the_sinks_answer_and_only_people_approve() {
 fn a_long_talk_keeps_its_newest_entries() {
     let agents = TestAgents::new().with::<Assistant>();
     let session = agents.agent::<Assistant>("default", "ann");
-    // The first character is the largest one in JSON, and the second is the largest one in UTF-8.
+    // Use the characters with the longest encodings: U+0001 takes six bytes in JSON, and the emoji takes four in UTF-8.
     for character in ["\u{1}", "\u{1f600}"].repeat(4) {
         let (longest, too_long) = (character.repeat(MAX_TEXT_CHARS), character.repeat(MAX_TEXT_CHARS + 1));
         assert!(send(&session, person("ann"), Command::Say(too_long.clone())).unwrap_err().contains("8001"));

@@ -54,7 +54,8 @@ impl Agent for Room {
 }
 
 messages! {
-    /// The agent's key is the person's name. Each page of the person listens to this agent, on any node.
+    /// An agent for one person, whose name is the agent's key. Each browser tab that the person has open listens to
+    /// this agent, through any node.
     struct Person;
     enum PersonCommand { Enter, Whisper { from: String, text: String }, CopyToSender(Whispered) }
     struct Whispered { from: String, to: String, text: String }

@@ -5,9 +5,11 @@
 //! All types in a block share the same version numbers. A type *changes* in a version if it gets a new field or variant
 //! in that version. It also changes whenever a type that it contains changes. For each change, the macro declares the
 //! type as it was before. For example, if `Ticket` gets a field in version 2, then `__TicketUntil1` is `Ticket` without
-//! that field. For each version except the newest, the macro also declares a marker type, such as `__At1`. The marker
-//! implements the trait `Forms`. That trait's associated type `Form` is the user's type as it was in the marker's
-//! version.
+//! that field.
+//!
+//! A type that changes also gets one marker type for each version except the newest, such as `__At1` for version 1. The
+//! marker implements the trait `Forms`, whose associated type `Form` names the type as it was in that version. In the
+//! example, the `Form` of `__At1` is `__TicketUntil1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -162,9 +162,9 @@ async fn agents_of_a_full_quota_survive_a_lost_node_and_queries_see_an_activatio
     }
 }
 
-/// Once an agent uses a slot of its quota, the slot must stop counting as reserved. This also holds if the agent's
-/// shard had no agents to report to the quota before. Otherwise, each command in this test would wait for several
-/// seconds.
+/// A node reserves a slot of the quota before it creates an agent. The agent's shard must then promptly report the slot
+/// as used, even if the shard was empty before. Otherwise the slot would stay reserved, and each command in this test
+/// would wait for several seconds.
 #[tokio::test(start_paused = true)]
 async fn slots_in_empty_shards_are_granted_immediately() {
     let nodes = in_process::cluster::<Room>(1, 8).await;
@@ -202,8 +202,8 @@ async fn the_last_slot_is_granted_even_if_nodes_hold_unused_slots() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reply_that_no_message_can_carry_is_lost_at_every_node_and_its_command_runs_once() {
-    // This cluster's upgrade is not released yet, so the handlers still run on every replica. After the release, a
-    // command with such a large reply would fail instead.
+    // Simulate an upgrade that is not final yet, so that every replica runs the handlers. Once the upgrade is final,
+    // only the leader runs them, and a command with such a large reply fails.
     let nodes = Site::new(3, 1).upgraded().start_all(|_| in_process::registry::<Verbose>()).await;
     nodes[0].agents.quotas().put("acme", None, TIMEOUT).await.unwrap();
     let key = |at: usize| IdempotencyKey::new("test", at as u64).unwrap();

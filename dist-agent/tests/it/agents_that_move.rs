@@ -113,8 +113,8 @@ async fn come_and_go(agents: Agents, name: String, present: Arc<AtomicU64>, stop
                     own.push(agent);
                 }
                 Err(AgentError::QuotaLimitReached { limit: LIMIT, .. }) => {}
-                // Any other error fails the test. That includes the error for reserved slots, because no slot stays
-                // reserved for as long as the request's timeout.
+                // Any other error fails the test. A request may find that all free slots of the quota are reserved. But
+                // it must not fail for that reason, because reservations end before its timeout.
                 Err(other) => panic!("{other:?}"),
             }
         }

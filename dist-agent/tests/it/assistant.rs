@@ -1,8 +1,9 @@
 //! Runs the example `assistant` on three nodes, with a model and a tool that the test serves over HTTP. The calling
 //! node is killed during each call.
 //!
-//! `ASSISTANT_ROUNDS` sets the number of bookings, by default one. In every second round, the node is killed just after
-//! the sink has answered, so that the answer may or may not be stored.
+//! The model and the tool are *sinks*: external services that the nodes call. `ASSISTANT_ROUNDS` sets the number of
+//! rounds, by default one. Each round books a table. In every second round, the node is killed just after the sink has
+//! answered, so that the answer may or may not be stored.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -65,10 +66,11 @@ struct Test {
     cluster: Cluster,
     sinks: TcpListener,
     unanswered: Vec<Call>,
-    /// The body of each call that has acted, and the command with which the sink answers, by idempotency key.
+    /// The calls that a sink has carried out, by idempotency key. Each has the request's body and the sink's answer,
+    /// which is a command for the agent.
     acted: BTreeMap<String, (Value, Value)>,
     repeated_calls: usize,
-    /// The entries that the talk must have.
+    /// The expected conversation (the "talk") of the assistant.
     talk: Vec<Value>,
     _clients: tempfile::NamedTempFile,
 }
@@ -128,8 +130,8 @@ impl Test {
         });
     }
 
-    /// Serves one call: acts, kills and restarts the calling node, and answers all repetitions of the call. Then
-    /// checks that the answer has added `entry` to the talk.
+    /// Waits for a new call, and records it as carried out. Kills and restarts the calling node, and answers all
+    /// repetitions of the call. Then checks that the answer has added `entry` to the talk.
     fn serve(&mut self, (sink, body): (&str, Value), command: Value, entry: Value, answers_first: bool) {
         let mut call = until(TIMEOUT, "a call with a new key", || {
             self.answer_repeated_calls();

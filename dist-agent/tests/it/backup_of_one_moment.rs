@@ -1,4 +1,5 @@
-//! Tests that a backup belongs to one moment, and that transfers which were under way finish once after a restore.
+//! Tests that a backup shows all shards as they were at the same moment. Also tests money transfers that were in
+//! progress during the backup: after a restore, each must finish exactly once.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const ACCOUNTS: usize = 600;
 const CENTS: u64 = 1_000;
 const SENDERS: usize = 6;
-/// The number of keys in the chain. One client writes them in turn, and they are spread over four shards.
+/// The number of keys in the *chain*, a set of keys that are spread over four shards. One client writes these keys in a
+/// fixed order. If a backup contains one of these writes, it must also contain all earlier ones.
 const LINKS: usize = 8;
 
 /// Runs `ctl` successfully, and returns its JSON output.
@@ -50,8 +52,8 @@ fn transfer(from: &str, to: &str, cents: usize) -> (String, Value) {
     (from.to_owned(), json!({"transfer": {"to": to, "cents": cents}}))
 }
 
-/// Reads all accounts, and returns the sum of their balances. Returns `None` if some account has changed between two
-/// passes, or has an effect that waits.
+/// Reads all accounts, and returns the sum of their balances. Returns `None` if a transfer may be in progress: either
+/// an account has an undelivered effect, or a second read gives different balances.
 fn settled_sum(client: &Client) -> Option<u64> {
     let balances = || {
         let (mut all, mut path) = (BTreeMap::new(), "/v1/query_all/default/account".to_owned());
@@ -89,7 +91,7 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// The variables `BACKUPS`, `TRANSFERS` and `RESTORED_NODES` make the test larger.
+/// To make the test larger, set the environment variables `BACKUPS`, `TRANSFERS` and `RESTORED_NODES`.
 #[test]
 #[ignore = "long"]
 fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_the_one_before() {
@@ -109,7 +111,7 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
             let (client, sent, runs) = (cluster.client(sender), &sent, &runs);
             let next = move |_| {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
-                // Every tenth transfer creates its target.
+                // Every tenth transfer goes to a new account, and so creates that account.
                 let to = if number % 10 == 0 { ACCOUNTS + number } else { number * 31 % ACCOUNTS };
                 transfer(&(number % ACCOUNTS).to_string(), &to.to_string(), 1 + number % 7)
             };
@@ -138,7 +140,8 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
     println!("{sent:?} transfers; {with_transfers} of {backups} backups had transfers under way");
 }
 
-/// Without other load, the writes follow each other so quickly that even a short gap between two shards is noticed.
+/// This test has no other load, so the chain is written very quickly. The test therefore fails even if the backup reads
+/// two shards only a short time apart.
 #[test]
 fn no_backup_has_a_write_without_the_write_before_it() {
     let cluster = Cluster::of(&example("bank"), 1, true, &[]);

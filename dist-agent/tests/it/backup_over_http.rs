@@ -96,8 +96,8 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     client.delete("/v1/kv/demo/k%2F2").expect(204);
     client.put_quota("few", "8");
     let (code, answer, error) = ctl(client, &["restore", path]);
-    // One quota counts as restored: a restore always overwrites the quota `default` while it is unchanged and has no
-    // agents.
+    // The one restored quota is `default`. It still has its initial settings and no agents, so a restore overwrites it
+    // although it exists.
     let one = json!({"quotas": 1, "keyspaces": 0, "keys": 1, "agents": 0});
     assert_eq!((code, &answer["restored"], &answer["kept"]["keys"]), (0, &one, &json!(KEYS - 1)), "{error}");
     assert_eq!(client.get("/v1/kv/demo/k%2F1").body, b"newer");
@@ -108,7 +108,8 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     assert_eq!(client.get("/v1/quotas/few").json()["limit"], 7);
 }
 
-/// A restore sends an agent's state in one command, which is far above the usual limit for commands.
+/// A restore sends an agent's whole state in one command. In this test, that command is far larger than the usual size
+/// limit for commands.
 #[test]
 #[ignore = "long"]
 fn an_agent_with_the_largest_state_is_restored_through_any_node() {
@@ -191,7 +192,7 @@ fn a_backup_writes_through_links_and_pipes() {
     let folder = cluster.directory().join("backups");
     fs::create_dir_all(folder.join("old")).unwrap();
     let at = |name: &str| folder.join(name);
-    // Without a pause, a backup contains no time, so all backups have the same bytes.
+    // With `--no-pause`, a backup contains no timestamp, so all backups of the same data have the same bytes.
     let save = |name: &str| ctl(client, &["backup", "--no-pause", at(name).to_str().unwrap()]);
     assert_eq!(save("whole").0, 0);
     let whole = fs::read(at("whole")).unwrap();

@@ -36,7 +36,8 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     assert_eq!(replies.iter().filter(|reply| reply.get("taken").is_some()).count(), 5);
     assert_eq!(replies.iter().filter(|reply| **reply == refusal).count(), 7);
 
-    // A refusal is remembered under an idempotency key only on request.
+    // By default, a refused command runs again if it is retried with the same idempotency key. With the header
+    // `Idempotency-Refusals: keep`, the retry gets the stored refusal instead.
     let take = || json!({"take": {"credits": 1}});
     let (key, kept) =
         ([("Idempotency-Key", "order-1")], [("Idempotency-Key", "c:1"), ("Idempotency-Refusals", "keep")]);
@@ -51,14 +52,16 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     let stored = cluster.client(0).get(BUDGET).expect(200).json();
     assert_eq!(stored["state"]["usage_when_last_changed"]["credits"]["left"], 1);
 
-    // A caller that waits as told is admitted. This test sleeps, because the announced time is what it checks.
+    // A refused caller must succeed after it has waited for `retry_after_ms`. The test sleeps instead of polling,
+    // because it checks that this time is long enough.
     reply(0, &[], json!({"set": {"requests": {"units": 1, "every_ms": 1_000, "window": "fixed"}}}));
     let request = || json!({"take": {"requests": 1}});
     let wait = until(START, "a refusal", || reply(1, &[], request())["refused"]["retry_after_ms"].as_u64());
     std::thread::sleep(Duration::from_millis(wait));
     assert_eq!(reply(2, &[], request()), json!({"taken": {"left": {"requests": 0}}}));
 
-    // A hold ends without a command, and a query sees that.
+    // A *hold* reserves units for a limited time. A query must show that the hold has expired, even if no command has
+    // run since.
     let (began, reserve) = (Instant::now(), json!({"reserve": {"hold": "h", "units": {"credits": 1}, "for_ms": 300}}));
     assert_eq!(reply(0, &[], reserve), json!({"reserved": {"left": {"credits": 0}}}));
     let usage = || {
@@ -158,7 +161,7 @@ async fn a_watch_of_a_refilling_limit_pauses_between_answers_and_may_be_cancelle
     let mut watch = budget.agent().watch(&BudgetQuery::Usage).unwrap();
     let mut answers = 0;
     for _ in 0..200 {
-        // The limit refills during this time, so the answer has changed before each call.
+        // The budget regains units as time passes, so each call of `next` could return a new answer.
         tokio::time::advance(Duration::from_millis(5)).await;
         answers += u32::from(tokio::time::timeout(Duration::from_millis(5), watch.next()).await.is_ok());
     }
@@ -170,7 +173,7 @@ dist_agent::messages! { pub struct Doorman; }
 
 impl Agent for Doorman {
     const MODULE: &'static str = "doorman";
-    /// Whether the refusal has an effect, and whether it sets the timer.
+    /// This agent refuses every command. The flags say whether it also sends an effect, and whether it sets its timer.
     type Command = (bool, bool);
     type Reply = ();
     type Query = ();

@@ -1,4 +1,4 @@
-//! Load tests of the example `chat`: many listeners on real nodes, while lines are said in all rooms.
+//! Load tests of the example `chat`: many clients listen on real nodes, while the test posts lines to all rooms.
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
@@ -83,7 +83,7 @@ impl Load {
         });
     }
 
-    /// Says all lines through `nodes`, and waits until every listener has them. Calls `meanwhile` once the listeners
+    /// Posts all lines through `nodes`, and waits until every listener has them. Calls `meanwhile` once the listeners
     /// have a third of the lines.
     fn talk(&mut self, nodes: &[SocketAddr], meanwhile: impl FnOnce()) {
         let observed = self.observed.clone();
@@ -115,7 +115,8 @@ impl Load {
     }
 }
 
-/// Says the lines of one room at a fixed rate, as a page does. Returns the time of each reply.
+/// Posts the lines of one room at a fixed rate, with the same requests as the chat's web page. Returns the time of each
+/// reply.
 fn speak(nodes: &[SocketAddr], room: usize, lines: usize, first: Instant, interval: Duration) -> Vec<Instant> {
     let mut clients = nodes.iter().cycle().skip(room).map(|node| Client::new(*node));
     let mut client = clients.next().unwrap();

@@ -182,15 +182,16 @@ async fn a_new_agent_costs_no_more_than_it_did() {
     check(2).await;
 }
 
-/// The leader decides each command on the state that the pending commands will leave. If it waited until they are
-/// applied, each command would need a replication round and a sync of its own.
+/// The leader runs a command's handler without waiting for earlier commands to be replicated. It passes the handler the
+/// state that those commands have produced. If the leader waited, each command would need a replication round and a
+/// sync of its own.
 #[tokio::test(start_paused = true)]
 async fn commands_to_one_busy_agent_are_batched_like_those_to_many() {
     check(3).await;
 }
 
-/// The limits on the allocations of one command and on their bytes, for three nodes and a client together. They
-/// include the simulated network and disks. Set each limit 10 % above the printed count.
+/// The maximum number of allocations per command, and their maximum total size in bytes. The limits are for three nodes
+/// and a client together, and include the simulated network and disks. Set each limit 10 % above the printed count.
 const MAX_ALLOCATIONS: (u64, u64) = (86, 65_000);
 /// The maximum size of the future of a command. A caller's task keeps it until the reply arrives.
 const MAX_FUTURE_BYTES: usize = 3_072;

@@ -55,7 +55,8 @@ fn all_replicas_are_equal_after_handlers_were_corrected_without_or_with_a_new_ve
     assert_eq!(send(&client, "sum/a", &json!({ "add": 1 })), (200, json!({ "reply": 2 })));
 
     correct(&mut cluster, 2);
-    // Write enough data that the nodes take snapshots, so that their logs contain different ranges of the commands.
+    // Write enough data that the nodes take snapshots. A restarted node replays only the commands after its snapshot,
+    // so different nodes replay different commands.
     for number in 0..60 {
         let ballast = json!({ "ballast": "x".repeat(60_000) });
         assert_eq!(send(&client, &format!("sum/large{number}"), &ballast).0, 200);

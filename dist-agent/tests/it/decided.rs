@@ -390,7 +390,8 @@ async fn each_of_1_500_random_timeouts_runs_once_though_the_leader_is_killed() {
     wake_all(1_500, Duration::from_secs(120)).await;
 }
 
-/// Until the upgrade is released, each replica runs the handlers itself, so the replicas store different random values.
+/// Earlier programs ran each handler on every replica. An upgraded cluster keeps doing so until the upgrade is
+/// *released* (made final). Until then, the replicas store different random values.
 #[tokio::test(start_paused = true)]
 async fn states_from_before_the_release_become_equal_with_the_next_command() {
     const AGENTS: usize = 6;

@@ -96,8 +96,8 @@ async fn a_handler_that_never_returns_delays_its_agent_alone_and_no_restart() {
         assert!(is_late(&refused), "{refused:?}");
     }
     let began = Instant::now();
-    // A refused command is retried until its timeout. If an attempt is in flight at that moment, the outcome is unknown
-    // to the caller, who then gets no reason.
+    // The client retries a refused command until its timeout. If the timeout expires in the middle of an attempt, the
+    // error is `Unknown` and lacks the reason for the refusal. In that case, send the command again.
     let refused = loop {
         match turn(&node, "a", TurnCommand::Take, Duration::from_secs(2)).await {
             Err(AgentError::Unknown { .. }) if began.elapsed() < TIMEOUT => {}
@@ -179,7 +179,8 @@ async fn a_leader_that_cannot_read_the_state_hands_its_shard_over_at_a_command()
     nodes.remove(2).stop().await;
     nodes.push(site.start(2, registry::<Tally>()).await.unwrap());
     lead(&nodes, 2).await;
-    // The cluster also moves leaders to balance them, but only once a second.
+    // The command itself must make the node with the older module hand over its leadership. The cluster's regular
+    // balancing of leaders would do so, too, but only after a second. So allow only half a second.
     let began = tokio::time::Instant::now();
     assert_eq!(tally.command(1).timeout(TIMEOUT).await, Ok(2));
     assert!(began.elapsed() < Duration::from_millis(500), "the command took {:?}", began.elapsed());

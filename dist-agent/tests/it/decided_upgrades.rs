@@ -1,4 +1,4 @@
-//! Tests that the leader alone runs a handler during and after upgrades, too. The handlers store random numbers, so the
+//! Tests that only the leader runs a handler, both during and after upgrades. The handlers store random numbers, so the
 //! replicas would differ if each of them ran the handler.
 
 use std::time::Duration;

@@ -329,8 +329,8 @@ async fn a_watch_answers_when_the_answer_has_changed_and_not_after_other_writes(
     }
 }
 
-/// An agent numbers its effects from 1 again when it is created again. Those numbers must not be mistaken for
-/// duplicates, even if the agent ends and returns within one log entry.
+/// If an agent is removed and created again, the numbers of its effects restart at 1. The new effects must not be
+/// mistaken for duplicates of the old ones, even if the removal and the creation are in the same log entry.
 #[tokio::test(start_paused = true)]
 async fn the_effects_of_commands_in_one_log_entry_all_arrive() {
     let mail = Mailbox::default();

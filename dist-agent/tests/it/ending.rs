@@ -1,4 +1,5 @@
-//! Tests ending single agents, and the limit for a node's data, through the library.
+//! Tests two features through the library: ending (deleting) an individual agent, and limiting the size of a node's
+//! data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -129,7 +130,8 @@ async fn an_agent_of_a_deleted_quota_is_not_found() {
     agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
     for _ in 0..3 {
         room(agents, "old").command(RoomCommand::Fill(1)).await.unwrap();
-        // Wait until the shard has reported the agent. It then learns of the deletion only after up to 5 s.
+        // Wait until the shard has reported the agent to the quota. After that report, the shard takes up to 5 s to
+        // learn that the quota was deleted, and keeps the agent meanwhile.
         sleep(Duration::from_secs(12)).await;
         agents.quotas().delete(QUOTA, TIMEOUT).await.unwrap();
         agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();

@@ -135,7 +135,8 @@ fn keys_expire_although_their_leader_is_killed(cluster: &mut Cluster) -> usize {
         let found = others.map(|client| read_lock(client, "printer"));
         assert!(!found.contains(&404) || began.elapsed() > Duration::from_millis(2_900), "the key expired early");
         assert!(!found.contains(&200) || !is_late, "the key is still there after 6 s");
-        // Repeat the request all the time. If a repetition extended the time, the key would never expire.
+        // Keep retrying the original write with its idempotency key. A retry must not extend the key's lifetime. If it
+        // did, the key would never expire.
         let again = put_lock(others[0], "printer", &lock);
         assert!(again.status >= 500 || (again.status, again.header("ETag")) == (204, etag.as_deref()), "{again:?}");
         (found == [404, 404]).then_some(())
@@ -153,7 +154,8 @@ fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
         (response.status == 429).then(|| response.expect_error(429, "overloaded").json()["message"].to_string())
     };
     let accepts = |client: &Client| (client.put("/v1/kv/data/probe", "").status == 204).then_some(());
-    // The node leads only some of these shards, so it is full only if it counts its followers, too.
+    // The small node leads only some of these shards. It reaches its limit only if it also counts the data of the
+    // shards in which it is a follower.
     put_keyspace(&client, "data", 6);
     client.put_quota("q", "null");
     let once = |method, path, body: &str| client.send(method, path, &[("Idempotency-Key", "k")], Some(body.as_bytes()));

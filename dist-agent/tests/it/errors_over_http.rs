@@ -444,7 +444,8 @@ fn deletions(client: &Client) {
     assert_eq!(client.post(path, "{\"add\": 1}").json(), json!({"reply": 2}), "the new agent survives the cleanup");
 }
 
-/// A command bypasses the router unless its path is percent-encoded. Both ways must give the same answers.
+/// A request for a command normally takes a fast path that bypasses the HTTP router. If its URL is percent-encoded, it
+/// goes through the router. Both ways must give the same answers.
 fn both_ways_of_a_command(client: &Client) {
     client.put_quota("ways", "null");
     let (add, large) = (r#"{"add":2}"#, " ".repeat(5 << 20));

@@ -1,4 +1,5 @@
-//! Tests `query_all` through the library.
+//! Tests `query_all` through the library. A *pass* is one run of `query_all`: it reads the answers of all agents, page
+//! by page.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +29,8 @@ impl Agent for Item {
     fn handle_command(_: &AgentId, _: Option<&Self>, command: ItemCommand) -> Outcome<Self, ()> {
         match command {
             ItemCommand::Set(item) => Outcome::set(item, ()),
-            // No node has this sink, so the agent stays stored although it has ended.
+            // No node has this sink, so the effect is never delivered. An ended agent stays stored while it has an
+            // undelivered effect.
             ItemCommand::EndWithEffect => Outcome::remove(()).effect(Effect::deliver("missing", Vec::new())),
         }
     }
@@ -108,7 +110,7 @@ async fn a_failed_agent_is_a_row_and_an_ended_agent_is_not() {
     assert!(matches!(&found["huge"], Err(AgentError::TooLarge { reason }) if reason.contains("alone")), "{found:?}");
     assert!(matches!(&found["panics"], Err(AgentError::AgentFailed { reason }) if reason.contains("on purpose")));
 
-    // The old agents are still stored after their quota was deleted.
+    // Delete the quota, and create it again. The old agents are still stored for a while, but a pass must skip them.
     let quotas = nodes[0].agents.quotas();
     quotas.delete("q", TIMEOUT).await.unwrap();
     assert_eq!(items(&client, "q").next_page().await, Err(AgentError::QuotaNotFound { quota: "q".into() }));
@@ -130,7 +132,8 @@ async fn a_pass_notices_a_deleted_or_replaced_quota_that_is_still_cached() {
     let (mut begun, mut found) = (items(&first, "default").limit(1), Found::new());
     assert_eq!(read_page(&mut begun, &mut found).await, Some(1));
     assert_eq!(read_all(items(&second, "default")).await.0.len(), 3);
-    // `delete` returns only after the caches have expired. So read while it waits.
+    // `delete` returns only after the clients' caches have expired. To read with a stale cache, run the reads
+    // concurrently with `delete`.
     let meanwhile = async {
         eventually("the quota is deleted", true, async || first.quotas().get("default", TIMEOUT).await.is_err()).await;
         let missing = AgentError::QuotaNotFound { quota: "default".into() };
@@ -183,7 +186,8 @@ async fn each_agent_appears_once_while_shards_split_merge_and_lose_leaders() {
     let mut nodes = site.start_all(|_| registry::<Item>()).await;
     let client = site.client("app").await;
     fill(&client, AGENTS, Item::Bytes(1)).await;
-    // This pass reads one page after each change. Other passes run while the shards change.
+    // The pass `slow` reads one page after each change of the number of shards. During each change, other passes read
+    // all agents.
     let (mut slow, mut found) = (items(&client, "default").limit(7), Found::new());
     read_page(&mut slow, &mut found).await.unwrap();
     for shards in [4, 2] {
@@ -196,7 +200,7 @@ async fn each_agent_appears_once_while_shards_split_merge_and_lose_leaders() {
         .await;
         read_page(&mut slow, &mut found).await.unwrap();
     }
-    // The slow pass has not reached the last shard yet, so it needs that shard's next leader.
+    // Crash the leader of the last shard, which `slow` has not reached yet. The pass must find that shard's new leader.
     let last = (0..).map(|key: u32| key.to_string()).find(|key| KeyHash::of(key).0 > u32::MAX - (1 << 20)).unwrap();
     let group = nodes[0].kv.shard_of("agents", &last).unwrap();
     let leads_last = |node: &Node| node.kv.fleet().led_groups().iter().any(|led| *led.name == *group);

@@ -1,5 +1,5 @@
-//! Tests HTTP sinks with a real node: requests, statuses, answers, HTTPS, dead letters and flags. The clients' tests
-//! run Flask and Express, and kill sinks and nodes.
+//! Tests HTTP sinks with a real node: requests, statuses, answers, HTTPS, dead letters and flags. The tests of the
+//! client libraries cover more: they use sinks written with Flask and Express, and kill sinks and nodes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read, Write};
@@ -26,8 +26,10 @@ struct Call {
     note: Value,
 }
 
-/// A sink that answers as the note says. A note is a list of answers, one for each call: `[STATUS, BODY]`, `"close"` or
-/// `"hang"`. All further calls, and all other notes, get 204. A body that is a number stands for that many `{`.
+/// A sink whose answers are scripted. The tests call it through timer agents, and each timer sends a JSON *note* as the
+/// request's body. The note lists the answers, one for each attempt: `[STATUS, BODY]`, `"close"` or `"hang"`. If the
+/// note has no answer for an attempt, the sink answers 204. If `BODY` is a number N, the sink sends the character `{` N
+/// times.
 struct Sink {
     address: SocketAddr,
     calls: Arc<Mutex<Vec<Call>>>,
@@ -112,7 +114,7 @@ fn dead_letter(cluster: &Cluster, key: &str) -> String {
     })
 }
 
-/// Waits until these are the only timers. A timer ends when its notes are delivered.
+/// Waits until all timers have ended, except those in `keys`. A timer ends when its notes are delivered.
 fn wait_for_timers(cluster: &Cluster, keys: &[&str]) {
     let expected: Vec<_> = keys.iter().map(|key| json!(key)).collect();
     until(START, "the other timers end", || {

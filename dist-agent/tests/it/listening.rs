@@ -12,7 +12,7 @@ use crate::support::{Cluster, until};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 messages! {
-    /// Tells consecutive numbers, beginning with 0.
+    /// An agent that sends consecutive numbers to its listeners, beginning with 0.
     pub struct Crier { next: u64 }
     pub enum CrierCommand { Cry { count: u64 }, CryAndEnd }
 }
@@ -65,7 +65,7 @@ async fn listeners_get_each_message_once_while_shards_split_and_the_leader_dies(
             assert_eq!(next(&mut listener).await, Received::Message(number));
         }
     });
-    // This listener begins again for each message, on changing nodes.
+    // For each message, create a new listener that resumes at the last position. Vary the node on which it listens.
     let mut position = crier(&nodes[0]).listen(None).await.unwrap().position();
     for number in 0..MESSAGES {
         if number == 10 {
@@ -100,7 +100,8 @@ async fn listeners_that_join_a_quiet_agent_do_not_delay_its_next_message() {
     let square = client.agent::<Crier>("default", "square").unwrap();
     cry(&nodes[0], 1).await;
     let mut listener = square.listen(None).await.unwrap();
-    // If each of these listeners left a watch at the leader, the leader would check for news only every 200 ms.
+    // Create and drop many listeners. They must not leave watches behind at the leader. With this many watches, the
+    // leader would check for new messages only every 200 ms, and the message below would be late.
     for _ in 0..640 {
         square.listen(None).await.unwrap();
         // Let virtual time pass, so that a new watch would reach the leader.
@@ -125,7 +126,8 @@ async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_en
         (crier(node).listen(None).await.unwrap(), crier(node).listen(Some(Position::START)).await.unwrap());
     assert_eq!(next(&mut from_start).await, Received::Message(0));
     cry(node, 1_001).await;
-    // A new listener waits for a fresh read, so afterwards the process has all messages.
+    // Creating a listener makes this process fetch the latest messages. So afterwards, the process knows that `slow`
+    // has missed some.
     let mut new = crier(node).listen(None).await.unwrap();
     assert_eq!((next(&mut slow).await, next(&mut slow).await), (Received::Missed, Received::Message(3)));
 
@@ -242,7 +244,7 @@ fn many_listeners_can_connect_while_the_node_is_too_busy_to_accept_them() {
     let mut cluster = Cluster::start(1, true, &[]);
     let address = cluster.client(0).address;
     cluster.nodes[0].process().signal("STOP");
-    // A closed connection keeps its place in the backlog.
+    // Each connection is closed immediately, but it still occupies a slot in the stopped node's accept queue.
     for number in 0..system_limit.min(500) {
         let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(5));
         assert!(connected.is_ok(), "connection {number}: {connected:?}");

@@ -72,9 +72,9 @@ fn an_answer_has_a_bounded_size() {
     let cluster = start(1);
     let client = cluster.client(0);
     let large = json!("x".repeat(1_000_000));
-    // Each reply is the previous value. A reply is lost only if the answer has no room for it.
-    // Without optimization, each of these commands takes 0.3 s of CPU, so the default timeout is too short for a busy
-    // machine.
+    // Store a large value in each register. A later `set` replies with that value. The response to many such commands
+    // has a size limit, and may omit only the replies that do not fit. Without optimization, each of these commands
+    // takes 0.3 s of CPU, so the default timeout is too short for a busy machine.
     let (slow, body) = ([("X-Timeout-Ms", "25000")], json!({"set": large}).to_string());
     for key in 0..18 {
         client.send("POST", &format!("/v1/agents/q/register/{key}/command"), &slow, Some(body.as_bytes())).expect(200);
@@ -101,7 +101,7 @@ fn a_thousand_commands_in_one_request_are_much_faster_than_single_ones() {
     let together = began.elapsed();
     assert_eq!(outcomes(&results), json!(vec![3; 1_000]));
     println!("single commands: {single:?}; one request: {together:?}");
-    // Without optimization, the commands' own processor time limits the gain.
+    // Expect a smaller speedup in a debug build, where running the commands takes more of the time.
     assert!(together * if cfg!(debug_assertions) { 3 } else { 10 } < single);
 }
 
@@ -158,7 +158,7 @@ fn progress(file: &Path) -> Value {
 
 #[test]
 fn a_load_that_is_killed_and_continued_runs_each_line_once_and_in_order() {
-    // Each agent has more lines than it remembers idempotency keys.
+    // Each agent gets many lines of the file: more than the number of idempotency keys that an agent remembers.
     const AGENTS: usize = 3;
     const LINES: usize = 600;
     let cluster = start(1);
@@ -266,8 +266,9 @@ fn a_load_keeps_its_order_after_a_missing_quota_and_says_which_lines_may_have_ru
     let client = cluster.client(0);
     let (append, wrong) = (|entry: u64| item("log", "a", json!({"append": entry})), item("log", "a", json!("sub")));
     let lines = [append(1), wrong.clone(), append(3), wrong, append(5)];
-    // A node would reject the wrong commands if it looked at them. It must not look at any command after the first
-    // one: if the quota were created meanwhile, that command would overtake the first one.
+    // The quota is missing, so the first command fails. The node must not try the later commands: if the quota were
+    // created meanwhile, they would overtake the first one. The two invalid commands would reveal such a try, because
+    // they would fail with a different error.
     assert_eq!(outcomes(&send(client, &[], &lines)), json!(vec!["quota_not_found"; 5]));
     let file = write(&cluster, lines);
     let (code, text) = load(&cluster, &file, &[]);

@@ -48,7 +48,8 @@ async fn without_a_majority_queries_continue_for_half_of_the_age_and_then_fail()
     set(&client, 1).await;
     let readers: Vec<&Agents> = nodes.iter().map(|node| &node.agents).chain([&client]).collect();
     let read_all = || join_all(readers.iter().map(|agents| read(agents)));
-    // Query until the first proof of freshness, and the first copy of the quota, have nearly expired.
+    // The first query caches two things: the quota, and a confirmation that the replica is up to date. Keep querying
+    // until both have nearly expired.
     let (mut ticks, began) = (interval(Duration::from_millis(250)), Instant::now());
     while began.elapsed() < MAX_AGE * 7 / 8 {
         ticks.tick().await;

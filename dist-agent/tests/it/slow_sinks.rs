@@ -20,7 +20,7 @@ messages! {
     /// Records the notes that it gets, each with its caller.
     pub struct Clerk { notes: Vec<String> }
     pub enum ClerkCommand {
-        /// Sends each text to the sink `model`, and notes it at the clerk `also`.
+        /// Sends each text to the sink `model`. If `also` names another clerk, sends that clerk each text as a `Note`.
         Ask { texts: Vec<String>, also: Option<String> },
         /// Sends the numbers below `count` to the clerk `k` of the quota `late`, and ends.
         Leave { count: u32 },
@@ -74,7 +74,8 @@ impl Agent for Clerk {
     }
 }
 
-/// A sink that takes `takes`, and answers with the payload. It records the node and the id of each call.
+/// A sink that waits for the duration `takes`, and then answers with the payload that it received. It records the node
+/// and the id of each call.
 #[derive(Clone, Default)]
 struct Model {
     takes: Duration,
@@ -142,7 +143,7 @@ async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
     for takes in [Duration::ZERO, MINUTE] {
         let model = Model { takes, is_down: Arc::new(true.into()), ..Model::default() };
         let nodes = Site::new(1, 1).start_all(|node| model.registry(node)).await;
-        // More agents wait for the sink than it may have calls.
+        // Make so many agents call the sink that they exceed its limit on concurrent calls.
         for number in 0..300 {
             ask(&nodes[0], &format!("other{number}"), &["x"], None).await;
         }
@@ -215,7 +216,8 @@ async fn an_answer_whose_effects_never_fit_becomes_a_dead_letter() {
     let letters = nodes[0].agents.dead_letters(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
     assert!(letters[0].reason.contains("too many effects") && model.calls().len() == 2, "{letters:?}");
 
-    // This answer does not fit because an effect to another target waits. That may pass, so the answer is retried.
+    // Bob already has one pending effect. The sink's answer would add 256 more, which exceeds the limit. The pending
+    // effect may still be delivered and make room, so the sink is called again.
     nodes[0].agents.quotas().put("late", Some(0), TIMEOUT).await.unwrap();
     clerk(&nodes[0], "bob").command(ClerkCommand::Leave { count: 1 }).await.unwrap();
     ask(&nodes[0], "bob", &["flood"], None).await;

@@ -192,8 +192,9 @@ async fn there_and_back<Next: Agent<Command = Vec<u8>, Reply = u64>>() -> bool {
     let site = Site::real(1, 1).on_disk();
     let node = site.start(0, registry::<Pile>()).await.unwrap();
     node.agents.quotas().put("q", None, TIMEOUT).await.unwrap();
-    // The first command is logged twice: without a slot of the quota, and then with one. One more command could make a
-    // snapshot due. The new program might then write it, in the older format, and the test would take it for a new one.
+    // Send only one command to the old program. It is already logged twice: first without a slot of the quota, and then
+    // with one. A second command could make a snapshot due before the restart. The new program might then write that
+    // snapshot, and the check below would mistake it for a snapshot of the new program's commands.
     add_heaps::<Pile>(&node, 1..=1).await;
     node.agents.hold_upgrade(true, TIMEOUT).await.unwrap();
     node.stop().await;
@@ -298,7 +299,7 @@ async fn commands_outlive_an_upgrade_of_their_module_and_go_in_the_form_that_all
 /// meantime, an operator could restart the next node, and the group would lose its majority.
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_program_is_too_old_for_the_log_reports_it_immediately_and_keeps_its_data() {
-    // The cluster's upgrade is not released yet, so every replica still runs the handlers.
+    // Simulate an upgrade that is not final yet. In this state, every replica runs the handlers, not only the leader.
     let site = Site::new(3, 1).on_disk().upgraded();
     let mut nodes = site.start_all(|_| registry::<LongTally>()).await;
     nodes[0].agents.quotas().put("q", None, TIMEOUT).await.unwrap();

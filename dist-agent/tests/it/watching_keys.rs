@@ -68,7 +68,7 @@ fn ctl_prints_only_the_differences_after_a_break() {
     let expect = |line: &str| assert_eq!(lines.recv_timeout(START).as_deref(), Ok(line));
     expect(&format!("put\to-2\t{second}"));
     expect("ready");
-    // The last event before the reconnect equals the first event after it.
+    // After the reconnect below, the node first sends this event again. `ctl` must not print it a second time.
     expect(&format!("put\to-1\t{}", put(&client, "o-1")));
 
     ctl.signal("STOP");

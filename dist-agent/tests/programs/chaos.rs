@@ -39,7 +39,7 @@ struct Counter {
 
 messages! {
     struct Counted {
-        /// The count with which the worker's name was registered.
+        /// The count with which the worker started when its name was registered.
         start: u64,
         count: u64,
         /// The fencing token of the instance that replied.

@@ -1,7 +1,7 @@
 //! Tests that this program can read the cluster state in the format of the project's first release. After an upgrade
-//! from that release, this program must also keep writing the old format, so that the upgrade can be rolled back. It
-//! may write newer formats only after the cluster has made the upgrade irreversible. `Forms::FIRST` selects the formats
-//! of the first release.
+//! from that release, this program must also keep writing the old format, so that the upgrade can be rolled back. The
+//! program may write newer formats only after the cluster has decided that the upgrade is final. `Forms::FIRST` selects
+//! the formats of the first release.
 
 use rafted_value::{Forms, PieceReader, PieceWriter, Value, decode, encode};
 

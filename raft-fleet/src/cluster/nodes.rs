@@ -179,6 +179,7 @@ fn may_take_over(node: &NodeRecord, given: &Registration) -> Result<(), Refusal>
     }
 }
 
-/// The maximum number of fenced data directories that are remembered for each node name. A directory is *fenced* when
-/// another directory takes over its node's name, and a node with a fenced directory cannot register again.
+/// The maximum number of fenced data directories that are remembered for each node name. When a node with a new data
+/// directory takes over a name, the previous owner's directory is *fenced*. A node with a fenced directory cannot
+/// register again.
 const MAX_FENCED: usize = 64;

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 /// `count` nodes, returns all of them.
 ///
 /// Each item of `nodes` is a node's name and its zone. A hash of the group's name and the node's name gives each node a
-/// weight. The node with the highest weight comes first, which spreads the leaders over the nodes. The other nodes are
-/// chosen so that the replicas spread over as many zones as possible.
+/// weight. The node with the highest weight comes first. The weights differ from group to group, so the leaders spread
+/// over the nodes. The other nodes are chosen so that the replicas spread over as many zones as possible.
 ///
 /// You can use this function to place anything that has a name, such as caches or locks. The same names give the same
 /// result in all versions of this crate and on every machine. When one node is added to `nodes` or removed from it, the

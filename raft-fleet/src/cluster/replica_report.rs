@@ -165,15 +165,15 @@ impl Recovery {
     }
 
     /// Whether the plan is still safe for a surviving replica. The plan keeps the log of one replica, the *chosen* log.
-    /// The survivor may have applied more entries since the plan was made, and the plan is safe only if the chosen log
-    /// contains all of them. `term` is the term of the survivor's last vote. `last` is the current end of the
-    /// survivor's log. This end must not have changed since the plan was made.
+    /// The plan is safe only if the chosen log contains every entry that the survivor has applied, including the
+    /// entries applied after the plan was made. `term` is the term of the survivor's last vote. `last` is the current
+    /// end of the survivor's log. This end must not have changed since the plan was made.
     ///
     /// If the survivor's log ends in the same term as the chosen log, it is a prefix of the chosen log. If it ends in
-    /// an earlier term, it may have entries that the chosen log lacks. The plan is then safe only if no leader has
-    /// committed these extra entries since the reports were made. A commit leaves the end of the survivor's log
-    /// unchanged, so `last` cannot reveal it. But a new leader has a higher term. So `term` must be at most the highest
-    /// term in the reports.
+    /// an earlier term, it may have entries that the chosen log lacks. A new leader may have committed these extra
+    /// entries since the reports were made, and the plan would then be unsafe. `last` cannot reveal such a commit,
+    /// because committing an entry does not move the end of the log. But a new leader would have raised the survivor's
+    /// term. So the plan is safe if `term` is at most the highest term in the reports.
     pub(crate) fn is_as_planned(&self, replica: u64, term: u64, last: Option<LogEnd>) -> bool {
         let planned = self.survivors.iter().find(|survivor| survivor.member.replica == replica);
         if planned.is_none_or(|planned| planned.last != last) {

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! `dns/message.rs` writes and reads the messages, and `dns/system.rs` finds the name servers. This module looks up
-//! only services and their hosts. A node may also be configured to find its cluster through a plain host name. The
-//! system's resolver looks up such a name, because it also knows names that are not in DNS.
+//! only services and their hosts. Plain host names in a node's configuration go to the system's resolver instead,
+//! because that resolver also knows names that are not in DNS.
 //!
 //! This module exists because a full resolver crate would add about forty dependencies. Such a crate would also lack
 //! three features: rotating among the servers, querying a link-local server, and falling back to localhost if the

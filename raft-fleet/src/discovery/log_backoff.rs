@@ -1,6 +1,6 @@
 //! Decides when to log a persistent problem: first after a delay, and then with exponential backoff. If the problem
-//! changes, the interval between log messages is reset to ten seconds. So the new problem is logged once ten seconds
-//! have passed since the last log message. This module does no I/O and reads no clock.
+//! changes, the backoff starts again: the new problem is logged as soon as the last log message is ten seconds old.
+//! This module does no I/O and reads no clock.
 
 use std::time::{Duration, Instant};
 

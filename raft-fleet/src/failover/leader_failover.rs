@@ -1,7 +1,7 @@
 //! Fast elections when a node fails. The groups that the node led elect new leaders immediately, without waiting for
 //! their election timeouts. A hibernating group (an idle group that sends no heartbeats) must be woken before it can
-//! hold an election. A node may hold a thousand groups, and detects the failure once for all of them. So the groups can
-//! use long election timeouts, and need fewer heartbeats.
+//! hold an election. Each surviving node detects the failure once, on behalf of all its groups, which may be thousands.
+//! The groups need not detect it themselves, so they can use long election timeouts and few heartbeats.
 //!
 //! ```text
 //! a node stops answering
@@ -16,8 +16,8 @@
 //! (Ongaro's dissertation, 9.6), run once per failed node instead of once per group. If the fast elections fail, the
 //! groups' own election timeouts start new elections later.
 //!
-//! It is safe for members to vote even if the old leader has just sent a heartbeat, because reads do not rely on leader
-//! leases.
+//! Members vote even if the old leader has just sent a heartbeat. That would be unsafe if leaders answered reads on the
+//! basis of a lease, but they do not.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -39,8 +39,8 @@ const CHECKS: usize = CHECKS_PER_TURN * 3;
 /// The members of a group take turns to ask for votes, and each turn lasts this many checks. One candidate is not
 /// enough, because a candidate loses the election if its log is behind.
 const CHECKS_PER_TURN: usize = 6;
-/// How many times a member asks for votes in its turn. One request may not be enough: if a previous candidate has
-/// raised the voters' term, the voters refuse the member's first request.
+/// How many times a member asks for votes in its turn. One request may not be enough, because a previous candidate may
+/// have raised the voters' term. The voters then refuse the member's first request as outdated.
 const TRIES: usize = 2;
 const PAUSE: Duration = Duration::from_millis(50);
 /// The timeout for a request to another node, and for an election.
@@ -132,7 +132,7 @@ fn is_election_due(check: usize, rank: usize) -> bool {
 
 /// Whether the group is awake, was led by the node `failed`, and has had no leader since. After a failed election, the
 /// replica no longer knows its former leader. The function then looks the replica up in `orphans`, which lists the
-/// replicas that were orphans in the previous check.
+/// replicas for which it returned `true` in the previous check.
 fn is_orphan(hosted: &Hosted, failed: &str, orphans: &HashMap<ReplicaId, usize>) -> bool {
     let is_led_by_it = match hosted.replica.leader_node() {
         Some(leader) => leader == failed,

@@ -45,9 +45,8 @@ pub(crate) async fn report_leaderless_groups(node: Arc<Node>) {
 
 /// Deletes the cached leaders of removed groups. A removed group is missing from this node's copy of the cluster's
 /// state. But the copy may lag, so a new group may be missing there, too. The cached leader of a new group must be
-/// kept. To tell a new group from a removed one, the function uses the group's *incarnation*, the log index at which
-/// the group was created or last recovered. A group is new if its incarnation is higher than the log index of the
-/// copy's last change.
+/// kept. The function tells the two cases apart by the group's *incarnation*, which is the log index at which the group
+/// was created or last recovered. If the copy has not reached that index yet, the group is new.
 fn forget_removed(node: &Node) {
     let view = node.view.get();
     let is_there = |group: &str, incarnation: u64| {

@@ -212,9 +212,10 @@ impl FleetBuilder {
     /// Without this setting, a node joins an existing cluster if it has seeds, a discovery or a
     /// [`FleetBuilder::bootstrap_node`]. Otherwise, it creates a single-node cluster.
     ///
-    /// If you call this method on N nodes, pass a number greater than `(N + 1) / 2`, such as 3 of 3 or 4 of 5. A
-    /// smaller number, such as 3 of 5, risks a second cluster. If the creating node loses its disk, it forgets the
-    /// first cluster. If it is also cut off from that cluster, it may find enough other nodes to create a new one.
+    /// If N nodes have this setting, pass a number greater than `(N + 1) / 2`. For example, pass 3 on three nodes, and
+    /// at least 4 on five nodes. With a smaller number, you risk a second cluster. If the creating node loses its disk,
+    /// it forgets the first cluster. If it is also cut off from that cluster, it may find enough other nodes to create
+    /// a new one.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self
@@ -402,9 +403,9 @@ impl FleetBuilder {
 
     /// Decides from the settings alone whether this node may create a cluster.
     fn role(&self, listen: SocketAddr, advertise: SocketAddr) -> BootstrapRole {
-        // A node that expects no other nodes creates a cluster without asking anyone. Such a node would create a second
-        // cluster if it mistook the first seed for its own address. So it counts as the first seed only if that seed
-        // exactly matches its listen address or its advertised address.
+        // A node that expects no other nodes creates a cluster without asking anyone. If such a node mistook the first
+        // seed for its own address, it would create a second cluster. So it skips the heuristic
+        // `seed_reaches_this_node`: the first seed must exactly match its listen address or its advertised address.
         let needs_others = self.bootstrap_expect.is_some_and(|expect| expect > 1);
         let is_first = match (&self.bootstrap_node, self.seeds.first()) {
             (Some(initiator), _) => *initiator == self.name,
@@ -526,9 +527,9 @@ impl FleetBuilder {
     }
 }
 
-/// Whether packets sent to `seed` arrive at this node, although the node advertises another address. That is the case
-/// if the seed's address belongs to this machine and the node listens on it. The check sends no packets, so no other
-/// machine can influence the result.
+/// Whether `seed` is an address of this node, other than the one that the node advertises. That is the case if the
+/// address belongs to this machine, and the node listens on it. The check sends no packets, so no other machine can
+/// influence the result.
 fn seed_reaches_this_node(seed: SocketAddr, listen: SocketAddr, advertise: SocketAddr) -> bool {
     let is_heard = listen.ip().is_unspecified() && listen.port() == seed.port() && (listen.is_ipv6() || seed.is_ipv4());
     // Every machine has the loopback address, so a loopback seed identifies a node only if all nodes are on one

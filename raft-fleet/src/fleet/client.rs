@@ -120,8 +120,8 @@ impl Client {
         &self.access.session
     }
 
-    /// The [`GroupClient`] that sends encoded commands to any group, for layers that encode commands themselves. A
-    /// clone of it keeps this [`Client`] running.
+    /// The low-level [`GroupClient`], which sends commands to any group as bytes. Use it if you encode commands
+    /// yourself. A clone of the `GroupClient` keeps this [`Client`] running.
     pub fn client(&self) -> &GroupClient {
         &self.access.client
     }

@@ -76,15 +76,16 @@ impl<'a, V: Value> GroupCommand<'a, V> {
     }
 
     /// Sends the command under a request id that you obtained earlier from `ClientSession::open`. If the outcome is
-    /// unknown, you can send the command again with the same id, even to another group, and the command still runs only
-    /// once.
+    /// unknown, you can send the command again with the same id, and it still runs only once. This also holds if the
+    /// command's key has meanwhile moved to another group (see `key_hash`).
     pub fn open<'b>(self, open: &'b RequestId) -> GroupCommand<'b, V> {
         let Self { group, command, timeout, key_hash, .. } = self;
         GroupCommand { group, command, timeout, open: Some(open), key_hash }
     }
 
-    /// Sets the hash of the key that the command affects. A group keeps a record of the command to detect retries. If
-    /// the key moves to another group, the hash shows that the record must move, too.
+    /// Sets the hash of the key that the command affects. This matters if your keys can move between groups. A group
+    /// keeps a record of each command to detect retries. When a key moves, the hash identifies the records that must
+    /// move with it.
     pub fn key_hash(self, key_hash: u32) -> Self {
         Self { key_hash, ..self }
     }

@@ -83,8 +83,8 @@ impl Fleet {
     }
 
     /// Returns the groups for which this node knows no leader. Each group comes with the time when this node noticed
-    /// that the leader is missing. A node that has just started first waits until it knows which nodes are unreachable.
-    /// Otherwise, it would miss the groups whose leaders are on these nodes.
+    /// that the leader is missing. If this node has just started, the function first waits until the node knows which
+    /// other nodes are unreachable. Otherwise, the result would omit the groups whose leaders are on these nodes.
     async fn without_leader(&self) -> BTreeMap<String, LogTime> {
         let node = self.node();
         node.peers.wait_until_all_met(node.name.as_str(), &node.view).await;

@@ -63,8 +63,8 @@ impl Fleet {
         Some(all_replicas(&node.view.get(), node.config.cluster_voters(), &before, &now))
     }
 
-    /// Lists the groups that have lost their majority, and could regain it if `node` came back with its data. If any
-    /// group is listed, remove `node` only if its data is permanently lost.
+    /// Lists the groups that have lost their majority, and could regain it if `node` came back with its data. Call this
+    /// before you remove `node`. If the list is not empty, keep the node unless its data is permanently lost.
     ///
     /// Groups may be in the middle of an election, so this checks again until the list is empty or `timeout` expires.
     /// Returns `None` in the same cases as [`Fleet::group_replicas`]. If the whole cluster was recovered without
@@ -102,12 +102,12 @@ impl Fleet {
         group.replicas.is_empty() && cached().members.iter().any(|member| member == node)
     }
 
-    /// Whether `node` was left out of a recovery of the whole cluster. Each recovery increases the cluster's
-    /// *generation* number, and connections from older generations are refused. A node that was left out still has the
-    /// old generation, so it cannot have connected to this process. The nodes that took part in the recovery have
-    /// restarted and connected. After a recovery, this function therefore treats a node as left out if it has never
-    /// connected to this process. The result is wrong in one case: the node took part in the recovery, but has been
-    /// unreachable ever since this process started.
+    /// Whether `node` was left out of a recovery of the whole cluster. After such a recovery, the cluster refuses
+    /// connections from the nodes that were left out. So the function assumes that `node` was left out if the cluster
+    /// has been recovered, and `node` has never connected to this process.
+    ///
+    /// This assumption is wrong if `node` took part in the recovery, but has been unreachable ever since this process
+    /// started.
     fn is_left_out(&self, node: &str) -> bool {
         let was_recovered = self.node().replicas.cluster().is_some_and(|cluster| cluster.generation > 0);
         was_recovered && !self.node().is_here(node) && !self.node().peers.was_connected(node)

@@ -47,8 +47,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often unfinished groups are checked while the cluster's state does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a founded group waits for its first founder to initialize it. After this time, the next founder may take
-/// over. It does so if the first founder is unreachable, or if that founder's program has not registered the group's
-/// type (see `initializer`).
+/// over. The next founder takes over only if the first one is unreachable or does not know the group's type (see
+/// `initializer`).
 const INITIALIZER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of one attempt to found a group.
@@ -79,8 +79,8 @@ pub(crate) async fn found_groups(node: Arc<Node>) {
         before = cluster.clone();
         let unfounded = unfounded(&cluster);
         retries.retain(&unfounded.iter().map(|(name, _)| name.as_str()).collect());
-        // Read the clock once, for both `is_due` and `next_at`. If a retry becomes due during this loop, the wait below
-        // then ends immediately.
+        // Read the clock once, for both `is_due` and `next_at`. With two readings, a retry could become due between
+        // them, and both calls would miss it.
         let now = Instant::now();
         for (name, group) in &unfounded {
             if founding.len() >= MAX_CONCURRENT_GROUPS {

@@ -164,8 +164,8 @@ impl ReconcilerState {
         }
         for id in led {
             let preferred = self.preferred_leader(id);
-            // Call `pause` only if this node has just become the leader, that is, if the group is not in the schedule
-            // yet. Each call counts as a return of the leadership to this node, and may increase the backoff.
+            // `pause` assumes that this node has just regained the leadership, and may increase the backoff for the
+            // next transfer. So call it only once per leadership: when the group is not in the schedule yet.
             let pause = if self.schedule.contains(id) {
                 Duration::ZERO
             } else {
@@ -183,9 +183,9 @@ impl ReconcilerState {
         self.node.places(&view, hosted.group(), replicas).first().map(|place| (*place).to_owned())
     }
 
-    /// Resets the backoff for leadership transfers to `node`, which has reconnected. A node hands a leadership back if
-    /// its program is too old to lead the group. But `node` may have been upgraded in the meantime, so a transfer may
-    /// succeed now.
+    /// Resets the backoff for leadership transfers to `node`, which has reconnected. Earlier transfers may have failed
+    /// because the program on `node` was too old to lead the group. The node may have been upgraded while it was
+    /// disconnected, so a transfer may succeed now.
     fn reset_transfer_backoff(&mut self, node: &str) {
         let now = Instant::now();
         for id in self.transfer_backoff.forget(node) {

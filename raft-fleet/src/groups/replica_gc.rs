@@ -6,13 +6,12 @@
 //! number that changes when the group is created anew or recovered.
 //!
 //! The second proof is a committed membership of the replica's group. Each replica records the membership that was
-//! current at its creation. A membership is a proof if it is newer than the recorded one, and does not include the
-//! replica.
+//! current at its creation. If a newer membership does not include the replica, the replica is not needed.
 //!
-//! The second proof is safe because such a replica can never be added later. Only the first change after the recorded
-//! membership can add the replica. If the group's members never change, there is no newer membership to serve as proof.
-//! In that case, the replica's node asks the group's leader to commit the current members again, which creates a newer
-//! membership.
+//! The second proof is safe because such a replica can never be added later. A new replica can join only in the very
+//! next membership change after its creation, and that change has already happened. But if the group's members never
+//! change, there is no newer membership to serve as proof. In that case, the replica's node asks the group's leader to
+//! commit the current members again, which creates a newer membership.
 //!
 //! Replica ids are never reused, so these two proofs are enough, and no list of removed replicas is needed.
 
@@ -72,8 +71,8 @@ async fn clean_removed(node: &Node) -> bool {
     for (name, removed) in cluster.removed().filter(|(_, removed)| removed.pending.contains(node.name.as_str())) {
         let mut old = node.replicas.stored();
         old.retain(|stored| stored.group == *name && stored.incarnation <= removed.incarnation);
-        // Pass `None` instead of a replica, because the answer is the same for all replicas of a removed group. Only a
-        // recovery can spare individual replicas of an old incarnation.
+        // `has_ended` takes a replica only to check whether a recovery has kept that replica. A removed group keeps
+        // none of its replicas, so pass `None`.
         if old.is_empty() || (has_ended(node, name, removed.incarnation, None).await && remove_all(node, &old).await) {
             cleaned.push((name.clone(), removed.incarnation));
         } else {

@@ -46,8 +46,8 @@ pub(crate) async fn check_leaders(node: Arc<Node>) {
 
 /// Asks the node `leader` whether it still leads the groups of `members`, and queues elections for the groups that it
 /// no longer leads. If the request fails and the node is known to be unreachable, all these groups need an election.
-/// Sleeping members are normally woken as soon as their leader's node fails. But members that fell asleep just after
-/// the failure have missed that wake-up.
+/// Normally, the failure of that node has already woken the members. This check catches the members that fell asleep
+/// just after the failure.
 async fn ask(node: &Node, leader: &str, members: &[Hosted]) {
     let known = |hosted: &Hosted| {
         let (leader, term) = hosted.replica.leader_and_term()?;

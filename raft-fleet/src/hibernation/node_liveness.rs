@@ -61,9 +61,9 @@ impl NodeLiveness {
 
     /// Records that a silent node answers again. `start` is the number of its process, if it is connected now.
     ///
-    /// If the method `connected` has already reported a restart, this method reports the restart again. The leaders on
-    /// this node react to such a report by contacting the restarted node, unless that node counts as silent. So the
-    /// first report had no effect if `node` still counted as silent then.
+    /// If `node` has restarted, this method reports the restart even if the method `connected` has already done so. The
+    /// report makes the leaders on this node contact `node`. But leaders skip silent nodes, so the earlier report may
+    /// have had no effect.
     pub(super) fn answered(&mut self, node: &str, start: Option<u64>) -> Vec<NodeChange> {
         let changes = start.map(|start| self.connected(node, start)).unwrap_or_default();
         let seen = self.of(node);

@@ -111,9 +111,8 @@ async fn ask_members(node: &Node, idle: Vec<IdleGroup>) {
 }
 
 /// Puts the leader to sleep. Returns `false` if the group's state or the reachability of its members has changed since
-/// the members were asked. Reachability must be checked here, because a node may have failed or returned while the
-/// group was still awake. The task `wake_groups` reacts to such changes, but it may have skipped this group because the
-/// group was not asleep yet.
+/// the members were asked. Normally, the task `wake_groups` handles nodes that fail or return. But that task may have
+/// skipped this group, which was still awake. So this function checks the members' reachability itself.
 fn fall_asleep(node: &Node, group: &IdleGroup) -> bool {
     if !group.hosted.replica.fall_asleep(&group.rest) {
         return false;

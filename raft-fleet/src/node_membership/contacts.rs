@@ -46,8 +46,8 @@ pub(crate) async fn ask_all_nodes(node: &Node, timeout: Duration) -> Result<(Con
     let (found, probes) = probe_seeds(node, timeout, |seed| !known.contains(&seed.to_string())).await;
     let is_namesake =
         |(_, probe): &&Probe| matches!(probe, Err(ConnectError::Refused { refusal: Refusal::OwnName { .. }, .. }));
-    // Fail if a seed has this node's name. Skip the check if this node listens on all interfaces, because the seed may
-    // then be this node itself, under another address.
+    // Fail if a seed has this node's name. Skip the check if this node listens on all interfaces. The node then has
+    // several addresses, and the seed may be one of them.
     if !node.endpoint.local_address().ip().is_unspecified()
         && let Some((seed, _)) = probes.iter().find(is_namesake)
     {

@@ -31,8 +31,8 @@ pub(crate) async fn check_original(node: &Node) -> Result<(), NodeFailure> {
     let stored = node.state_file.get();
     let Some(last) = stored.known.get(node.name.as_str()) else { return Ok(()) };
     let Ok(address) = last.address.parse() else { return Ok(()) };
-    // Skip the check if this process is itself the last recorded user of the directory. That happens when the check
-    // runs again after a panic.
+    // Skip the check if the directory names this very process as its last user. That happens when a panic has restarted
+    // this task within the same process.
     let was_another = last.start.node_id == node.start.node_id && last.start != node.start;
     // Also skip it if the previous address is this process's own, because no other process can listen there.
     if !was_another || address == node.endpoint.local_address() {

@@ -16,9 +16,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reports the progress whenever this node is draining. Runs for the lifetime of the node.
 pub(crate) async fn report_drain(node: Arc<Node>) {
-    // `do_leave_work` must be polled first. A node may report zero replicas only after the work registered with
-    // `Fleet::on_leave` is done. If there is no such work, `do_leave_work` immediately records that nothing is left to
-    // do, so even the first report can say zero.
+    // The order of the two futures matters. `report` may send a count of zero replicas only after `do_leave_work` has
+    // marked the `Fleet::on_leave` work as done. If there is no such work, `do_leave_work` sets that mark at its first
+    // poll. It is polled first, so that even the first report can be zero.
     tokio::join!(do_leave_work(&node), report(&node));
 }
 

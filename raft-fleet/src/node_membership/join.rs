@@ -112,7 +112,7 @@ async fn bind(node: &Node, cluster: ClusterKey) -> Result<(), NodeFailure> {
 
 /// Returns an error if this node's promise has become useless. That happens when the initiator has lost its data and is
 /// creating a different cluster. The error comes only after `OTHER_CLUSTER_TIMEOUT`, because the conflict may resolve
-/// itself: if the promised cluster exists, the initiator finds it and abandons the new one.
+/// itself. If the first cluster is already running, the initiator finds that cluster and abandons the second one.
 fn check_promise(
     state: &Bootstrap,
     answers: &[(String, BootstrapStatusReply)],

@@ -40,14 +40,14 @@ const ASK_AFTER: Duration = Duration::from_millis(500);
 /// If a node is silent for this long, the leader records it as unreachable, even without confirmation from the other
 /// voters. A new leader measures this time from its election.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
-/// A *false alarm* means that a node was recorded as unreachable, but returned soon. For this long after a false alarm,
-/// the leader does not ask the other voters about that node. Instead, it records the node as unreachable only after a
-/// silence of `UNREACHABLE_AFTER`. Without this rule, a node on a busy machine would flap between reachable and
-/// unreachable.
+/// How long the leader is more tolerant of a node after a *false alarm*. A false alarm means that the node was recorded
+/// as unreachable, but returned soon. During this time, the leader does not ask the other voters about the node, and
+/// always waits for the full `UNREACHABLE_AFTER`. Without this rule, a node on a busy machine would flap between
+/// reachable and unreachable.
 const IGNORE_OTHERS_FOR: Duration = Duration::from_secs(600);
 /// How long the current leader must itself observe a node's silence before it replaces the node's replicas. Without
 /// this minimum, a newly elected leader could act solely on an earlier leader's record that the node is unreachable. If
-/// the purge window is shorter than this minimum, the leader observes the node only for the length of the window.
+/// the purge window is shorter than this minimum, the window is used instead.
 const LEAST_OBSERVATION: Duration = Duration::from_secs(60);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -80,8 +80,8 @@ impl Observations {
     }
 }
 
-/// Returns the time until the next check. This is normally `CHECK_INTERVAL`. But the check runs earlier if a node will
-/// have been silent for `ASK_AFTER` by then, so that the other voters are asked on time.
+/// Returns the time until the next check. This is normally `CHECK_INTERVAL`. But if a node is silent, the check runs as
+/// soon as the silence reaches `ASK_AFTER`, so that the other voters are asked on time.
 fn until_next_check(peers: &Peers, seen: &Observations) -> Duration {
     let silent = seen.silent_since.keys().filter(|name| seen.may_ask_for(name));
     let left = silent.filter_map(|name| ASK_AFTER.checked_sub(peers.silent_for(name)?));

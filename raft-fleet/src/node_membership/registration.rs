@@ -170,8 +170,8 @@ fn final_failure(refusal: Refusal, name: &str, in_use_for: Duration) -> Option<N
 }
 
 /// Registers this node with its current attributes. Registrations are sent one at a time. They use a client session of
-/// their own, which numbers them in order. The cluster group can therefore recognize an older registration that arrives
-/// after this one, and rejects it. Otherwise the older registration would overwrite these attributes.
+/// their own, which gives them increasing numbers. If an older registration is delayed and arrives after this one, the
+/// cluster group rejects it because of its lower number. So old attributes never overwrite new ones.
 pub(crate) async fn send_registration(node: &Node, timeout: Duration) -> Result<Reply, CommandError> {
     let session = node.profile.upgrade_state.session.lock().await;
     if node.profile.upgrade_state.get().is_none() {

@@ -111,8 +111,8 @@ async fn release_locked(node: &Node, deadline: Instant) -> Result<(), UpgradeRef
     let checked = publish(node, deadline).await.and_then(|()| check_releasable(&node.view));
     if let Err(refusal) = checked {
         node.profile.upgrade_state.change(|state| state.releasing = 0);
-        // If the withdrawal cannot be published now, it is retried later. But an early withdrawal is better, because a
-        // concurrent request for a hold has to wait for it.
+        // Publish the withdrawal immediately, because a concurrent request for a hold may be waiting for it. Ignore an
+        // error: `manage_upgrade` retries later.
         let _ = publish(node, Instant::now() + TIMEOUT).await;
         return Err(refusal);
     }

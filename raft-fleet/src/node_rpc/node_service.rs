@@ -31,8 +31,8 @@ const MAX_IN_FLIGHT: usize = 1_024;
 /// How long a request waits for this node's copy of the cluster's state to catch up with the sender's copy.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long `exclude` waits for a group to commit its current membership again. `exclude` runs during a `Membership`
-/// request, whose sender waits slightly longer than this.
+/// How long `exclude` waits for a group to commit its current membership again. Another node is waiting for the answer
+/// to its `Membership` request meanwhile, and that node's timeout is slightly longer.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers other nodes until the mailbox closes.

@@ -131,8 +131,8 @@ pub enum OfflineError {
     },
 }
 
-/// Reads the state of the cluster group from the directory of a stopped node. A data directory records each start of
-/// its node, and counts this call as a start, too.
+/// Reads the state of the cluster group from the directory of a stopped node. This call also writes to the directory:
+/// opening it adds an entry to its history of the node's starts.
 pub async fn cluster_report(directory: impl AsRef<Path>) -> Result<ClusterReport, OfflineError> {
     let opened = StoppedNode::open(directory.as_ref()).await?;
     let report = opened.report().await;
@@ -186,8 +186,8 @@ pub async fn recover_cluster(
 
 /// Deletes the unused copies of the cluster group from the directory of a stopped node, and returns how many it
 /// deleted. These are the copies that earlier recoveries have set aside. First check that the cluster works again, and
-/// that no change to its nodes or groups was lost. A data directory records each start of its node, and counts this
-/// call as a start, too.
+/// that no change to its nodes or groups was lost. As a side effect, this call adds an entry to the directory's history
+/// of the node's starts.
 pub async fn discard_set_aside(directory: impl AsRef<Path>) -> Result<u64, OfflineError> {
     let opened = StoppedNode::open(directory.as_ref()).await?;
     let discarded = opened.discard_set_aside().await;

@@ -151,9 +151,9 @@ async fn recover(node: &Node, name: &str, group: &GroupRecord, stored: &StoredRe
     }
 }
 
-/// Deletes a survivor that cannot continue. The group may have been recovered again without this node's knowledge, and
-/// that later recovery might need this survivor. So this function first makes a linearizable read of the cluster group,
-/// to check that no later recovery has been committed. Returns `false` if the caller must retry.
+/// Deletes a survivor that cannot continue. This node's copy of the cluster's state may be missing a later recovery,
+/// which might need this survivor. So this function first makes a linearizable read of the cluster group, to check that
+/// no later recovery has been committed. Returns `false` if the caller must retry.
 async fn discard(node: &Node, name: &str, group: &GroupRecord, replica: ReplicaId, found: Option<LogEnd>) -> bool {
     let request = Query::Incarnation { group: name.to_owned() };
     match node.access.cluster_query(request, TIMEOUT).await {

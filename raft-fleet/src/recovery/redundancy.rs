@@ -13,8 +13,8 @@ use crate::messages::{MembersSeen, StoppedAt};
 pub struct GroupReplicas {
     /// The name of the group. The cluster's own group is named `cluster`.
     pub name: String,
-    /// The nodes that are assigned a replica of the group. A node cannot run the replica if its program has not
-    /// registered the type of the group's value. Such a node is included only if it already stores a replica.
+    /// The nodes that are assigned a replica of the group. A node whose program lacks the type of the group's value
+    /// cannot run the replica. Such a node is omitted, unless it already stores a replica.
     pub places: Vec<String>,
     /// The members of the group; empty if no leader has reported them.
     pub replicas: Vec<ReplicaInfo>,
@@ -153,8 +153,8 @@ impl MemberSurvey {
         }
     }
 
-    /// Whether any responsive voter is still missing entries that its leader had at the time of `earlier`. `earlier` is
-    /// a previous survey of all nodes.
+    /// Whether some voter answers its leader, but lags behind. `earlier` is a previous set of reports. A voter lags if
+    /// it is still missing entries that its leader had in those reports.
     pub(crate) fn is_behind(&self, earlier: &Self) -> bool {
         let entries = |group: &str| earlier.groups.get(group).map_or(0, |group| group.entries);
         let lacks = |group: &MembersSeen| {

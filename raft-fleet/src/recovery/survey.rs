@@ -84,8 +84,8 @@ const GROUPS_PER_ANSWER: usize = 1_000;
 /// answer. Stopped replicas are queried separately, because a node knows immediately that one of its replicas has
 /// stopped, while the group's leader notices only after a while.
 ///
-/// A node that runs an older version of the program does not understand these requests, but may still lead groups. For
-/// such groups, the result lists the members as this node's own replicas see them.
+/// A node that runs an older version of the program does not understand these requests, but may still lead groups. If
+/// this node has a replica of such a group, the result lists the members that this replica knows.
 pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey {
     let view = node.view.get();
     let is_connected = |name: &str| node.is_here(name) || (node.peers.was_met(name) && !node.peers.is_silent(name));
@@ -109,7 +109,8 @@ pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey 
             }
             Err(CallError::Unanswered { .. }) => {
                 seen.answering.insert(name.clone());
-                // Use term 0, so that any report from a leader overrides these reports.
+                // The node runs an older program, so fall back on the members that the local replicas know. Give these
+                // entries term 0, so that any leader's report overrides them.
                 let own = observe_members(&node.replicas, |_| true);
                 own.into_iter().for_each(|group| seen.learn(MembersSeen { term: 0, ..group }));
             }

@@ -11,8 +11,8 @@
 //! to a list in its directory, and sends the number with its registration. If the restarted node is a voter of the
 //! cluster group, it first asks every other voter: which number did I register last? The gate
 //! opens when a majority of the voters (counting the restarted one) has answered, and the directory contains every
-//! number in the answers. A backup lacks the numbers of all later starts. And if a copy of the directory was used to
-//! start another process, the copy and the original contain different numbers.
+//! number in the answers. A backup lacks the numbers of all later starts. The check also works if two processes were
+//! started from copies of one directory: each copy lacks the random number of the other's start.
 //!
 //! Each voter stores the registered numbers in its list of nodes. It answers from that list, even while its own gate is
 //! closed. Otherwise a restart of all nodes would deadlock. A registration reaches every voter within milliseconds of

@@ -14,8 +14,8 @@ use crate::messages::Led;
 pub(crate) struct LeaderHint {
     incarnation: u64,
     pub(crate) term: u64,
-    /// A failed election leaves a replica in a term that is later than the leader's `term`. If a replica has reported
-    /// such a term, this field holds it. As far as this process knows, no leader was elected in that term.
+    /// A term that is later than the leader's `term`, but had no leader as far as this process knows. A replica reports
+    /// such a term after it has failed to win an election.
     leaderless_term: u64,
     pub(crate) leader: Option<String>,
     /// The nodes that have a voter of the group.
@@ -57,9 +57,9 @@ impl Leaders {
         }
         let entry = cached.entry(led.group).or_default();
         let is_later = (led.incarnation, led.term) >= (entry.incarnation, entry.term);
-        // Normally, a report is ignored if its term is earlier than the cached term. But accept such a report from a
-        // leader if no other leader is known, because the election in the cached term may have had no winner. For
-        // example, a replica may have reported the term of a failed election, and then left the group.
+        // Normally, a report is ignored if its term is earlier than the cached term. But the cached term may come from
+        // a failed election, whose candidate may even have left the group since. The leader of an earlier term then
+        // still leads. So accept a leader's report with an earlier term, unless the cache names another leader.
         let is_other = entry.leader.as_deref().is_some_and(|leader| leader != node);
         let overrides_term = led.leads && !is_other && led.incarnation >= entry.incarnation;
         if !is_later && !overrides_term {

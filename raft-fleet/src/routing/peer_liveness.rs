@@ -95,8 +95,8 @@ impl Peers {
         drop(self.subscribe().wait_for(|silent| silent.contains(node)).await);
     }
 
-    /// Waits until every other node of the cluster has been connected or marked as silent. During a shutdown, this node
-    /// no longer marks other nodes as silent. The wait has a timeout, so that it cannot hang in that case.
+    /// Waits until every other node of the cluster has been connected or marked as silent. The wait has a timeout.
+    /// Without it, the wait could hang during a shutdown, when this node no longer marks other nodes as silent.
     pub(crate) async fn wait_until_all_met(&self, here: &str, view: &View) {
         let (mut silent, end) = (self.subscribe(), Instant::now() + 2 * CONNECT_TIMEOUT);
         while Instant::now() < end && view.get().nodes().any(|(name, _)| name != here && !self.was_met(name)) {

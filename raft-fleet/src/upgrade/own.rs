@@ -61,8 +61,8 @@ impl OwnUpgradeState {
         }
         let before = self.forms.number();
         // Set the hold before raising the format number. During a hold, each group keeps its current format, even if
-        // the number rises. In the opposite order, the groups would briefly see the higher number without the hold, so
-        // a downgrade would look impossible.
+        // the number rises. If the number were raised first, a group could see it before the hold, and conclude that no
+        // downgrade is possible any more.
         self.forms.hold(agreed.hold.is_held);
         self.forms.raise(agreed.released);
         if agreed.released > before {

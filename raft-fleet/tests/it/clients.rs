@@ -30,7 +30,8 @@ fn count(group: Group<Int>, stopped: &Arc<AtomicBool>) -> JoinHandle<Vec<i64>> {
     })
 }
 
-/// Checks that each number was returned once, and that every increment was confirmed to a client.
+/// Checks that the clients together got each count from 0 upwards exactly once, and that the counter's final value
+/// equals the number of replies.
 async fn check(fleet: &Fleet, counting: Vec<JoinHandle<Vec<i64>>>) {
     let mut answers = Vec::new();
     for client in counting {

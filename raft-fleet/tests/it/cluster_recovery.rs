@@ -41,7 +41,7 @@ async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_k
     for count in 0..5 {
         assert_eq!(increment(&fleets[0], "g").await, count);
     }
-    // Keep one voter, and the node that does not vote.
+    // Two nodes survive: one of the cluster group's three voters, and the fourth node, which does not vote.
     let of_group = members(&fleets[0], "g");
     let other = (0..4).find(|node| !voters.contains(node)).unwrap();
     let (left, lost) = ([voters[0], other], [voters[1], voters[2]]);
@@ -150,7 +150,7 @@ async fn a_copy_that_was_not_chosen_is_kept_and_not_used_until_it_is_discarded()
         };
         within("removed", removed).await;
     }
-    // The node votes again, with a new copy.
+    // The node whose copy was set aside rejoins the cluster group. It gets a new copy, and keeps the old one.
     let both = || (copies(fleets[kept].store().replicas()).len() == 2).then_some(());
     eventually("a new copy beside the old one", both).await;
     shutdown_all(fleets).await;

@@ -144,7 +144,7 @@ async fn without_a_majority_of_the_cluster_a_group_is_not_added_and_the_error_co
     assert!(started.elapsed() < DEADLINE, "the call has its own timeout");
     fleets.extend(world.start_all(1..3).await);
     match fleets[1].add_group::<Int>("g", 3).await {
-        // The group may exist only if the first attempt had an unknown outcome, and not if it returned `NotHappened`.
+        // The first attempt has added the group after all. So its error must have reported an unknown outcome.
         Err(GroupError::AlreadyExists { .. }) => assert!(error.is_unknown(), "{error}"),
         added => added.unwrap(),
     }

@@ -94,7 +94,7 @@ async fn groups_that_slept_when_their_leaders_node_died_go_on_and_sleep_without_
     nothing_happens(&fleets).await;
     within("shutdown", gone.shutdown()).await;
     drop(gone);
-    // The commands were written while the node was stopped, and the groups are asleep when the node returns.
+    // Restart the node. It has missed the increments above, and must catch up although the groups are asleep.
     fleets.extend(world.start_all([2]).await);
     all_sleep(&fleets).await;
     let other = fleets.remove(0);

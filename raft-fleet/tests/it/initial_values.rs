@@ -137,8 +137,8 @@ async fn a_group_answers_nothing_but_its_value_whichever_node_crashes_while_it_i
     let expected = notes(&["restored"]);
     for (round, is_late) in [false, true].into_iter().cycle().take(6).enumerate() {
         let (group, victim) = (format!("g{round}"), round / 2);
-        // Wait until all three nodes are active. Otherwise only two nodes might create the group's first replicas, and
-        // then neither of the two may crash.
+        // Wait until all three nodes are active. Otherwise the group might start with only two replicas, and would lose
+        // its majority in the crash below.
         let is_active = |node: &NodeInfo| node.state == NodeState::Active;
         let all_answer = || fleets.iter().all(|fleet| fleet.nodes().iter().all(is_active)).then_some(());
         eventually("the node that crashed last is back", all_answer).await;

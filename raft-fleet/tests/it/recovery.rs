@@ -113,8 +113,8 @@ async fn a_group_without_its_majority_waits_for_a_person_and_goes_on_with_all_th
         within("the event GroupRecovered", told).await;
     }
     assert!(asked.recovery_plan().await.unwrap().is_empty());
-    // The lost nodes return. Their stale replicas were a majority of the group before the recovery, so no node may
-    // answer those replicas.
+    // The lost nodes return. Their stale replicas were a majority of the group before the recovery. They must not
+    // affect the recovered group, so no node may answer them.
     fleets.extend(world.start_all(gone.iter().map(|name| number(name))).await);
     for count in 11..20 {
         assert_eq!(increment(&fleets[count as usize % 5], "g").await, count);

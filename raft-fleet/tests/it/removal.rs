@@ -181,7 +181,7 @@ async fn without_the_cluster_groups_majority_nothing_is_deleted() {
     for fleet in fleets {
         crash(fleet).await;
     }
-    // This node has not learned of the removal.
+    // Restart only the node that missed the removal. It cannot learn of the removal alone, so it must delete nothing.
     let builder = |node| world.builder(node).register::<Blobs>("blobs").unwrap();
     let alone = start(|| builder(2)).await;
     tokio::time::sleep(ROUNDS).await;
@@ -189,7 +189,8 @@ async fn without_the_cluster_groups_majority_nothing_is_deleted() {
     let second = start(|| builder(1)).await;
     within("ready", alone.ready()).await.unwrap();
     eventually("the node has learned of the removal", || (stored(&alone).len() == 2).then_some(())).await;
-    // Now the cluster group loses its majority while the remaining node is running and up to date.
+    // Now the cluster group loses its majority while the remaining node is running and up to date. That node must
+    // delete nothing in this case, either.
     crash(second).await;
     let last = stored(&alone);
     tokio::time::sleep(ROUNDS).await;

@@ -49,7 +49,8 @@ async fn a_node_with_a_full_disk_keeps_running_and_stores_the_list_of_nodes_late
 
     let world = World::real(1, 2).on_disk();
     let mut fleets = world.start_all(0..1).await;
-    // Each write of the node file begins with this file. A write to /dev/full fails like a write to a full disk.
+    // The node saves its state by first writing the temporary file `node.tmp`. Make that file a link to /dev/full, so
+    // that each write fails as on a full disk.
     let unfinished = world.directory(0).join("node.tmp");
     eventually("the link is created", || std::os::unix::fs::symlink("/dev/full", &unfinished).ok()).await;
     let stored = fleets[0].store().node().extra;

@@ -83,8 +83,8 @@ async fn a_node_that_does_not_answer_is_named_and_nothing_is_released() {
     shutdown_all(fleets).await;
 }
 
-/// Races a hold on one node against a release on another node. If the hold returns `Forms::FIRST`, the cluster must not
-/// switch to newer data formats afterwards.
+/// Races a hold on one node against a release on another node. The hold returns the data formats that the cluster
+/// writes. If these are still the old ones (`Forms::FIRST`), the hold has won, and the cluster must keep them.
 async fn hold_and_release(times: usize) {
     let (mut held, mut released) = (0, 0);
     for run in 0..times {

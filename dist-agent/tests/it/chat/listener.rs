@@ -37,7 +37,8 @@ impl Observed {
     }
 }
 
-/// Listens to a room forever, on one of `nodes` after another. Panics at the first wrong event.
+/// Listens to a room forever. Whenever the connection breaks, connects to the next of `nodes`. Panics at the first
+/// wrong event.
 pub async fn listen(nodes: Vec<SocketAddr>, room: usize, observed: Arc<Observed>) {
     let mut listener = Listener { room, observed, lines: 0, last_id: None, last_event: Instant::now() };
     for node in nodes.iter().cycle() {
@@ -80,7 +81,7 @@ impl Listener {
             let mut chunk = vec![0; length + "\r\n".len()];
             socket.read_exact(&mut chunk).await?;
             events.push_str(std::str::from_utf8(&chunk[..length]).unwrap());
-            // The framing of a chunk counts for the first event that ends in it or after it.
+            // Count the bytes of HTTP's chunk framing, too. They are added to the size of the next complete event.
             framing_bytes += head.len() + "\r\n".len();
             while let Some(end) = events.find("\n\n").map(|at| at + "\n\n".len()) {
                 self.check(&events[..end], end + std::mem::take(&mut framing_bytes));

@@ -256,8 +256,8 @@ async fn only_the_first_member_in_the_election_order_takes_over_from_a_restarted
     let config = FleetConfig::default().with_sleep_after(None).unwrap().with_group(group);
     let fleets = world.start_all_with(&config).await;
     // Add enough groups so that every node leads some. In each group, one follower is the first to ask for votes when
-    // the leader fails. Among the groups that n2 leads, the test needs one where that follower is n0, and one where it
-    // is n1.
+    // the leader fails. The test needs two groups that n2 leads: one in which n0 asks first, and one in which n1 asks
+    // first.
     for number in 0..12 {
         fleets[0].add_group::<Cluster>(&format!("g{number}"), 3).await.unwrap();
     }

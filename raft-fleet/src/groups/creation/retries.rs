@@ -28,8 +28,7 @@ impl Retries {
     }
 
     /// Returns the earliest time after `now` at which a backoff ends. Groups whose backoff has already ended are
-    /// ignored. They are waiting for something else. For example, the limit on concurrent attempts may have been
-    /// reached.
+    /// ignored, because they need no timer. They wait for something else, such as the end of another group's attempt.
     pub(super) fn next_at(&self, now: Instant) -> Option<Instant> {
         self.failed.values().map(|failed| failed.next).filter(|next| *next > now).min()
     }

@@ -117,8 +117,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the earliest time at which the group may transfer its leadership. If `from` is `Some`, it replaces the
-    /// stored time, and is returned.
+    /// Returns the earliest time at which the group may transfer its leadership. If `from` is `Some`, first sets that
+    /// time to `from`.
     pub(super) fn may_transfer(&mut self, id: ReplicaId, from: Option<Instant>) -> Option<Instant> {
         let entry = self.entries.get_mut(&id)?;
         entry.may_transfer = from.unwrap_or(entry.may_transfer);

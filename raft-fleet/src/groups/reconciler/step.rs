@@ -51,8 +51,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The node finishes one group before it starts the next. The groups that wait for their turn can then hibernate (send
 /// no heartbeats). If a thousand groups took turns, one step each, all of them would stay awake, and their heartbeats
-/// would leave no processor time for the steps. But if a group must copy a lot of data to a new replica, the node does
-/// not wait for the copy, and starts the next group.
+/// would leave no processor time for the steps. There is one exception: if a group must copy a lot of data to a new
+/// replica, the node starts the next group while the copying continues.
 pub(super) async fn take_all(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
     let (mut steps, mut waits) = (0, 0);
     loop {
@@ -147,10 +147,10 @@ async fn report_running(node: &Node, hosted: &Hosted, status: &Status, view: &Cl
     let group = view.group(hosted.group()).filter(|group| group.incarnation == hosted.incarnation());
     let Some(group) = group.filter(|group| is_new(&group.phase)) else { return Ok(()) };
     // If the group was created with an initial value, the cluster group stores a copy of that value until it gets this
-    // report. So send the report only when a majority of the replicas has the value. That is certain once an entry of
-    // this leader's term has been applied, because a majority has then stored that entry and all data before it. A
-    // committed membership would prove nothing here, because such a group's first membership counts as committed from
-    // the start.
+    // report. So send the report only when a majority of the replicas has the value. To be sure of that, wait until an
+    // entry of this leader's term has been applied. A majority has then stored that entry and all data before it. It is
+    // not enough to wait for a committed membership: in a group with an initial value, the first membership is marked
+    // as committed before it has been replicated.
     if group.has_initial_value && status.applied.is_none_or(|applied| applied.term != status.term) {
         return Err(StepOutcome::Waiting);
     }
@@ -207,8 +207,8 @@ fn observe(node: &Node, hosted: &Hosted, status: &Status, view: &Cluster) -> Obs
 /// Returns the voters that are lost. If a voter does not answer although its node is reachable, this asks the node
 /// whether it still has the replica.
 ///
-/// The check is skipped in two cases. The first is a hibernating group, whose replicas are all silent by design. The
-/// second is a group without a caught-up majority, for example right after an election, because such a group cannot
+/// The check is skipped for a hibernating group, whose replicas are all silent by design. It is also skipped until a
+/// majority of the voters has caught up, for example right after an election. Without such a majority, the group cannot
 /// take a step anyway.
 async fn lost_replicas(node: &Node, status: &Status, observed: &Observed) -> BTreeSet<ReplicaId> {
     if status.is_asleep || !observed.has_majority() {

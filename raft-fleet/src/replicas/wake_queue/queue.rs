@@ -70,9 +70,8 @@ impl Queue {
     /// Makes a replica due now, because a request waits for its group.
     pub(crate) fn demand(&mut self, replica: ReplicaId) {
         if self.is_demanded.insert(replica) {
-            // The demand replaces a scheduled wake-up, unless that wake-up has `is_needed` set. That flag wakes the
-            // replica even if the replica has a leader. A demand would leave such a replica asleep, so it is no
-            // substitute.
+            // The demand normally replaces a scheduled wake-up. But a demand wakes only a replica without a leader. So
+            // keep a wake-up with `is_needed`, which must wake the replica in any case.
             if self.waiting.get(&replica).is_some_and(|scheduled| !scheduled.is_needed) {
                 self.remove(replica);
             }
