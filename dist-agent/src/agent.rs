@@ -39,10 +39,11 @@ use crate::id::AgentId;
 
 /// An agent type. A value of the implementing type is the state of one agent.
 ///
-/// A handler runs only on the leader of the agent's shard, and all replicas store its result. So a handler may read the
-/// clock and draw random numbers. It must have no side effects, because it may run more than once for the same command.
-/// The result of at most one run is committed. To act outside the agent, use [`Outcome::effect`]. If a handler panics,
-/// the caller gets an error, and the state stays as it was.
+/// A *handler* is a method that runs a command or a timeout. It runs only on the leader of the agent's shard, and all
+/// replicas store its result. So a handler may read the clock and draw random numbers. A handler must have no side
+/// effects, because it may run more than once for the same command. The result of at most one run is committed. To act
+/// outside the agent, use [`Outcome::effect`]. If a handler panics, the caller gets an error, and the state stays as it
+/// was.
 ///
 /// In two cases, every replica runs the handlers. A handler must then be deterministic:
 /// - The cluster was upgraded from an earlier release of the dist-agent library, and can still be rolled back to that
@@ -69,14 +70,14 @@ pub trait Agent: Wire {
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
     /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
     const QUERY_VERSION: u32 = 1;
-    /// The version of the cluster's data formats (*forms*) that the module needs. The module's commands are refused
-    /// until an upgrade has *released* these formats, which lets the cluster write them. Only built-in modules set
-    /// this.
+    /// The version of the cluster's data formats (*forms*) that this agent type (*module*) needs. An upgrade *releases*
+    /// new formats when it allows the cluster to write them. Until the needed formats are released, the module's
+    /// commands are refused. Only built-in modules set this.
     #[doc(hidden)]
     const FORMS: u32 = Forms::FIRST;
-    /// Like `FORMS`, but only for the module's newest version. Until the formats for that version are released,
-    /// commands are sent in the module's previous version. A command that needs the newest version is refused until
-    /// then. Only built-in modules set this.
+    /// The version of the cluster's data formats that the newest `Agent::VERSION` of the module needs. Until these
+    /// formats are released, the module still works, but its commands are sent in its previous version. A command that
+    /// needs the newest version is refused until then. Only built-in modules set this.
     #[doc(hidden)]
     const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
     /// The type of commands, which can change an agent.
@@ -101,8 +102,8 @@ pub trait Agent: Wire {
     /// Answers a query. It is called only for agents that exist.
     fn handle_query(&self, id: &AgentId, query: Self::Query) -> Self::Answer;
 
-    /// Runs when an [`OnTick::Timeout`] is due. The timeout does not repeat unless the outcome sets a new one. This is
-    /// also true for the default, [`OnTick::Keep`]: the timeout has fired, so there is nothing to keep.
+    /// Runs when an [`OnTick::Timeout`] is due. The timeout fires only once. To repeat it, set a new timeout in the
+    /// outcome. The default, [`OnTick::Keep`], does not repeat it.
     fn handle_timeout(&self, id: &AgentId) -> Outcome<Self, ()> {
         let _ = id;
         Outcome::keep(())
@@ -177,16 +178,17 @@ pub trait Agent: Wire {
         None
     }
 
-    /// Whether a command runs even while a node of the cluster is at its data limit. Such a command must add little
-    /// data.
+    /// While any node stores its maximum amount of data, the cluster refuses most commands. This method returns `true`
+    /// for a command that should run anyway. Such a command must add little data.
     #[doc(hidden)]
     fn runs_when_full(command: &Self::Command) -> bool {
         let _ = command;
         false
     }
 
-    /// Returns the sinks (connections to external systems) that `command` names as destinations. An HTTP client may
-    /// name only the sinks that the operator has given to the node. Only built-in modules implement this method.
+    /// Returns the sinks (connections to external systems) that `command` names as destinations. The node checks these
+    /// names, because an HTTP client may use only the sinks that the operator has configured for the node. Only
+    /// built-in modules implement this method.
     #[doc(hidden)]
     fn named_sinks(command: &Self::Command) -> Vec<&str> {
         let _ = command;
@@ -258,8 +260,9 @@ impl Effect {
 }
 
 impl SinkAnswer {
-    /// Creates a sink's answer to a delivery. The answer marks the delivery as done, and sends `command` to the agent
-    /// that caused the delivery. `A` must be that agent's type.
+    /// Creates the answer that a sink (your code that talks to an external system) returns for a delivery. The answer
+    /// marks the delivery as done, and sends `command` to the agent that caused the delivery. `A` must be that agent's
+    /// type.
     ///
     /// The command runs once, even if the sink was called several times. Its caller is [`Caller::Sink`]. If the command
     /// fails or is not allowed, the delivery becomes a *dead letter*: it is kept with the agent as permanently failed.
@@ -349,16 +352,17 @@ impl<S, R> Outcome<S, R> {
         Self::new(StateChange::Keep, reply)
     }
 
-    /// Keeps the state, and does not count the command as run. Its idempotency key is not remembered, so the caller can
-    /// send the same request again later. Use this if the command may succeed later, for instance after a rate limit
-    /// has refilled.
+    /// Keeps the state, and does not count the command as run. Normally, an agent remembers a command's idempotency
+    /// key, and a retry with that key only gets the first reply again. After a refusal, the key is not remembered, so a
+    /// retry runs the handler again. Use this if the command may succeed later, for instance after a rate limit has
+    /// refilled.
     ///
     /// A refusal cannot have effects, send messages to listeners, or set the timer.
     ///
     /// For two kinds of commands, a refusal is final: commands from other agents, and commands with the HTTP header
     /// `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the key is
-    /// remembered. It also acts like `keep` while the cluster can be rolled back to a release of dist-agent that has no
-    /// `refuse`.
+    /// remembered. Early releases of dist-agent have no `refuse`. While the cluster can be rolled back to such a
+    /// release, `refuse` acts like `keep` for all commands.
     pub fn refuse(reply: R) -> Self {
         Self::new(StateChange::Refuse, reply)
     }

@@ -104,8 +104,8 @@ pub(crate) use self::{
     feed_copy::CopiedMessage, listening::EncodedListener, query_all::PageRequest, querying::QueryOptions,
 };
 
-/// A new cluster needs the quota group, and a keyspace (a sharded key-value map) for the agents. This is the pause
-/// between attempts to create them.
+/// The pause between attempts to set up a new cluster. The setup creates the quota group, and the keyspace (a sharded
+/// key-value map) that stores the agents.
 const RETRY: Duration = Duration::from_millis(250);
 
 /// The timeout for returning unused slots to the quotas during a shutdown.
@@ -367,8 +367,8 @@ impl Agents {
     /// formats. Commands keep the format that all nodes supported when the hold began. So you can still roll back to
     /// the previous program.
     ///
-    /// Returns the version of the data formats that the cluster already writes. The hold does not change that version;
-    /// it only prevents a switch to a newer one. This method works only on a node.
+    /// Returns the version of the data formats that the cluster currently writes. A hold only prevents a switch to
+    /// newer formats. It does not undo a switch that has already happened. This method works only on a node.
     pub async fn hold_upgrade(&self, is_held: bool, timeout: Duration) -> Result<u32, UpgradeRefused> {
         self.inner.nodes.hold_upgrade(is_held, timeout).await
     }
@@ -412,9 +412,9 @@ impl Agents {
     ) -> Result<(), AgentError> {
         let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.check_rate(id, rate, what)));
         if let Err(error) = &admitted {
-            // Add the request to the statistics here, because it will never reach the code that sends and counts
-            // requests. If the quota group did not answer in time, record the whole timeout as the request's duration.
-            // Otherwise, record zero.
+            // Requests are normally counted when they are sent. This refused request is never sent, so count it here.
+            // If the quota group did not answer in time, record the whole timeout as the request's duration. Otherwise,
+            // record zero.
             let took = if let AgentError::NotHappened { .. } = error { timeout } else { Duration::ZERO };
             let kind = if what == Cost::Command { RequestKind::Command } else { RequestKind::Query };
             self.inner.counts.count(id.module(), kind, took, &admitted);
@@ -601,8 +601,8 @@ async fn make_keyspace(kv: &Kv, config: &AgentsConfig) -> Keyspace<AgentCell> {
     }
 }
 
-/// Converts the error of a step that runs before the request is sent, such as reading the quota. Even if the outcome of
-/// that step is unknown, the request itself did not happen.
+/// Converts the error of a preparatory step, such as reading the quota. If such a step fails, the request is never
+/// sent. So the request certainly did not happen, even if the outcome of the step is unknown.
 fn as_not_happened(error: AgentError) -> AgentError {
     match error {
         AgentError::Unknown { reason } | AgentError::AgentFailed { reason } => AgentError::NotHappened { reason },

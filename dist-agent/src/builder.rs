@@ -165,8 +165,10 @@ impl AgentsBuilder {
     /// [command for the agent](SinkAnswer::command) that caused the delivery. Every node needs the same sinks.
     ///
     /// `patience` is the time limit for one call. It is clamped to the range from 100 ms to 1 hour. A call that takes
-    /// longer is cancelled and retried. If `patience` is over 5 s, a call that is still running is repeated only if its
-    /// node stops or becomes unreachable.
+    /// longer is cancelled and retried.
+    ///
+    /// The agent's shard may get a new leader during a call. If `patience` is over 5 s, the new leader waits for the
+    /// running call instead of repeating it, unless the calling node stops or becomes unreachable.
     ///
     /// ```
     /// # use std::time::Duration;

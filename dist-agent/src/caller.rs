@@ -26,7 +26,7 @@ pub enum Caller {
         role: Role,
     },
     /// The command does not name its sender. Earlier releases of dist-agent send such commands. While the cluster can
-    /// still be rolled back to one of those releases, `handle_command_from` gets this caller for every command.
+    /// still be rolled back to one of those releases, `handle_command_from` gets `Unknown` for every command.
     Unknown,
 }
 

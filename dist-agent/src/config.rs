@@ -103,9 +103,9 @@ impl AgentsConfig {
     }
 
     /// Sets the minimum number of shards that store the agents, 1 to 4,096. It applies only when a new cluster is
-    /// created. By default, there are as many shards as the load needs ([`Policy::by_load`]). Setting a minimum
-    /// replaces that policy with a fixed threshold: a shard is split when it gets more than 10,000 requests per second,
-    /// counting both commands and queries.
+    /// created. By default, there are as many shards as the load needs ([`Policy::by_load`]). If you set a minimum, a
+    /// simpler rule applies instead: a shard is split when it gets more than 10,000 requests per second, counting both
+    /// commands and queries.
     pub fn with_shards(mut self, shards: u32) -> Result<Self, ConfigError> {
         if shards == 0 || shards > 4_096 {
             return Err(ConfigError { setting: "shards", given: shards.to_string(), allowed: "1 to 4096" });
@@ -141,9 +141,9 @@ impl AgentsConfig {
     ///
     /// A node that reaches its limit is *full* until its data is below 90 % of the limit. While any reachable node is
     /// full, commands to agents fail with [`AgentError::Overloaded`](crate::AgentError::Overloaded) in the whole
-    /// cluster. Queries, timeouts and effects still work. You can also still settle a budget's holds, and [end
-    /// agents](crate::AgentHandle::end). The data in your own [keyspaces](crate::Agents::kv) counts towards the limit,
-    /// but commands to them are not refused.
+    /// cluster. Queries, timeouts and effects still work. You can also still settle reservations (holds) in a `Budget`,
+    /// and [end agents](crate::AgentHandle::end). The data in your own [keyspaces](crate::Agents::kv) counts towards
+    /// the limit, but commands to them are not refused.
     pub fn with_max_data_bytes(mut self, bytes: u64) -> Result<Self, ConfigError> {
         if bytes < MIN_DATA_LIMIT_BYTES {
             let allowed = "at least 1 MiB; if you want no limit, omit the setting";

@@ -16,8 +16,8 @@ pub(crate) const COMMAND_TOKENS: u32 = 3;
 /// The suffix of the `reason` in [`AgentError::NotHappened`] if the request has to wait for an upgrade. All nodes
 /// refuse such a request until the remaining nodes are upgraded, or until the operator ends a hold on the upgrade. A
 /// *hold* keeps new data formats out of use, so that the upgrade can be rolled back. The HTTP interface recognizes this
-/// suffix, and then sends a more specific error code. A suffix is used because adding a variant to the public enum
-/// would be a breaking change.
+/// suffix, and then sends a more specific error code. A separate variant of `AgentError` would be cleaner than a
+/// suffix, but adding one would be a breaking change.
 pub(crate) const UPGRADE_FIRST: &str = "see `ctl upgrade status`";
 
 /// The suffix of the `reason` in [`AgentError::NotHappened`] if this node refuses the request, but a node with a
@@ -181,9 +181,10 @@ impl AgentError {
     }
 }
 
-/// A name for a request. A named request runs only once, even if it is sent several times. A key has one of three
-/// forms: `CLIENT:SERIAL`, such as `web-1:17`; `CLIENT` alone, which means `CLIENT:0`; or any other text. `CLIENT` is 1
-/// to 64 ASCII letters, digits, `_` or `-`. So `order-4711` is the same key as `order-4711:0`.
+/// An idempotency key, which identifies a request. A request with such a key runs only once, even if it is sent several
+/// times. A key has one of three forms: `CLIENT:SERIAL`, such as `web-1:17`; `CLIENT` alone, which means `CLIENT:0`; or
+/// any other text. `CLIENT` is 1 to 64 ASCII letters, digits, `_` or `-`. So `order-4711` is the same key as
+/// `order-4711:0`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
     /// The name under which the receiver remembers the request. This is the client name if the key has the form

@@ -63,9 +63,10 @@ macro_rules! messages {
 /// `versions!(4..);` generates these conversions only for version 4 and later. For earlier versions, dist-agent calls
 /// [`Agent::upgrade`](crate::Agent::upgrade) and the related methods, which you write by hand. Use this syntax after a
 /// change that `since` cannot express, such as renaming a field or changing its type. Use it also if an agent had
-/// handwritten conversions up to version 3, and uses `versions!` from version 4 on. During the upgrade to version 4, an
-/// upgraded node then cannot query an agent on an older node, and an older node cannot query an agent on an upgraded
-/// node.
+/// handwritten conversions up to version 3, and uses `versions!` from version 4 on.
+///
+/// The handwritten methods do not convert queries. So during the upgrade to version 4, queries fail between an upgraded
+/// node and an older node, in both directions.
 #[macro_export]
 macro_rules! versions {
     () => {

@@ -37,10 +37,10 @@ const PAGE: u32 = 1_000;
 /// [`StartFailed`](fleet_workers::NameError::StartFailed).
 ///
 /// A worker is started by registering its name in a *registry*. Nodes keep these names only in memory. If all nodes
-/// were down at the same time, you must register the names again. Registering a name again deletes its saved state, so
-/// the example below reads each state first, and passes it to the worker as an argument. After the registration, the
-/// state exists only in memory, and would be lost if all nodes went down again. So let each worker save its state at
-/// the beginning of its `run` method.
+/// were down at the same time, you must register the names again. Registering a name again deletes the worker's saved
+/// state. So the example below first reads each state, and then passes it to the new worker as an argument. After the
+/// registration, the state exists only in memory, and would be lost if all nodes went down again. So let each worker
+/// save its state at the beginning of its `run` method.
 ///
 /// The loop in the example registers names one after another, and each registration waits for the network and for
 /// disks. If there are thousands of names, register a few hundred concurrently.
@@ -151,7 +151,8 @@ impl AgentStateStore {
         let WorkerState { greatest, saved } = match self.agent(key)?.query(()).await {
             Ok(state) => state,
             Err(AgentError::AgentNotFound { .. }) => return Ok(None),
-            // Report the outcome as unknown instead of `NotDone`, because `open` has already stored the new token.
+            // `NotDone` would promise that nothing has changed. But the caller, `open`, has already stored the new
+            // token, so report the outcome as unknown.
             Err(error) => return Err(StateStoreError::Unknown(error.to_string())),
         };
         if greatest > token {
@@ -224,7 +225,7 @@ impl Agent for WorkerState {
     type Answer = Self;
 
     /// These commands run even while a node is at its data limit. Otherwise a worker could not start after a crash, and
-    /// would lose its state when it moves.
+    /// would lose its state when it moves to another node.
     fn runs_when_full(_: &Self::Command) -> bool {
         true
     }

@@ -85,9 +85,9 @@ use crate::id::AgentId;
 ///
 /// - **Time** advances only when you call [`TestAgents::pass`]. It starts on 2026-01-01. `SystemTime::now()` in a
 ///   handler returns the machine's time; [`Agent::handle_command_at`] gets the simulated time.
-/// - **Effects** are carried out before the call returns. There are two exceptions: deliveries to sinks (other
-///   systems), and commands to an agent whose module (agent type) was not added to the test. These effects are kept for
-///   [`TestAgents::take_effects`].
+/// - **Effects** (outgoing messages) are carried out before the method that caused them returns. There are two
+///   exceptions: deliveries to sinks (other systems), and commands to an agent whose module (agent type) was not added
+///   to the test. These effects are kept for [`TestAgents::take_effects`].
 /// - **The test fails** if a timeout handler panics, or if an effect cannot be carried out. These errors have no caller
 ///   to be returned to, so they would otherwise go unnoticed.
 /// - **Quotas** (tenants) need not be created, and have no limits.

@@ -16,7 +16,7 @@
 //! and states that each replica computed by running the handler itself (see below). Replicas cannot detect that an
 //! unnamed state has changed, so two rules apply instead. First, the leader runs a handler on such a state only if no
 //! other command for the agent is in flight. Second, the decision is valid only in the leader's current Raft term. The
-//! resulting state then gets a name.
+//! state that such a decision stores has a name.
 //!
 //! In two cases, every replica still runs the handler, as in the first two releases of dist-agent:
 //! - The cluster was upgraded from one of those releases, and can still be rolled back to it.
@@ -48,9 +48,9 @@ const MAX_HEAD_BYTES: usize = 16 << 10;
 const MAX_REASON_BYTES: usize = 4 << 10;
 
 impl StateName {
-    /// Returns the name of an agent's state. `is_settled` means that no other command for the agent is in flight.
-    /// Returns `None` if the state has no name and another command is in flight. That command could change the state
-    /// first, and without a name the replicas could not detect the change.
+    /// Returns the name of an agent's state. `is_settled` is `true` if the command being decided is the agent's only
+    /// command in flight. Returns `None` if the state has no name and another command is in flight. The other command
+    /// could change the state first, and without a name the replicas could not detect the change.
     fn of(cell: Option<&AgentCell>, is_settled: bool, term: u64) -> Option<Self> {
         match cell.filter(|cell| cell.state.is_some()).map(|cell| cell.name) {
             None => Some(Self::Absent),
@@ -161,9 +161,11 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         decide_timed_out(deciding, &id)
     } else if find_refusal(context, current, &command).is_some() {
         // Skip the handler, because the replicas will refuse the command. Either the command's deadline has passed, or
-        // the command was meant for a quota (tenant) that has since been deleted and created again. Use a placeholder
-        // decision with term 0. No leader has that term, so the placeholder matches no state. If the replicas accept
-        // the command after all, this mismatch makes the leader decide it again.
+        // the command was meant for a quota (tenant) that has since been deleted and created again.
+        //
+        // The log entry still needs a decision, so use a placeholder that is valid only in Raft term 0. No leader has
+        // that term, so the placeholder is never applied. If the replicas unexpectedly do not refuse the command, they
+        // reject the placeholder, and the leader decides the command again.
         Decision::new(StateName::Unnamed { term: 0 }, deciding, (known, &[]), Err(HandlerError::Failed(String::new())))
     } else {
         let Some(on) = StateName::of(known, is_settled, context.term()) else { return Decided::Later };
@@ -190,8 +192,8 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
     let Basis::Known { value: Some(cell), is_settled, .. } = deciding.basis else { return Decided::Later };
     let at = cell.moment(context);
     let due = match cell.schedule {
-        // The agent was restored from a backup, and its timer is on hold (`restoring.rs`). This timeout only ends the
-        // hold, so no handler runs.
+        // The agent was restored from a backup, and its timer is paused for a limited time (`restoring.rs`). This
+        // timeout marks the end of the pause, so no handler runs.
         _ if cell.held_until().is_some() => return Decided::Unchanged,
         Schedule::Timeout { due } if due <= at.tick() => due,
         // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.
@@ -239,8 +241,9 @@ fn decide_handler(
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
 
-/// Runs a handler on the state with the name `on`. Returns the handler's result if the leader may write that result to
-/// the log. Otherwise, returns an `Undecided` that says what to do with the command instead.
+/// Runs a handler. The parameter `on` is the name of the state that the handler sees. Returns the handler's result if
+/// the leader may write that result to the log. Otherwise, returns an `Undecided` that says what to do with the command
+/// instead.
 fn run_handler(
     deciding: &Deciding<'_, AgentCell>,
     (id, module): (&AgentId, &dyn Module),
@@ -271,9 +274,11 @@ fn run_handler(
 ///
 /// A module without `versions!()` may have been written for an early release of dist-agent. Those releases guaranteed
 /// that the upgrade of a module could always be rolled back. To keep that guarantee, the state is not logged, and each
-/// replica runs the handler instead. A module with `versions!()` was written for a later release. Its handler need not
-/// be deterministic, so the replicas cannot each run it. So the state of such a module is normally logged. But the
-/// operator can put upgrades on *hold* to keep a rollback possible. During a hold, the command is refused.
+/// replica runs the handler instead.
+///
+/// A module with `versions!()` was written for a later release, so its handler need not be deterministic. Replicas that
+/// each ran the handler could get different results. So the state of such a module is normally logged. But the operator
+/// can put upgrades on *hold* to keep a rollback possible. During a hold, the command is refused.
 fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Result<(), Undecided> {
     if version <= FIRST_VERSION {
         return Ok(());

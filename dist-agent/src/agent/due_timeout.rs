@@ -87,9 +87,9 @@ fn finish(
         Err(reason) if written_version(context) >= RETRIES_TIMEOUTS_SINCE => {
             retry_later(context, cell, key, moment, &reason)
         }
-        // This `match` arm applies while the cluster can still be rolled back to one of the first two releases of
-        // dist-agent. Those releases drop a failed timeout, so drop it here, too. Replicas would diverge if only some
-        // of them retried the timeout.
+        // The first two releases of dist-agent drop a failed timeout instead of retrying it. While the cluster can
+        // still be rolled back to one of them, drop the timeout here, too. Replicas would diverge if only some of them
+        // retried the timeout.
         Err(reason) => {
             tracing::error!(id = key, reason, "timeout dropped: it could not run, and the upgrade is not released yet");
             with_schedule(cell, Schedule::Idle)

@@ -46,7 +46,8 @@ impl KeyedHook<AgentCell> for HookAdapter {
     }
 
     async fn timeout_ran(&self, key: &KeyEvent<'_, AgentCell>) {
-        // If the agent has already ended, its timer only deletes the remaining data.
+        // An agent without a state has already ended. Its timer then runs no handler, and only deletes leftover data,
+        // so the hook is not called.
         if key.before.is_some_and(|cell| cell.state.is_some()) {
             self.dispatch(key, RanBytes::Timeout).await;
         }

@@ -46,8 +46,9 @@ pub(crate) const REFUSES_SINCE: u32 = 4;
 /// Starting with this version of [`AgentCell`], an agent keeps the messages for its listeners.
 pub(crate) const TELLS_SINCE: u32 = 4;
 
-/// The first version of the cluster's data formats that supports these features: commands that name their caller,
-/// listeners, claims on effects, answers of sinks, and requests to resend or drop dead letters.
+/// The first version of the cluster's data formats that supports the following features. Commands name their caller.
+/// Agents have listeners. A node can claim an effect (see `Claim`). A sink (code that talks to an external system) can
+/// answer an agent. Dead letters can be resent or dropped.
 pub(crate) const OUTGOING_FORMS: u32 = 3;
 
 /// The first version of the cluster's data formats that supports making and restoring point-in-time backups.
@@ -91,8 +92,8 @@ rafted_value::messages! {
     }
 
     /// Records that a process is passing this effect to a *sink*, which is user code that talks to an external system.
-    /// A new leader of the shard waits for that call instead of repeating it. If the process has died, the leader does
-    /// not wait.
+    /// If the shard gets a new leader meanwhile, that leader waits for the running call instead of calling the sink
+    /// again. If the process has died, the leader does not wait.
     pub(crate) struct Claim {
         pub(crate) effect: EffectId,
         pub(crate) process: Process,
@@ -146,8 +147,8 @@ rafted_value::messages! {
         /// outbox's epoch, which changes whenever the sequence numbers restart from 1.
         Settle { epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)> },
         /// Restores an agent from a backup. The command needs no slot, because the agent already had one when the
-        /// backup was taken. Each shard reports to the quotas how many agents it has. The restored agent counts against
-        /// its quota from the next such report.
+        /// backup was taken. Each shard regularly reports its number of agents to the Raft group that stores the
+        /// quotas. The restored agent counts against its quota from the next such report.
         Restore(Restore),
         /// A command whose handler the leader has already run.
         Decided {
@@ -174,8 +175,8 @@ rafted_value::messages! {
         /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
         /// backup become dead letters.
         Release { sends_effects: bool },
-        /// Changes no agent. Earlier releases lack this command, so it succeeds only once the shard has switched to the
-        /// newest format.
+        /// Changes no agent. A sender uses this command to test whether the shard has switched to the newest data
+        /// format. Older formats cannot encode the command, so it fails until the switch.
         RequireNewestFormat,
     }
 
@@ -210,7 +211,8 @@ rafted_value::messages! {
         pub(crate) tick_millis: u64,
         /// The slot that the agent takes if it is created.
         pub(crate) grant: Option<SlotGrant>,
-        /// Set if another agent sent this command as an effect. A caller's command has `None` or [`Origin::FINAL`].
+        /// If another agent sent this command as an effect, this field has the details of that effect. For any other
+        /// command, it is `None` or the special value [`Origin::FINAL`].
         pub(crate) origin: Option<Origin>,
         pub(crate) command: Vec<u8>,
     }
@@ -250,7 +252,8 @@ rafted_value::messages! {
         Restored { is_written: bool },
         /// The command did not run, for this reason.
         Refused(Refusal),
-        /// The reply to [`AgentCommand::Claim`]: `false` if the effect is done, or if another process holds the claim.
+        /// The reply to [`AgentCommand::Claim`]: whether the request succeeded. It fails if the effect is done, or if
+        /// another process holds the claim.
         Claimed(bool),
         /// The reply to [`AgentCommand::DeadLetters`]: how many letters were sent or dropped, and how many are left.
         DeadLetters { removed: u64, left: u64 },
@@ -358,9 +361,9 @@ rafted_value::messages! {
 }
 
 impl Origin {
-    /// Marks a command for which the caller treats a refusal by the handler as final. The agent then remembers the
-    /// refusal under the command's idempotency key, as it does for an effect. In all other respects, the command is an
-    /// ordinary one.
+    /// Marks a command whose refusal is final. Normally, if a handler refuses a command, a retry with the same
+    /// idempotency key runs the handler again. With this mark, the agent remembers the refusal, and a retry gets the
+    /// same reply. Effects are treated in the same way. In all other respects, the command is an ordinary one.
     pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };
 }
 

@@ -40,7 +40,8 @@ pub struct Registry {
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
     /// The sinks (code that passes data to external systems) that a client may name in a command to a built-in module.
-    /// Clients must not reach the other sinks, which assume that every payload comes from the program's own handlers.
+    /// All other sinks are closed to clients, because those sinks assume that every payload comes from the program's
+    /// own handlers.
     pub(crate) public_sinks: BTreeSet<String>,
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
@@ -58,9 +59,9 @@ pub struct Registry {
     handler_limit: Arc<OnceLock<Duration>>,
     /// The node's clock, from which queries get their time.
     clock: Arc<OnceLock<Arc<dyn Clock>>>,
-    /// The node's data directory, if the node has one. The directory contains a record of the state and message types
-    /// of the programs that have run there. The `bool` is `true` if that record already listed all of this program's
-    /// types when the node started.
+    /// The node's data directory, if the node has one. A file in that directory lists the state and message types of
+    /// all programs that have run there. The `bool` is `true` if the file already listed all of this program's types
+    /// when the node started.
     directory: Arc<OnceLock<(PathBuf, bool)>>,
 }
 
@@ -258,7 +259,8 @@ impl Registry {
         self.clock.get().map_or(Duration::ZERO, |clock| clock.monotonic())
     }
 
-    /// Returns the time for a query. `logged` is the time of the shard's last command, which may be long ago.
+    /// Returns the time that a query handler sees: the node's wall-clock time, but at least `logged`. `logged` is the
+    /// time of the shard's last command, which may be long ago.
     pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
         self.clock.get().map_or(logged, |clock| clock.wall().max(logged))
     }
@@ -374,11 +376,13 @@ pub(crate) trait Module: Send + Sync {
     fn forms(&self) -> u32;
     /// The version of the cluster's data formats that the module's newest version needs.
     fn newest_version_forms(&self) -> u32;
-    /// Whether a command in the newest format runs even while a node of the cluster is at its data limit.
+    /// Whether `command` may run even while a node of the cluster is at its data limit. `command` must be encoded in
+    /// the module's newest format.
     fn runs_when_full(&self, command: &[u8]) -> bool;
     /// Returns an error unless the module allows this command from this caller. The process that sends the command
     /// makes this check, because it always knows the caller. Replicas do not repeat the check, because older log
-    /// entries do not record their caller. Such an entry must have the same result in every version of the program.
+    /// entries do not record their caller. A check on the replicas could refuse such an entry during a replay, although
+    /// an earlier program has run it.
     fn check_caller(
         &self,
         id: &AgentId,
@@ -483,7 +487,8 @@ impl<A: Agent> Module for TypedModule<A> {
         caller: &Caller,
         public_sinks: &BTreeSet<String>,
     ) -> Result<(), AgentError> {
-        // If the command cannot be decoded, it passes this check. It is refused later, with a more helpful error.
+        // A command that cannot be decoded passes this check. A later step refuses that command, with a more helpful
+        // error.
         let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
         match catch_panic(id, refusal) {
             Ok(None) => Ok(()),

@@ -29,18 +29,20 @@ pub(crate) const MAX_HOPS: u8 = 32;
 const MAX_DEAD: usize = 256;
 /// The maximum total size of an agent's dead letters. The newest letter is kept even if it is larger.
 const MAX_DEAD_BYTES: usize = 1 << 20;
-/// The value of [`MAX_DEAD`] in log entries before [`KEEPS_LETTERS_SINCE`].
+/// The maximum number of dead letters while log entries have a version below [`KEEPS_LETTERS_SINCE`]. It applies
+/// instead of [`MAX_DEAD`].
 const FORMER_MAX_DEAD: usize = 16;
-/// Starting with this version of `AgentCell`, an agent keeps [`MAX_DEAD`] dead letters, even after it has ended.
+/// Starting with this version of `AgentCell` (the stored agent), an agent keeps up to [`MAX_DEAD`] dead letters. It
+/// also keeps them after it has ended, that is, after its state was removed.
 pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
 /// How long an agent that has ended keeps its dead letters.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// An outbox whose epoch has this index is *held*: its effects wait until a restore ends (`restoring.rs`). No command
-/// has this index.
+/// Marks an outbox as *held*: its effects wait until a restore from a backup ends (`restoring.rs`). The mark is stored
+/// in `OutboxEpoch::index`, which normally is the index of a command. No real command reaches this value.
 const HELD_INDEX: u64 = u64::MAX;
 /// In a held outbox, the effects from the backup have serial numbers up to this value. Newer effects have higher ones.
 const LAST_SAVED_SERIAL: u64 = MAX_EFFECTS as u64;
-/// The reason in the dead letter of an effect from a backup.
+/// The failure reason that is recorded when an effect from a backup becomes a dead letter.
 const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
 
 rafted_value::messages! {
@@ -184,7 +186,8 @@ impl Outbox {
     }
 
     /// Returns the outbox for a restored agent that is held. Its commands to other agents keep waiting. Its deliveries
-    /// to sinks become dead letters, because a restore does not undo what other systems have done.
+    /// to external systems become dead letters. Those systems may have received the deliveries after the backup was
+    /// taken, and a restore does not undo that.
     pub(crate) fn held(saved: Option<Box<Self>>, context: &Context<'_>) -> Box<Self> {
         let (waiting, dead) = saved.map(|saved| (saved.waiting, saved.dead)).unwrap_or_default();
         let epoch = OutboxEpoch { index: HELD_INDEX, ..OutboxEpoch::of(context) };

@@ -16,9 +16,9 @@
 //! # States that a program cannot read
 //! Nodes may run different builds of the application, called *programs* here, with different versions of a module (an
 //! agent type). Still, replicas must stay identical, and a command that ran must not be lost. Suppose that a replica
-//! gets a command for a state that it cannot read. It may skip the command only if all other replicas are certain to
-//! skip it, too. Otherwise the replica stops. A stopped replica is restarted every few seconds, and tries the command
-//! again. It continues once it can run the command.
+//! gets a command for an agent, and cannot read that agent's state. The replica may skip the command only if all other
+//! replicas are certain to skip it, too. Otherwise the replica stops. A stopped replica is restarted every few seconds,
+//! and tries the command again. It continues once it can run the command.
 //!
 //! | version of the state | result of a command | result of a timeout |
 //! |---|---|---|
@@ -32,11 +32,10 @@
 //! that the nodes publish.
 //!
 //! One risk remains. A future program may be able to read a state that is too old for this program. If the future
-//! program replays the log, it runs the commands that this program skipped, although their callers were told that they
-//! had failed. To make this rare, a sender first checks that all nodes can read the agent's state, and otherwise
-//! refuses the command (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in
-//! two cases: an older program sent it, or it was sent while the agent was being restored from a backup. The command is
-//! then skipped.
+//! program replays the log, it runs the commands that this program skipped. But the callers of those commands have
+//! already received an error. To make this rare, a sender refuses a command unless all nodes can read the agent's state
+//! (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an older
+//! program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
 
 use std::time::Duration;
 

@@ -3,9 +3,9 @@
 //! automatically.
 //!
 //! A restored agent must not send a command to an agent that is not restored yet. The command would create the target
-//! with a new state, and the restore would then skip the target's saved state. So an agent with a timeout or with
-//! waiting effects is *held* until all agents are restored. A held agent runs commands, but its timer and its effects
-//! wait.
+//! with a new state. The restore would then find that the target exists, and would not write its saved state. So an
+//! agent with a timeout or with waiting effects is *held* until all agents are restored. A held agent runs commands,
+//! but its timer and its effects wait.
 //!
 //! ```text
 //!   RestoreHeld --> held --- Release, or HELD_FOR has passed ---> its timer and its effects continue
@@ -36,8 +36,9 @@ impl AgentCell {
         matches!(self.schedule, Schedule::Timeout { .. }) || self.outbox.iter().any(|outbox| !outbox.waiting.is_empty())
     }
 
-    /// If the agent is held, returns the cell to put into a backup. The unfinished restore has not decided whether the
-    /// agent's saved effects may be sent, so the returned cell has them as dead letters.
+    /// If the agent is held, returns the cell to put into a backup. The agent's own restore is still unfinished, so it
+    /// is not yet known whether the effects from the earlier backup may be sent. In the returned cell, these effects
+    /// are therefore dead letters.
     #[cfg(any(test, feature = "node"))]
     pub(crate) fn without_hold(&self) -> Option<Self> {
         let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);
@@ -59,8 +60,9 @@ pub(super) fn restore(
     }
     let (active, cell) =
         (current.filter(|cell| cell.activation.incarnation == incarnation), AgentCell::from_saved(&saved.cell));
-    // Equal states are not enough if the saved agent has a timeout or waiting effects. In that case, the existing agent
-    // must also be held. Otherwise it has been running, and may already have sent the saved effects.
+    // Whether the existing agent still matches the backup. The states must be equal. If the saved agent has a timeout
+    // or waiting effects, the existing agent must also be held. An agent that is not held has been running, and may
+    // already have sent the saved effects.
     let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
         active.state == saved.state && (active.held_until().is_some() || !saved.must_be_held())
     };

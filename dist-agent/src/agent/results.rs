@@ -119,8 +119,9 @@ pub(crate) fn run_handled(
     };
     // In two cases, a refusal is treated as `Keep`, so that the command's idempotency key is remembered. The first case
     // is a command with an `origin`, such as a command from another agent. Its sender takes a refusal as final, so a
-    // delayed copy must not run later. The second case is a log entry in an older format. Replicas that run an earlier
-    // release of dist-agent remember every command, and all replicas must agree.
+    // delayed copy must not run later. The second case is a log entry in an older format. Such an entry may also be
+    // applied by an earlier release of dist-agent, which remembers the key of every command. This replica must do the
+    // same.
     if handled.next == StateChange::Refuse {
         if command.origin.is_none() && written_version(context) >= REFUSES_SINCE {
             return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });
@@ -166,10 +167,11 @@ pub(crate) fn take_outgoing(
 ) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
     let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
-    // If the log entry has an older format that cannot store messages, drop the messages. No listener misses them,
-    // because listening is refused until the shard has switched to the new format. From then on, the leader converts
-    // each command to that format. Only a command that was already on its way can still have an older format. So if the
-    // agent already has a feed, keep the messages.
+    // Older formats of log entries cannot store messages, so the messages of such an entry are dropped. No listener
+    // misses them, because listening is refused until the shard has switched to the new format.
+    //
+    // There is one exception. A command that was in flight during the switch can still have an older format, although
+    // listeners may exist by now. So if the agent already has a feed, keep the messages.
     let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
@@ -223,7 +225,8 @@ fn activate(
     let Some(schedule) = schedule else {
         return Outcome::keep(AgentReply::Ran { reply: handled.reply, activated: false });
     };
-    // Even an agent without a state needs a slot in its quota, because its effects and messages are stored.
+    // A new cell needs a slot in its quota. This is true even if the handler has set no state, and the cell only stores
+    // effects and messages.
     let Some(grant) = &command.grant else { return refuse(Refusal::NeedsSlot) };
     let log_time = moment.log_time().as_millis();
     if log_time > grant.use_by {
@@ -243,8 +246,8 @@ fn activate(
     Outcome::set(cell, AgentReply::Ran { reply: handled.reply, activated: true })
 }
 
-/// Records that this node ran a handler as one of several replicas. Normally only the leader runs a handler, but during
-/// some upgrades every replica does. Operators see such runs in a metric, in the node's log and in
+/// Records that this node ran a handler in the mode in which every replica runs it. Normally only the leader runs a
+/// handler, but during some upgrades every replica does. Operators see such runs in a metric, in the node's log and in
 /// `ctl upgrade status`.
 pub(crate) fn report_on_replica(context: &Context<'_>, id: &AgentId, result: &Result<HandlerOutcome, HandlerError>) {
     let module = id.module();

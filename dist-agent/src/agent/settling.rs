@@ -28,8 +28,9 @@ pub(super) fn settle(
     store(context, with_outbox(cell, outbox), reply)
 }
 
-/// Runs a sink's answer to an effect, and removes that effect in the same step. So the answer runs at most once, even
-/// if the sink is called several times. `run` gets the agent's cell after the effect has been removed.
+/// Runs a sink's *answer*: the command that the sink returns to the agent after handling an effect. Removes that effect
+/// in the same step. So the answer runs at most once, even if the sink is called several times. `run` gets the agent's
+/// cell after the effect has been removed.
 pub(super) fn answer(
     context: &Context<'_>,
     current: Option<&AgentCell>,

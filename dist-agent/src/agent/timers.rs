@@ -23,8 +23,9 @@ rafted_value::messages! {
     /// How an agent's timer changes after a handler has run.
     #[derive(Copy, Eq, Default)]
     pub enum OnTick {
-        /// Keeps the timer. A pending timeout stays pending, but a timeout that has just run is not repeated. If a
-        /// deactivation is pending, each command restarts the countdown to the deactivation.
+        /// Keeps the timer, so a pending timeout stays pending. If the timeout handler returns `Keep`, its timeout has
+        /// already fired, and does not fire again. If a deactivation is pending, each command restarts the countdown to
+        /// the deactivation.
         #[default]
         Keep,
         /// Cancels any pending timeout or deactivation.

@@ -53,8 +53,8 @@ pub trait Forms {
     type Latest: Wire;
     /// The type as this earlier version declares it.
     type Form: Wire;
-    /// The format of the version before this one. The first version has no predecessor, so its `Older` refers to the
-    /// first version again.
+    /// The format of the version before this one. The first version has no predecessor, so its `Older` is the first
+    /// version itself.
     type Older: Forms<Latest = Self::Latest>;
 
     /// Converts a value to the newest version. New fields get their defaults.

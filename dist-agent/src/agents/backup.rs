@@ -77,7 +77,7 @@ impl Agents {
         }
         let published = self.inner.nodes.published();
         if cell.len() > MAX_SMALL_AGENT_BYTES {
-            // `TooLarge` lets the restore continue with the other agents.
+            // Report the error as `TooLarge`, so that the restore skips only this agent and continues with the others.
             let released = published.check_forms(LARGE_AGENTS_FORMS, "an agent above 2 MiB");
             released.map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
         }

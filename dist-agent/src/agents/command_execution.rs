@@ -58,8 +58,9 @@ pub(super) struct CommandExecution<'a> {
     began: Instant,
     timeout: Duration,
     deadline: Instant,
-    /// The input for `check_state`: the oldest state version that all nodes can read, and the name of a node that
-    /// cannot read older versions. `None` if the agent's state needs no check, or has already been checked.
+    /// The input for `check_state`. The number is the oldest state version that all nodes can read. The string names
+    /// one of the nodes that cause this limit, for the error message. `None` if the agent's state needs no check, or
+    /// has already been checked.
     oldest_state: Option<(u32, String)>,
     /// When this command first hit the quota's limit.
     limit_reached: Option<Instant>,
@@ -70,9 +71,9 @@ pub(super) struct CommandExecution<'a> {
 /// detect duplicates, and rejects the effect after the deadline.
 #[derive(Debug, Clone)]
 pub(super) struct EffectName {
-    /// The idempotency key consists of this client name and of `serial`. The sending agent keeps its effects in an
-    /// outbox, which gives them serial numbers. The outbox's *epoch* identifies the command at which this numbering
-    /// began. The client name is derived from the sending agent's id and from that epoch.
+    /// The first part of the idempotency key; `serial` is the second part. The name is derived from the sending agent's
+    /// id and from the *epoch* of its outbox. The outbox stores the agent's effects, and gives them serial numbers. A
+    /// new epoch begins whenever this numbering restarts.
     pub(super) client: String,
     pub(super) serial: u64,
     pub(super) origin: Origin,
@@ -137,8 +138,9 @@ impl<'a> CommandExecution<'a> {
         Self { version, fingerprint, caller, effect: Some(name), ..self }
     }
 
-    /// Marks the command as a sink's answer to one of the agent's effects. The command runs only if that effect is
-    /// still waiting in the outbox. Otherwise, the request succeeds, but the command does not run.
+    /// Marks the command as the answer of a sink (an external system) to one of the agent's effects. The command runs
+    /// only if that effect is still waiting in the outbox. Otherwise, the request succeeds, but the command does not
+    /// run.
     pub(super) fn into_answer(self, sink: &str, version: u32, effect: EffectId) -> Self {
         Self { version, caller: Caller::Sink(sink.to_owned()), answers: Some(effect), ..self }
     }
@@ -238,8 +240,9 @@ impl<'a> CommandExecution<'a> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
         let Err(full) = nodes.published().check_room() else { return Ok(()) };
-        // An effect (a command from another agent) always runs. If its retries were refused for a day, the target agent
-        // would forget that the effect has already run, and could run it twice.
+        // An effect (a command from another agent) runs even while a node is full. The effect may be a retry of one
+        // that has already run, and the target agent detects such duplicates for only a day. If the retries were
+        // refused for that long, the effect could run twice.
         if self.is_from_effect() || self.module.runs_when_full(&self.command) {
             return Ok(());
         }
@@ -280,7 +283,8 @@ impl<'a> CommandExecution<'a> {
             reason: format!("the command uses version {version} of module {module:?}, {why}"),
         };
         // Builds the error for a command that is too new for some nodes. The error does not advise the caller to try
-        // another node. Older nodes do not know this command, and newer nodes would refuse it just as this node does.
+        // another node. No other node would help: older nodes do not know this command, and newer nodes would refuse
+        // it, too.
         let too_new = |node: &str, runs: String| match node {
             UPGRADE_HOLD => refused(format!(
                 "which is new, and upgrades are on hold: end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}"
@@ -306,8 +310,8 @@ impl<'a> CommandExecution<'a> {
     /// Refuses the command if some node cannot read the agent's state. Such a command must stay out of the log. The
     /// replicas would skip it, and the caller would be told that it failed. But a future program might be able to read
     /// the state, and would then run the command when it replays the log. The check is needed only if the module has
-    /// dropped support for an old state version. Even then, the check is omitted if the agent recently ran a command
-    /// from this process.
+    /// dropped support for an old state version. The check is also omitted if the agent recently ran a command from
+    /// this process, because its state was readable then.
     async fn check_state(&self, incarnation: u64, (oldest, node): (u32, String)) -> Result<(), AgentError> {
         let asked = self.agents.keyspace.query(self.id.as_stored(), AgentQuery::Cell).timeout(self.left()).await;
         // If the stored agent cannot be fetched, send the command anyway. The replicas also check the state.
@@ -377,8 +381,8 @@ impl<'a> CommandExecution<'a> {
         let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(key) = &self.key {
-            // The fingerprint covers only the module's command, not the slot. A retry that adds a slot must still count
-            // as the same request.
+            // The fingerprint (the command's hash) leaves out the slot, because a retry that adds a slot must still
+            // count as the same request.
             request = key.name(request, self.fingerprint);
         }
         if let Some(EffectName { client, serial, .. }) = &self.effect {

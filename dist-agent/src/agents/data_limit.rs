@@ -27,8 +27,8 @@ const FULL_ATTRIBUTE: &str = "agents.full";
 /// How often a node with a limit measures its data.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A full node has room again when its data is below this percentage of its limit. The gap between this percentage and
-/// 100 % keeps the cluster from switching between refusing and accepting writes all the time.
+/// A full node has room again when its data is below this percentage of its limit. Without the gap between this
+/// percentage and 100 %, the cluster would constantly switch between refusing and accepting writes.
 const ROOM_PERCENT: u64 = 90;
 
 /// How long a node waits for the cluster to store a change of its attribute. After this timeout, the node continues to

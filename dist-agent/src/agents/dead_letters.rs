@@ -124,8 +124,8 @@ impl Agents {
             let command = AgentCommand::DeadLetters { incarnation, send };
             let mut request = self.inner.keyspace.command(id.as_stored(), command).timeout(left);
             if let Some(key) = &key {
-                // These texts must never change. A shard recognizes a retry by their hash, and the retry may arrive
-                // after an upgrade.
+                // The string literals below must never change. A shard recognizes a retry by the hash of the literal,
+                // and the retry may arrive after an upgrade.
                 request =
                     key.name(request, fingerprint(if send { b"send the letters\n" } else { b"drop the letters\n" }));
             }

@@ -7,10 +7,10 @@
 //! lane's effects.
 //!
 //! A target agent deduplicates effects by idempotency key, in the same way as it deduplicates HTTP requests. A key
-//! consists of a client name and a serial number. The outbox assigns the serial numbers. The outbox's *epoch*
-//! identifies the log entry at which this numbering began. The client name is derived from the sender and from the
-//! epoch, so it is unique to one outbox. The target keeps a record for each client name, and *forgets* a sender by
-//! deleting that record.
+//! consists of a client name and a serial number. The outbox assigns the serial numbers. Each time this numbering
+//! restarts, the outbox begins a new *epoch*, which is identified by a log entry. The client name is derived from the
+//! sender and from the epoch, so the same key is never used for two effects. The target keeps a record for each client
+//! name, and *forgets* a sender by deleting that record.
 //!
 //! A former leader may still send an effect that the new leader has already recorded as done. If the target had
 //! forgotten the sender by then, the effect would run twice. To prevent this, an effect expires [`EFFECT_LIFETIME`]
@@ -36,8 +36,8 @@ use crate::config::AgentsConfig;
 /// How often a node searches its shards for waiting effects. A new effect is normally reported immediately. The search
 /// finds the effects that were not reported, for instance after an election.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The extra delay before the next search, for each lane that the last search found. This keeps the CPU cost of
-/// searching low, even if a sink is down for a long time and many lanes wait.
+/// Each lane that a search finds delays the next search by this much. The delay keeps the CPU cost of searching low,
+/// even if a sink is down for a long time and many lanes wait.
 const SEARCH_DELAY_PER_LANE: Duration = Duration::from_micros(20);
 /// The number of search results that are added to the schedule before other tasks may run.
 const LANES_PER_STEP: usize = 1_024;
@@ -196,8 +196,9 @@ impl EffectSender {
                 self.records.to_forget.push_back(Forget { due: now + FORGET_AFTER, target, client, use_by });
             }
         }
-        // If another node now leads the agent's shard, that node may still need the remaining records. So only stop
-        // tracking them here, and let them expire at their targets.
+        // If the agent has no lanes left on this node, stop tracking its remaining records. Do not ask the targets to
+        // delete them, because another node may now lead the agent's shard, and may still need them. The records expire
+        // automatically.
         if !self.schedule.has_agent(&agent) {
             self.records.take(&agent, OutboxEpoch::LAST);
         }
@@ -245,7 +246,8 @@ async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
         for shard in kv.led_shards::<AgentCell>(AGENTS_KEYSPACE) {
             let being_read = being_read.clone();
             // A shard cannot be read while it runs a slow command. After a timeout, skip such a shard. The blocked read
-            // still occupies a thread, so `being_read` keeps later searches from starting more reads of that shard.
+            // still occupies a thread. `being_read` tracks such reads, so that later searches do not block more threads
+            // on the same shard.
             let copy = move || being_read.read(shard.group(), || copy_if_busy(&shard)).flatten();
             let Ok(Some((group, copy))) = timeout(SEARCH_INTERVAL, run_blocking(copy)).await else { continue };
             let mut found = run_blocking(move || lanes_in(&group, &copy)).await.into_iter();

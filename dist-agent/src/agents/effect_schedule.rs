@@ -27,13 +27,14 @@ const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The pauses after the failed turns of a lane.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// While all turns to a sink fail, the sink's pool retries only one lane per interval. So a sink that is down gets few
-/// requests, even if many agents wait for it. The pool of agents has no such limit, because its lanes have different
-/// targets.
+/// requests, even if many agents wait for it. The pool of lanes to agents has no such limit, because its lanes have
+/// different targets.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Each successful turn lets its pool retry this many more lanes. So retries speed up when their target has recovered.
+/// After each successful turn, the pool may retry this many failed lanes without waiting for `RETRY_INTERVAL`. So
+/// retries speed up when the target has recovered.
 const RETRIES_PER_SUCCESS: usize = 2;
-/// After a change of leader, the old leader may still be calling the sink with a lane's next effect. This is how often
-/// the lane checks whether that call has ended.
+/// After a change of leader, the old leader may still be calling the sink with a lane's next effect. The lane checks at
+/// this interval whether that call has ended.
 const CLAIM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The reason that is reported for a lane that is stuck only because its pool has no room.
 const NO_TURN: &str = "the effect is waiting for its turn, because the effects of other agents are slow";
@@ -120,7 +121,7 @@ struct Pool {
     /// The number of running turns, including retries.
     turns: usize,
     retries: usize,
-    /// The earliest time for the next retry, unless the pool has `earned_retries`.
+    /// The earliest time for the next retry. It is ignored while `earned_retries` is above 0.
     next_retry: Option<Instant>,
     earned_retries: usize,
 }
@@ -250,7 +251,8 @@ impl EffectSchedule {
 }
 
 impl Pool {
-    /// Returns the next lane to get a turn. Retries go first, but may take only half of the pool.
+    /// Returns the next lane to get a turn. Lanes whose last turn has failed go first, but may use at most half of the
+    /// pool's `max_turns`.
     fn begin(&mut self, max_turns: usize, retry_interval: Duration, now: Instant) -> Option<LaneId> {
         if self.turns >= max_turns {
             return None;

@@ -48,13 +48,14 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
 /// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
-/// Once an effect has failed permanently, its turn ends as soon as the turn has finished at least this many effects.
-/// The sender stores the failure only when the turn ends, and must do so while the target still remembers the failed
-/// effect. A target remembers only the latest effects of a sender, and treats older ones as done.
+/// A turn with a permanently failed effect ends once it has finished at least this many effects. The sender stores the
+/// failure only when the turn ends. If the sender crashes before that, it sends the failed effect again, and must get
+/// the same error. But a target remembers only the latest `WINDOW` effects of a sender, and treats older ones as done.
+/// This limit keeps the failed effect among the remembered ones.
 const MAX_EFFECTS_WITH_FAILURE: usize = raft_kv::WINDOW / 2;
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pauses between the attempts to store a sink's answer.
+/// The pauses between the attempts to store a sink's *answer*, the command that the sink returns for the sending agent.
 const ANSWER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// How much longer a claim lasts than the sink's *patience*, which is the time limit for one call. The margin covers
 /// the rest of the turn: its earlier effects, the sink's answer, and the settling.
@@ -136,8 +137,8 @@ pub(super) async fn run_turns(
         let _ = ended.send(turn);
         std::future::ready(())
     });
-    // Settle each turn as soon as it ends, so that it does not wait for a slow lane. Turns that end while a command is
-    // in flight share the next command.
+    // Settle each turn as soon as it ends, so that it does not wait for a slow lane. Only one `Settle` command is in
+    // flight at a time. All turns that end meanwhile are settled together by the next one.
     let settling = async {
         let mut turns = Vec::new();
         while unsettled.recv_many(&mut turns, usize::MAX).await > 0 {
@@ -149,8 +150,8 @@ pub(super) async fn run_turns(
 }
 
 impl<'a> Sender<'a> {
-    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. The error holds the
-    /// values for the turns' reports: `end` and [`TurnReport::over_before`].
+    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. No turn runs in that
+    /// case, so the error supplies two fields for each turn's report: `end` and [`TurnReport::over_before`].
     async fn read(
         agents: &'a Agents,
         config: &'a AgentsConfig,
@@ -163,8 +164,9 @@ impl<'a> Sender<'a> {
             move || to_read.read(|shard, context| Some((context.log_time(), shard.value(&key)?.claims().to_vec())));
         // Stop if the agent was deleted, or has moved to another shard.
         let (log_time, mut claims) = run_blocking(read).await.flatten().ok_or_else(gone)?;
-        // Log time does not advance in a shard without writes. An effect's deadline is computed from that log time, so
-        // without a tick, the targets would reject the effect as expired.
+        // Log time does not advance in a shard without writes. An effect's deadline is computed from the log time. If
+        // the log time lags, the deadline may already have passed at the targets. So advance the log time with a tick
+        // first.
         if log_time.saturating_add(MAX_LAG) < shard.latest_log_time() {
             let _ = shard.propose_tick(0).await;
         }
@@ -216,13 +218,15 @@ impl<'a> Sender<'a> {
             };
             let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
             match result {
-                // The answer has removed the claimed effect, so the next effect needs a new turn.
+                // Storing the sink's answer has removed this effect from the outbox, so no claim covers the lane any
+                // more. Leave the next effect to a new turn, which takes a new claim.
                 Ok(()) => turn.report.end = TurnEnd::More,
                 Err(NotDelivered::Never(reason)) => {
                     let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
                     tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
                     turn.dead.push((serial, reason));
-                    // Continue only if the claimed effect is still unsettled.
+                    // Continue if the lane needs no claim, or if the claim on the first effect still exists. That claim
+                    // exists until the first effect is settled.
                     if !is_claimed || turn.has(first.serial) {
                         continue;
                     }
@@ -230,8 +234,9 @@ impl<'a> Sender<'a> {
                 }
                 Err(NotDelivered::Later(reason)) => {
                     tracing::debug!(agent, target, reason, "effect not carried out; will retry");
-                    // If this turn has earlier effects to settle, settling them removes the claim. Otherwise, the claim
-                    // is on this effect, so release it here.
+                    // If the turn's first effect is finished but not yet settled, the claim is on that effect, and
+                    // settling will remove it. Otherwise, the claim is on the effect that has just failed, so release
+                    // it here.
                     if is_claimed && !turn.has(first.serial) {
                         self.release(self.effect_id(serial)).await;
                     }
@@ -344,8 +349,9 @@ impl<'a> Sender<'a> {
             }
             tokio::time::sleep(backoff.step()).await;
         };
-        // The answer may add effects, which need room in the outbox. If the outbox is full of effects that wait behind
-        // this one, there will never be room.
+        // The answer may add effects, which need room in the outbox. If the outbox is full, and all its effects are in
+        // this lane, they all wait for this effect to finish. Then there will never be room, so the failure is
+        // permanent.
         let is_full = matches!(&error, AgentError::Overloaded { reason, .. } if reason.ends_with(TOO_MANY_EFFECTS));
         Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
             true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),
@@ -361,14 +367,15 @@ impl<'a> Sender<'a> {
     }
 
     /// Settles the turn's finished effects, which all precede the effect `serial`. Call this before you send the sink's
-    /// answer for `serial`, because the answer removes that effect from the outbox. Otherwise, after a crash, the sink
-    /// would get the earlier effects again, but not this one.
+    /// answer for `serial`, because the answer removes that effect from the outbox. If the earlier effects were still
+    /// in the outbox then, a crash would make the sink get them again, after the effect `serial`. That would break the
+    /// order.
     async fn settle_before(&self, turn: &mut Unsettled, serial: u64) -> Result<(), NotDelivered> {
         if turn.done.is_empty() && turn.dead.is_empty() {
             return Ok(());
         }
-        // Settling removes the turn's claim, so claim this effect first. If claiming fails, the sink may be called
-        // again.
+        // The turn's claim is on its first effect, and settling removes it. So first claim the effect `serial`. Ignore
+        // a failure: at worst, a new leader calls the sink again.
         let _ = self.claim(&turn.report.lane, self.effect_id(serial)).await;
         self.settle(std::slice::from_mut(turn)).await;
         if let TurnEnd::Failed(reason) = &turn.report.end { Err(NotDelivered::Later(reason.clone())) } else { Ok(()) }

@@ -22,13 +22,13 @@ use crate::id::AgentId;
 /// retried after it.
 const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
 
-/// A precondition that always fails, because the version of a stored value is at least 1.
+/// A precondition that always fails. It requires version 0, but the version of a stored value is at least 1.
 const NEVER: Precondition = Precondition::VersionIs(0);
 
 impl Agents {
     /// Deletes an agent, together with its pending timer, its waiting effects (outgoing messages) and its dead letters
-    /// (effects that have failed permanently). An agent that has ended itself counts as existing as long as it has
-    /// waiting effects. So this method can drop those effects, too.
+    /// (effects that have failed permanently). An agent may have removed its own state, and still have waiting effects.
+    /// This method treats such an agent as existing, so it can drop those effects, too.
     pub(crate) async fn end(
         &self,
         id: &AgentId,
@@ -60,14 +60,14 @@ impl Agents {
                 self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
                 Ok(())
             }
-            // If an agent is still stored under this id, the quota was deleted during this request. The stored agent
-            // belongs to a new quota with the same name.
+            // Nothing was deleted. If an agent is still stored under this id, the quota was deleted and created again
+            // during this request. The stored agent then belongs to the new quota.
             Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
             Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
         }
     }
 
-    /// Whether the agent has a state or waiting effects in this incarnation of its quota.
+    /// Whether anything is stored for the agent in this incarnation of its quota, such as a state or waiting effects.
     async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
         let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
         let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
@@ -76,8 +76,8 @@ impl Agents {
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
                 return Err(AgentError::NotHappened { reason });
             }
-            // Either the agent belongs to an older incarnation, or it has only waiting effects. To find out which, read
-            // its *cell*: everything that is stored for the agent.
+            // Either the agent belongs to an older incarnation, or it has no state but still has other data, such as
+            // waiting effects. To find out which, read its *cell*: everything that is stored for the agent.
             Ok(AgentAnswer::NotFound { .. }) => ask(AgentQuery::Cell).await,
             answer => answer,
         };

@@ -97,8 +97,9 @@ pub enum KeysError {
         /// The current version of the value; `None` if the key does not exist.
         version: Option<u64>,
     },
-    /// The cluster refuses the write for now. This happens if a node has reached its limit for data. Watches, and
-    /// writes with an expiry, are also refused until an upgrade is *released* (made final).
+    /// The cluster refuses the write for now. This happens if a node has reached its limit for data. It also happens
+    /// after an upgrade from a release of dist-agent that has no watches and no expiring keys. Requests for these two
+    /// features are refused until the upgrade is final, and can no longer be rolled back.
     #[error(transparent)]
     Refused(AgentError),
     /// The keyspace does not exist, has another value type, or did not answer.
@@ -127,8 +128,8 @@ impl Agents {
 
 impl Keys {
     /// Returns the value type of the keyspaces of `/v1/kv`. Pass it to
-    /// [`AgentsBuilder::keyspace_types`](crate::AgentsBuilder::keyspace_types). Only nodes from [`Agents::builder`]
-    /// need it. Nodes with the HTTP interface always have this type.
+    /// [`AgentsBuilder::keyspace_types`](crate::AgentsBuilder::keyspace_types). This is needed only on nodes that you
+    /// start with [`Agents::builder`]. Nodes with the HTTP interface always have this type.
     pub fn types() -> KeyedTypes {
         KeyedTypes::new().with::<Blob>()
     }
@@ -140,8 +141,9 @@ impl Keys {
     }
 
     /// Allows [`Keys::get`] through this handle to return a value that is up to `max_age` old. The read sees every
-    /// write that was acknowledged at least `max_age` before it. Any replica may answer, so the value may be older than
-    /// that of an earlier read. Lists and the conditions of writes always use the latest values. Default: zero.
+    /// write that was acknowledged at least `max_age` before it. Any replica may answer, so a later read may return an
+    /// older value than an earlier read did. Lists and the conditions of writes always use the latest values. Default:
+    /// zero.
     #[must_use]
     pub fn with_max_age(self, max_age: Duration) -> Self {
         Self { max_age, ..self }

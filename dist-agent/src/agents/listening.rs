@@ -29,7 +29,8 @@ use crate::id::AgentId;
 
 /// The maximum number of agents that one process can listen to. Each such agent costs a watch at its shard's leader.
 const MAX_LISTENED_AGENTS: usize = 1_024;
-/// The maximum number of ranges in [`SwitchedShards`]. Splits and merges leave outdated ranges behind.
+/// The maximum number of ranges in [`SwitchedShards`]. A limit is needed because outdated ranges stay in that set when
+/// shards split or merge.
 const MAX_SWITCHED_SHARDS: usize = 8_192;
 /// The pause after a hub has failed to read its agent.
 const RETRY: Duration = Duration::from_millis(250);
@@ -111,8 +112,8 @@ pub(crate) struct EncodedListener {
 #[derive(Debug, Default)]
 pub(super) struct Hubs(Arc<Mutex<HashMap<String, Weak<Hub>>>>);
 
-/// The hash ranges of the shards that are known to use a format that stores messages. Finding this out takes a command,
-/// so a process does it only once per shard.
+/// The hash ranges of the shards that have switched to a data format that can store messages. To learn whether a shard
+/// has switched, a process must send it a command. This cache avoids sending that command more than once per shard.
 #[derive(Debug, Default)]
 pub(super) struct SwitchedShards(Mutex<HashSet<HashRange>>);
 
@@ -240,8 +241,8 @@ impl HubTask {
         let mut joiners = Vec::new();
         loop {
             let followed = match self.admit(&mut asking, &mut joiners).await {
-                // Keep the same watch while listeners join, instead of replacing it. The shard's leader keeps a dropped
-                // watch for up to 30 s, and each watch on the leader delays the other watches.
+                // Keep the same watch while listeners join, instead of replacing it. Replacing is costly: a dropped
+                // watch stays on the shard's leader for up to 30 s, and slows down the other watches there.
                 Ok(Some(watch)) => tokio::select! {
                     followed = self.wait_for_news(watch) => followed,
                     followed = self.admit_until_news(&mut asking, &mut joiners) => followed,
@@ -270,8 +271,8 @@ impl HubTask {
         opened
     }
 
-    /// Keeps admitting new listeners, which takes a fresh read each time. Returns as soon as such a read changes the
-    /// copy.
+    /// Answers new listeners as they join. Each answer needs a fresh read of the agent's feed. Returns as soon as such
+    /// a read changes the copy.
     async fn admit_until_news(
         &self,
         asking: &mut mpsc::UnboundedReceiver<Joiner>,
@@ -298,8 +299,8 @@ impl HubTask {
         Ok((!has_news).then_some(watch))
     }
 
-    /// Returns an error if the agent's shard would drop messages. After an upgrade is released, a shard keeps its old
-    /// format until all its replicas are reachable, and the old format cannot store messages.
+    /// Returns an error if the agent's shard would drop messages. The data format of earlier releases cannot store
+    /// messages. Even after an upgrade is final, a shard keeps that format until all its replicas are reachable.
     async fn require_kept_messages(&self) -> Result<(), AgentError> {
         let inner = &self.agents.inner;
         let range = inner.keyspace.range_of(self.id.as_stored());
@@ -309,7 +310,8 @@ impl HubTask {
         }
         let request = inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
         request.await.map_err(|error| as_not_happened(error.into()))?;
-        // If the table of shards has changed meanwhile, the command may have reached a shard with another range.
+        // Remember the range only if it is unchanged. If shards have split or merged meanwhile, the command may have
+        // reached a different shard.
         if range == inner.keyspace.range_of(self.id.as_stored()) {
             let mut switched = inner.switched_shards.0.lock();
             if switched.len() >= MAX_SWITCHED_SHARDS {

@@ -40,8 +40,9 @@ const TICK_ATTRIBUTE: &str = "agents.tick";
 /// formats, so that an upgrade can be rolled back. The rest of the note lists the module versions that stay in use
 /// during the hold.
 const HOLD_NOTE_PREFIX: &str = "modules ";
-/// A placeholder for a node's name in `VersionRange::newest`. That field normally names the node that keeps the cluster
-/// from using a newer version of a module. If the cause is an upgrade hold, the field contains this placeholder.
+/// A placeholder for a node's name. `VersionRange::newest` has the newest usable version of a module, and normally
+/// names the node that supports no newer one. If an upgrade hold limits the version instead, the field contains this
+/// placeholder.
 pub(crate) const UPGRADE_HOLD: &str = "(the held upgrade)";
 
 /// How long attributes are cached. If a node with an older program joins the cluster, senders may not notice it for
@@ -51,8 +52,8 @@ const CACHE_LIFETIME: Duration = Duration::from_millis(250);
 /// How long a node waits for the cluster's latest state, before it uses the state that it has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A process that is not a node cannot ask for the cluster's latest state. Instead, it waits this long, which is enough
-/// for a recent change to arrive.
+/// How long a client (a process that is not a node) waits for a recent change of the attributes to arrive. Unlike a
+/// node, a client cannot ask for the cluster's latest state.
 const CLIENT_LAG: Duration = Duration::from_millis(100);
 
 /// The pause between two checks whether a new cluster has released its data formats.
@@ -225,7 +226,8 @@ impl ClusterModules {
     /// If this process is a node, `own` contains the node's name, and the values of its `MODULES_ATTRIBUTE` and
     /// `STATES_ATTRIBUTE`. These values are passed separately because `nodes` may not contain them yet.
     fn new(nodes: Vec<NodeInfo>, own: Option<(&str, &str, &str)>) -> Self {
-        // Read the data formats from all nodes, even dead ones, because a release of formats cannot be undone.
+        // To find the released formats, include dead nodes. A release cannot be undone, so the value that a dead node
+        // has published is still valid.
         let (forms, awaits_first_release) = (released_forms(&nodes), awaits_first_release(&nodes));
         let nodes: Vec<NodeInfo> = nodes.into_iter().filter(|node| node.state != NodeState::Dead).collect();
         let tick = nodes.iter().find_map(|node| node.attributes.get(TICK_ATTRIBUTE)?.parse().ok());
@@ -319,10 +321,11 @@ fn versions(published: &str) -> BTreeMap<&str, (u32, u32)> {
 }
 
 /// Finds, for each module, the oldest state version that all nodes can read. Senders use the result to avoid commands
-/// that replicas would skip because of an unreadable state. This function considers only the nodes that run the
-/// module's *version in use*: the newest version that all nodes support. A node with a newer version can be ignored. If
-/// it cannot read a state, its replica stops instead of skipping the command. The nodes with the version in use still
-/// run the command, so the command is not lost.
+/// that replicas would skip because of an unreadable state.
+///
+/// This function considers only the nodes whose own version of the module is the *version in use*: the newest version
+/// that all nodes support. Nodes with a newer version can be ignored, because they never skip such a command. If one of
+/// them cannot read the state, its replica stops. The other nodes still run the command, so the command is not lost.
 fn oldest_states(
     published: &[(&str, String, String)],
     known: &BTreeMap<String, VersionRange>,

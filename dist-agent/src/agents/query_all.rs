@@ -128,12 +128,13 @@ impl Agents {
             let left = || deadline.saturating_duration_since(Instant::now());
             inner.nodes.require_forms(QUERY_ALL_FORMS, "a query of all agents", timeout).await?;
             if cursor.is_none() {
-                // The cache may still have a quota that was just deleted. Its agents must not appear.
+                // Evict the quota from the cache, so that it is read again. The quota may just have been deleted, and
+                // then its agents must not appear in the answer.
                 inner.quotas.forget(quota);
             }
             let (mut version, mut query_sent) = (module.query_version(), query.to_vec());
-            // A quota gets a new *incarnation* number when it is deleted and created again. `evicted` is the
-            // incarnation that this request has already dropped from the cache as outdated.
+            // A quota gets a new *incarnation* number when it is deleted and created again. If this request finds that
+            // the cached incarnation is outdated, it evicts the cache entry, and records that incarnation in `evicted`.
             let mut evicted = None;
             'read: loop {
                 let incarnation = inner.quotas.incarnation(quota, left()).await?;

@@ -94,7 +94,8 @@ impl Agents {
                 Err(KvError::KeyNotFound { .. }) => return Err(not_found(id)),
                 Err(error) => return Err(error.into()),
             };
-            // During an upgrade, this replica's program may not know the query, although the leader's program does.
+            // With a `max_age`, any replica may answer. During an upgrade, that replica may run a program that does not
+            // know the query. The leader's program may know it, so retry as a linearizable read.
             if !max_age.is_zero() && matches!(answer, AgentAnswer::OtherVersion { .. } | AgentAnswer::UnknownModule) {
                 (max_age, left) = (Duration::ZERO, deadline.saturating_duration_since(Instant::now()));
                 continue;

@@ -17,7 +17,7 @@ pub(super) const TOO_MANY_EFFECTS: &str = "has too many effects waiting: at most
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
-/// if no room is reserved for it in the tenant's quota.
+/// unless room is reserved in the tenant's quota. The calling code then reserves room, and sends the command again.
 pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> Result<Vec<u8>, AgentError> {
     match reply {
         AgentReply::Ran { reply, .. } => module.read_reply(reply).map_err(|error| AgentError::Unknown {

@@ -95,9 +95,9 @@ struct TypeCounts {
     failures: [AtomicU64; FAILURES.len()],
 }
 
-/// The latency histograms of one kind of request. Successes and failures have separate histograms, so a reader never
-/// has to compute `total - failed`. A failure would update these two counters one after the other. A reader that ran in
-/// between would get a wrong difference, so the number of successes could appear to decrease.
+/// The latency histograms of one kind of request. Successes and failures have separate histograms. The alternative is
+/// to store `total` and `failed`, and to compute the successes as `total - failed`. But each failure would then update
+/// two counters, one after the other. A reader that ran between the two updates would get a wrong number of successes.
 #[derive(Default)]
 struct KindCounts {
     succeeded: [AtomicU64; TIME_BOUNDS_MICROS.len() + 1],

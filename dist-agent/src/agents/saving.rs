@@ -1,9 +1,9 @@
 //! Reads agents for a backup.
 //!
 //! An *effect* is a message from an agent to a *target*, such as another agent. The sender still stores the effect for
-//! a short while after the effect has run at its target. A restore must not run such an effect again. So a backup that
-//! reads a *checkpoint* (a copy of all shards at one moment) leaves these effects out. To find them, it asks the
-//! targets which effects had already run at that moment.
+//! a short while after the effect has run at its target. A restore must not run such an effect again. A backup can be
+//! read from a *checkpoint*, a copy of all shards at one moment. Such a backup leaves out the effects that have already
+//! run. To find them, it asks the targets which effects had already run at that moment.
 
 use std::time::Duration;
 
@@ -111,8 +111,8 @@ fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(
 }
 
 /// Whether the target has run the effect. If the target's handler has failed, the effect has changed nothing, and does
-/// not count as run. The effect then stays in the backup, so that it can become a dead letter (a record of the failure)
-/// if it fails again after a restore.
+/// not count as run. The effect then stays in the backup. If it fails again after a restore, the sender records the
+/// failure as a *dead letter*.
 fn has_run(remembered: &Remembered) -> bool {
     match remembered {
         Remembered::No => false,

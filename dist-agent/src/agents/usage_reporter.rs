@@ -172,8 +172,8 @@ fn check_shards(
         let (mut started, log_time) = (Instant::now(), shard.latest_log_time().as_millis());
         let found = shard.read(|cells, context| {
             started = Instant::now();
-            // A shard's *tenure* is the range that it owns, together with the start of that ownership. Skip the shard
-            // if its tenure has changed since `led` was built.
+            // A shard's *tenure* is the range of keys that it owns, with a number that changes when the shard gains or
+            // loses a part of its range. Skip the shard if its tenure has changed since `led` was built.
             (cells.tenure() == Some(tenure)).then(|| {
                 let accounts = cells.accounts(context).filter(|accounts| seen.is_due(accounts.index, &accounts.counts));
                 let survey = accounts.map(|accounts| (Survey::of(cells.iter(), context, seen), accounts.counts));
@@ -204,8 +204,8 @@ impl ReportState {
     /// Whether the shard needs a new log entry before a report can contain new information. Each report carries the
     /// shard's command index and the shard's *log time*, a clock that advances only with log entries. A new entry is
     /// needed in two cases. If a reservation has expired, the quota group waits for a report whose log time is after
-    /// the expiry. If a quota was deleted, the last report may predate the deletion, so the group waits for a report
-    /// with a higher index.
+    /// the expiry. If a quota was deleted, the group waits for a report with a higher index than the last one, because
+    /// the last report may predate the deletion.
     fn waits_for_an_entry(&self, context: &Context<'_>, log_time: u64) -> bool {
         let mut use_bys = self.pending.reservations.iter().map(|(_, use_by)| *use_by);
         let passes = |use_by: u64| {
@@ -220,6 +220,6 @@ fn tenure(shard: &LedShard<AgentCell>) -> Option<Tenure> {
     shard.read(|shard, _| shard.tenure()).flatten()
 }
 
-/// After a reservation expires, the reporter appends a no-op entry to advance the shard's log time past the expiry. It
-/// first waits for this margin. The margin is needed because the shard's clock may be slightly behind.
+/// How long the reporter waits after a reservation has expired. It then appends a no-op entry, which advances the
+/// shard's log time past the expiry. The margin is needed because the shard's clock may be slightly behind.
 const EXPIRY_MARGIN_MILLIS: u64 = 200;

@@ -101,7 +101,8 @@ impl BudgetHandle {
         &self.agent
     }
 
-    /// Creates or changes limits. A changed limit keeps its used units, its held units, and its extra units from `add`.
+    /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, held units stay
+    /// held, and extra units from `add` remain.
     pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
         self.command(BudgetCommand::Set(by_name(limits)), left)
     }
@@ -182,9 +183,9 @@ impl Hold {
         &self.name
     }
 
-    /// Runs `work`, and then ends the hold unless `work` has settled or released it. If `work` fails, nothing is
-    /// charged (counted as used). If it succeeds, the reserved units are charged. If it panics or is cancelled, the
-    /// hold stays open until it times out.
+    /// Runs `work`, and then ends the hold. If `work` has already settled or released the hold, nothing more is sent.
+    /// Otherwise, the result of `work` decides. If `work` fails, nothing is charged (counted as used). If it succeeds,
+    /// the reserved units are charged. If it panics or is cancelled, the hold stays open until it times out.
     pub async fn run<T, E: From<BudgetError>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let result = work.await;
         match &result {
@@ -196,9 +197,9 @@ impl Hold {
         result
     }
 
-    /// Charges the units that were really used, and ends the hold. If `units` omits a limit of the hold, that limit is
-    /// charged the reserved amount. The units are charged even if the hold has timed out, and even if they exceed a
-    /// limit.
+    /// Charges the units that were really used, and ends the hold. If the hold covers a limit that is missing from
+    /// `units`, all units reserved from that limit are charged. The units are charged even if the hold has timed out,
+    /// and even if they exceed a limit.
     pub fn settle(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
         self.is_closed.store(true, Ordering::Relaxed);
         self.budget.command(BudgetCommand::Settle(Settle::new(Some(&self.name), units)), left)

@@ -1,17 +1,18 @@
 //! The holds of a budget, stored as one array of bytes. A *hold* reserves units of the budget's limits until a
 //! deadline. Each command decodes and encodes the agent's whole state. With a list of structs, that would take several
 //! allocations for each hold. An array of bytes only needs to be copied. New holds are appended to the array. When a
-//! hold ends, its bytes are overwritten in place. This keeps the entries of the Raft log short, because the log stores
-//! the difference between the old state and the new state.
+//! hold ends, its bytes are overwritten in place. So a command changes only a few bytes of the array. This keeps the
+//! entries of the Raft log short, because the log stores only the difference between the old state and the new state.
 //!
 //! ```text
 //!   record:  stage (1) | time (8) | time of the charge (8) | length of name (1) | number of shares (1) | name | shares
 //!   share:   position of the limit in the budget (2) | units (8)
 //! ```
 //!
-//! Each hold is one *record*. A *share* is the number of units that the hold has of one limit. The command `settle`
-//! ends a hold, and charges the units that were used. A record stays for a while after its hold has ended. A late or
-//! repeated `settle` then corrects the hold's charge instead of adding a second charge.
+//! Each hold is one *record*. A hold can reserve units from several limits, and its *share* of a limit is the number of
+//! units reserved from that limit. The command `settle` ends a hold, and charges the units that were used. A record
+//! stays for a while after its hold has ended. A late or repeated `settle` then corrects the hold's charge instead of
+//! adding a second charge.
 
 use std::ops::Range;
 
@@ -45,10 +46,10 @@ rafted_value::messages! {
 pub(super) enum Stage {
     /// The shares are held.
     Open(AtEnd),
-    /// The shares are the units that were held. At the deadline, these units were freed or charged, depending on the
-    /// `AtEnd`.
+    /// The hold has timed out. Its shares still record the units that were held. At the deadline, these units were
+    /// freed or charged, depending on the `AtEnd`.
     TimedOut(AtEnd),
-    /// The shares are the units that were charged.
+    /// The hold was settled or released. Its shares now record the units that were charged.
     Settled,
 }
 

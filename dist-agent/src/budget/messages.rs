@@ -42,8 +42,8 @@ crate::messages! {
     }
 
     /// A sink that gets a notice when the usage of a limit reaches one of the given percentages. Each percentage is
-    /// reported once per period. If the limit gets more units, the usage may fall below a percentage. That percentage
-    /// can then be reported again.
+    /// reported once per period. There is one exception. If the limit is raised, the usage may fall below a percentage
+    /// that was already reported. That percentage can then be reported again.
     #[derive(Eq)]
     #[non_exhaustive]
     pub struct Notify {
@@ -92,8 +92,8 @@ crate::messages! {
     /// A command of a budget.
     #[non_exhaustive]
     pub enum BudgetCommand {
-        /// Creates or changes limits. A changed limit keeps its used units, its held units, and its extra units from
-        /// `Add`.
+        /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, reserved units
+        /// stay reserved, and extra units from `Add` remain.
         Set(Limits),
         /// Uses units, if all named limits have enough.
         Take(Take),
@@ -154,8 +154,8 @@ crate::messages! {
     pub struct Settle {
         /// The name of the hold, if the units were reserved.
         pub hold: Option<String>,
-        /// The units that were really used. If a limit of the hold is omitted here, that limit is charged the reserved
-        /// amount.
+        /// The units that were really used. If the hold covers a limit that is missing here, all units reserved from
+        /// that limit are charged.
         #[cfg_attr(feature = "node", serde(default))]
         pub units: Units,
     }
@@ -282,7 +282,8 @@ impl Limit {
     }
 
     /// A token bucket with room for `units`. It refills at a constant rate, and goes from empty to full in the time
-    /// `every`. If the bucket starts full, it admits up to `2 * units` in the first interval of length `every`.
+    /// `every`. So within one interval of length `every`, callers can take up to `2 * units`: a full bucket, plus the
+    /// refill.
     pub fn rate(units: u64, every: Duration) -> Self {
         Self { every_ms: Some(millis(every)), ..Self::total(units) }
     }

@@ -1,9 +1,9 @@
 //! Notices: the messages that a budget sends to a *sink* (an external system) when the use of a limit reaches a given
 //! percentage.
 //!
-//! A command only records a notice, and the budget's timeout handler sends it. The reason is that the budget's queue of
-//! outgoing messages fills up while a sink is down. If the queue is full, a command that sends a notice is refused. A
-//! timeout handler that sends a notice is retried instead.
+//! A command only records a notice, and the budget's timeout handler sends it. This keeps commands working while a sink
+//! is down. The budget's queue of outgoing messages then fills up, and a command that sent a notice would be refused. A
+//! timeout handler that finds the queue full is simply retried later.
 
 use std::fmt::Write as _;
 
@@ -20,8 +20,8 @@ rafted_value::messages! {
         /// The highest percentage that has caused a notice in this period.
         reached: u8,
         /// The units that were used up before the last command `add`, which adds extra units to the limit. This is set
-        /// only for limits that never refill or reset. Percentages ignore these units. Otherwise, the balance of a
-        /// long-time customer would count as almost used up after each `add`.
+        /// only for limits that never refill or reset. Percentages ignore these units. For example, a customer has used
+        /// 9,900 of 9,900 credits, and buys 100 more. The usage then counts as 0 of 100, not as 99 %.
         used_up: u64,
         /// The notice that the timeout handler will send. A later notice replaces it.
         pub(super) unsent: Option<Notice>,

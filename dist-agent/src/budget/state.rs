@@ -3,8 +3,8 @@
 //! A budget uses its timer only to send *notices*, which report that the use of a limit has reached a given percentage
 //! (`notices.rs`). Each command and query first ends the *holds* (reservations of units) that have timed out. It
 //! handles them in the order of their deadlines, as if each had ended exactly at its deadline. So the result does not
-//! depend on when commands arrive. A refused command does not need to store that these holds have ended, because the
-//! next command ends them in the same way.
+//! depend on when commands arrive. A refused command stores nothing, not even the end of these holds. That is safe,
+//! because the next command ends them with the same result.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -46,9 +46,9 @@ rafted_value::messages! {
         name: String,
         limit: Limit,
         meter: Meter,
-        /// When the command `set` last changed how this limit refills. Charges from before this time are not refunded,
-        /// because a refill may already have returned their units. The *meter*, which counts the used units, has no
-        /// record of that.
+        /// When the command `set` last changed how this limit refills. Charges from before this time are never
+        /// refunded. A refill under the old rule may already have returned their units, and `meter`, which counts the
+        /// used units, cannot detect that.
         changed_at: u64,
         /// `None` if the limit names no sink.
         notices: Option<Box<Notices>>,
@@ -436,8 +436,8 @@ impl Books {
             }
             let Account { name, limit, meter, .. } = &self.budget.limits[position];
             let most = limit.units.saturating_add(meter.added());
-            // A limit of 0 units is a prepaid balance that `add` fills. If a request asks for more than the balance,
-            // refuse it, but do not report it as invalid.
+            // A request for more units than the limit can ever have is invalid. The exception is a limit of 0 units,
+            // which serves as a prepaid balance. A later `add` may raise that balance, so the request is only refused.
             if asked > most && limit.units > 0 {
                 return Err(Invalid::NeverEnough { limit: name.clone(), asked, most });
             }
@@ -453,8 +453,8 @@ impl Books {
     }
 
     /// Returns the time at which a limit will have `asked` units left, assuming that no other command arrives. Returns
-    /// `None` if that never happens. Without commands, the number of units that are left can only grow. So a request
-    /// for several limits can be admitted at the latest of their times.
+    /// `None` if that never happens. Without commands, the number of units that are left can only grow. So for a
+    /// request that names several limits, take the maximum of their times.
     fn fits_at(&self, position: usize, asked: u64) -> Option<u64> {
         let mut ends = BinaryHeap::new();
         for record in self.budget.holds.iter() {

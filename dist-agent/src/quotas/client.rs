@@ -106,7 +106,8 @@ impl Quotas {
     }
 
     /// Creates a quota, or changes its limits. If the new limit is below the current number of agents, the existing
-    /// agents stay. Room that a node has already reserved for new agents stays valid for up to five seconds.
+    /// agents stay. Nodes reserve room for new agents in advance. So for up to five seconds after you lower the limit,
+    /// they may still create agents beyond it.
     pub async fn put(&self, quota: &str, limits: impl Into<QuotaLimits>, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
         let QuotaLimits { agents: limit, rate } = limits.into();
@@ -183,8 +184,8 @@ impl Quotas {
     }
 
     /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. The cache is still refreshed
-    /// in the background, at the usual interval. Otherwise, a client could avoid a new rate limit by passing a high
-    /// `max_age`.
+    /// in the background, at the usual interval. Without this refresh, a client that passes a high `max_age` would keep
+    /// an outdated rate limit for that long.
     pub(crate) async fn terms_within(
         &self,
         quota: &str,
@@ -460,8 +461,8 @@ impl From<NotHappened> for AgentError {
         match error {
             NotHappened::TooLarge { .. } => Self::TooLarge { reason },
             NotHappened::Overloaded { .. } => Self::Overloaded { reason, retry_after: OVERLOADED_RETRY_AFTER },
-            // An upgrade has introduced this version of the command. All replicas can read the version, but the cluster
-            // does not allow it yet. If such a command ran, the upgrade could no longer be rolled back.
+            // The command has a new version, which an upgrade has introduced. All replicas can read that version, but
+            // the upgrade is not final yet. If such a command ran, the upgrade could no longer be rolled back.
             NotHappened::VersionNotReadable { lagging, .. } if lagging.is_empty() => {
                 Self::NotHappened { reason: format!("{reason}; {UPGRADE_FIRST}") }
             }

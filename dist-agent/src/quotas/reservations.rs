@@ -213,7 +213,8 @@ impl Grants {
                 }
             }
             SlotOutcome::Left => held.left += 1,
-            // Mark the whole grant as expired. The slot stays unused, so it counts as neither `filled` nor `left`.
+            // All slots of a grant expire together, so mark the whole grant as expired. This slot is not `filled`,
+            // because it created no agent. It does not return to `left` either, because it is no longer usable.
             SlotOutcome::Expired => held.use_by = 0,
         }
     }

@@ -14,9 +14,10 @@
 //!        |                       |<------------- Report ---------| agents, and used slots per reservation
 //! ```
 //!
-//! Unless a limit was lowered, `limit >= used + reserved` always holds. A new agent can only use a slot whose range
-//! contains the hash of its key. An unused slot becomes free again when its node releases it, or when the slot has
-//! certainly expired. Expiry is certain once every shard in the slot's range has reported a log time after `use_by`.
+//! For each quota, `limit >= used + reserved` always holds, unless the limit was lowered. A new agent can only use a
+//! slot whose range contains the hash of its key. An unused slot becomes free again when its node releases it, or when
+//! the slot has certainly expired. Expiry is certain once every shard in the slot's range has reported a log time after
+//! `use_by`.
 //!
 //! Shards split and merge, so this module tracks ranges of hashes instead of shards. When a hash moves to another
 //! shard, the new shard's log time is never behind that of the old shard. So an expired slot stays expired.
@@ -63,9 +64,9 @@ rafted_value::messages! {
     /// The group's replicated state.
     #[derive(Default)]
     pub(crate) struct QuotaGroup {
-        /// Limits, usage and reservations. The ledger records usage and reservations per *holder*. Here, each holder is
-        /// a range of hashes. A shard's usage is recorded under the range that the shard owned when it reported. Slots
-        /// are reserved for a range, no matter which shard owns it.
+        /// Limits, usage and reservations. The ledger splits each quota's usage and reservations into accounts, which
+        /// it calls *holders*. This group has one holder per range of hashes. A shard's usage is recorded under the
+        /// range that the shard owned when it reported. Slots are reserved for a range, no matter which shard owns it.
         ledger: Ledger,
         coverage: Coverage,
         /// The number of shard reports processed so far. The ledger needs an increasing `index` in each report, and
@@ -164,9 +165,9 @@ rafted_value::messages! {
         pub(crate) reservations: Vec<(u64, u64)>,
         /// Deleted quotas that may have agents in the shard: incarnation and name.
         pub(crate) deleted: Vec<(u64, String)>,
-        /// Whether the shard must report even if it has no agents. This is the case if the quotas' usage still includes
-        /// an earlier report that covers some of the shard's hashes and may be out of date. The new report replaces
-        /// that report.
+        /// Whether the shard must report even if it has no agents. This is needed if an earlier report on some of the
+        /// shard's hashes may be out of date. The agents in that earlier report count against their quotas until a new
+        /// report replaces it.
         pub(crate) is_awaited: bool,
         /// The last id that the ledger has assigned to a reservation or an incarnation. Future reservations get higher
         /// ids.
@@ -287,7 +288,7 @@ impl QuotaGroup {
             Err(GrantError::UnknownQuota { .. }) => QuotaGroupReply::NotFound,
             Err(GrantError::Recall { .. } | GrantError::Held { .. }) => QuotaGroupReply::Held,
             // Let the caller retry. After a split or merge, some reports have arrived but are not yet included in the
-            // usage. They may show that agents were deleted.
+            // usage. They may show that agents were deleted, so the quota may have room after all.
             Err(GrantError::LimitReached { .. }) if self.coverage.is_waiting() => QuotaGroupReply::Held,
             Err(GrantError::LimitReached { limit, used }) => QuotaGroupReply::LimitReached { limit, used },
         }

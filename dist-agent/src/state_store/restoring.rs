@@ -24,9 +24,9 @@ pub(crate) fn is_state(key: &str) -> bool {
 ///
 /// Each time a worker starts, it gets a *fencing token* that is higher than its earlier tokens. The state store refuses
 /// a command whose token is lower than the highest token that it has seen for that worker. The tokens in the backup are
-/// ignored, because they come from the cluster that was backed up. Workers in another cluster may get lower tokens, so
-/// the store would refuse these workers if it kept the backup's tokens. If the worker already has a state in this
-/// cluster, the token of that state is kept, so the store still refuses commands from earlier starts of the worker.
+/// ignored, because they come from the cluster that was backed up. Workers in another cluster may get lower tokens than
+/// those in the backup, and the store would then refuse them. If the worker already has a state in this cluster, the
+/// token of that state is kept. So the store still refuses commands from earlier starts of the worker.
 pub(crate) async fn restore(
     agents: &Agents,
     key: &str,

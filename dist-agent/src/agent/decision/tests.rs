@@ -218,8 +218,8 @@ fn a_command_on_an_unnamed_state_is_postponed_while_another_is_in_flight() {
     let mut replica = Replica::new();
     replica.run_plain(&NoiseCommand::Make(8));
     assert_eq!(replica.decide(command(&NoiseCommand::Change), false), None);
-    // A second replica has different bytes for the state. A decided command makes the bytes equal, even if its handler
-    // leaves the state unchanged.
+    // A second replica has the same state, but has encoded it as different bytes. A decided command makes the bytes
+    // equal, even if its handler leaves the state unchanged.
     let mut other = Replica::new();
     other.run_plain(&NoiseCommand::Make(8));
     assert!(replica.cell != other.cell);

@@ -348,7 +348,7 @@ fn a_timeout_that_fails_is_tried_again_after_a_pause() {
     assert_eq!(key.cell.as_ref().unwrap().schedule, due);
     let failed = || key.registry.failed_timeouts.recent(LogTime::from_millis(key.now), TIMEOUT_RETRY_AFTER);
     assert!(failed()["acme/probe/k"].reason.contains("panicked"));
-    // Act as if the code was fixed.
+    // Simulate a fix of the bug that made the timeout handler panic.
     key.run(ProbeCommand::Count);
     key.cell.as_mut().unwrap().state = Some(encode(&Probe { count: 1, timeouts: 0 }).unwrap().to_vec());
     key.pass_seconds(TIMEOUT_RETRY_AFTER.as_secs());
@@ -536,8 +536,8 @@ fn a_restored_agent_keeps_its_state_and_deadline_and_takes_no_slot() {
 }
 
 /// The expected bytes are those that the first release of dist-agent wrote. Other samples of that release's data are in
-/// `first_forms.txt`. This separate test is needed because that file covers only the built-in agent types, which
-/// produce no effects (outgoing messages).
+/// `first_forms.txt`. That file covers only the built-in agent types, which produce no effects (outgoing messages).
+/// This test adds an agent with effects.
 #[test]
 fn an_agent_with_effects_has_these_bytes() {
     let deliver = || EffectKind::Deliver { sink: "mail".into(), payload: vec![7] };

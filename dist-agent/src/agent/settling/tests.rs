@@ -1,4 +1,6 @@
-//! Tests how a node claims an effect for delivery, how a sink's answer runs, and what an agent keeps after its end.
+//! Tests how effects (an agent's outgoing messages) are finished. A node *claims* an effect while it passes the effect
+//! to a *sink* (an external system), and the sink may *answer* with a command. Also tests which data is kept after an
+//! agent has ended.
 
 use raft_kv::KeyedValue as _;
 use rafted_value::{LogTime, encode_to_vec};

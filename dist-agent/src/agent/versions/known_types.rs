@@ -142,9 +142,9 @@ impl KnownTypes {
     }
 }
 
-/// Explains what has changed, and how the developer can correct it. `next` is the first unused version number. If the
-/// agent does not use `versions!()`, the developer must set a version constant to `next`. `raised` is the name of that
-/// constant, such as `VERSION`.
+/// Explains what has changed, and how the developer can correct it. `next` is the first unused version number. `raised`
+/// is the name of a version constant, such as `VERSION`. If the agent does not use `versions!()`, the developer must
+/// set that constant to `next`.
 fn change(then: &Description, now: &Description, (next, raised): (u32, &str)) -> String {
     if then.root.is_empty() || now.root.is_empty() {
         return format!(

@@ -17,8 +17,10 @@ pub struct KeysWatch(PrefixWatch<Blob>);
 
 impl Keys {
     /// Watches the keys that begin with `prefix`. [`KeysWatch::next`] first returns each existing key, then
-    /// [`KeyChange::Ready`], and then each change. At most 10,000 keys may have the prefix. Until an upgrade is
-    /// *released* (made final), the error is [`KeysError::Refused`].
+    /// [`KeyChange::Ready`], and then each change. At most 10,000 keys may have the prefix.
+    ///
+    /// Earlier releases of dist-agent have no such watches. While the cluster can still be rolled back to one of them,
+    /// this method fails with [`KeysError::Refused`].
     pub fn watch_prefix<'a>(&'a self, prefix: &'a str) -> impl Future<Output = Result<KeysWatch, KeysError>> + Send {
         async move {
             if prefix.len() > MAX_KEY_BYTES {
@@ -41,7 +43,8 @@ impl KeysWatch {
     /// The events of one key are in order, but those of different keys are not. The method is cancel safe.
     ///
     /// If a shard does not answer for 10 to 40 s, the error is [`KeysError::Keyspace`]. You can then call this method
-    /// again, and no change is lost. The watch ends if the keyspace is deleted, or with [`KeysError::TooManyKeys`].
+    /// again, and no change is lost. The watch ends in two cases: if the keyspace is deleted, and after the error
+    /// [`KeysError::TooManyKeys`].
     #[allow(clippy::should_implement_trait, reason = "the method is async")]
     pub fn next(&mut self) -> impl Future<Output = Result<KeyChange, KeysError>> + Send {
         self.0.next().map(|next| {

@@ -33,9 +33,10 @@ struct QuotaCount {
 impl Survey {
     /// Counts the agents per quota. Also counts how many slots the agents took from each reservation. Without this
     /// second count, the quota group would count a taken slot twice until the reservation expires: once as used, and
-    /// once as reserved. The quota group answers each report with a list of the reservations for which it still needs
-    /// counts. The second count covers the reservations in the latest such list, and all reservations that were granted
-    /// since then.
+    /// once as reserved.
+    ///
+    /// Slots are counted for only two kinds of reservations: those that the quota group listed as pending in its latest
+    /// answer, and those that it has granted since that answer.
     pub(super) fn of<'a>(
         cells: impl Iterator<Item = (&'a str, &'a AgentCell)>,
         context: &Context<'_>,

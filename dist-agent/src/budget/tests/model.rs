@@ -1,5 +1,5 @@
 //! Compares the module with a plain model, over random commands and times. The model shares no code with the module. It
-//! lives through each millisecond, and forgets nothing.
+//! simulates every millisecond, and never discards an ended hold.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::id::AgentId;
 
 const HOUR: u64 = 3_600_000;
 
-/// The model counts in parts of a unit. Each `every_ms` in this test divides this number.
+/// The model counts fractions of a unit, and one unit has this many parts. The number is a multiple of each rate's
+/// `every_ms` in this test, so a rate refills a whole number of parts per millisecond.
 const PARTS: i64 = 60;
 
 #[derive(Debug, Clone, Default)]
@@ -29,7 +30,8 @@ struct ModelLimit {
     limit: Limit,
     /// The use of the limit's own units.
     used_parts: i64,
-    /// The added units that are left, and those that were spent since the last refill.
+    /// `added` is the number of extra units (from `Add`) that are left. `spent` is the number of extra units that were
+    /// spent since the last refill.
     added: i64,
     spent: i64,
     /// The start of the window, or the time of the last reset.
@@ -74,7 +76,7 @@ impl ModelLimit {
         units as u64
     }
 
-    /// Lives through the millisecond that ends at `now`.
+    /// Simulates the millisecond that ends at `now`.
     fn step(&mut self, now: u64) {
         let Limit { units, every_ms, resets, .. } = self.limit;
         if self.is_rate() {
@@ -234,7 +236,7 @@ impl Model {
     }
 }
 
-/// Returns a definition for a limit. Each name keeps its kind, and changes its number of units.
+/// Returns a definition for a limit. A given name always gets the same kind of limit, but a random number of units.
 fn random_limit(name: &str, random: &mut StdRng) -> Limit {
     let total = Limit::total(random.random_range(1..12));
     match name {

@@ -539,8 +539,8 @@ impl World {
         assert!(active + held <= limit, "seed {seed}: {active} active, {held} slots held, of {limit}");
     }
 
-    /// Advances the clocks until all slots have expired, and makes every shard report. Then checks that exactly the
-    /// free slots can be granted.
+    /// Advances the clocks until all slots have expired, and makes every shard report. Then checks that the group
+    /// grants all `limit - active` free slots, and no more.
     fn settle_and_fill(&mut self) {
         self.held.clear();
         self.finish_move();

@@ -60,7 +60,8 @@ impl Coverage {
         let mut whole = self.connected_reports(tenure);
         while let Some(tenures) = whole {
             self.count(&tenures, &mut change);
-            // Check the other waiting reports again, because the ranges that they cut may have been replaced.
+            // The counted ranges have just changed. Another waiting report may no longer cut any of them, so check the
+            // waiting reports again.
             whole = self.waiting.iter().find_map(|report| self.connected_reports(report.tenure));
         }
         self.bound_waiting();
@@ -101,9 +102,9 @@ impl Coverage {
         self.overlapping(range).any(|report| report.tenure.range != range || !report.used.is_empty())
     }
 
-    /// Finds the waiting reports that must be counted together with the report for `tenure`. These reports and the
-    /// report for `tenure` must together cover the whole of each counted range that they overlap. Returns their
-    /// tenures, including `tenure`. Returns `None` if a needed report has not arrived yet.
+    /// Finds the waiting reports that must be counted together with the report for `tenure`. A counted report can be
+    /// replaced only as a whole. So if any report of this set overlaps a counted range, the set must cover all of that
+    /// range. Returns their tenures, including `tenure`. Returns `None` if a needed report has not arrived yet.
     fn connected_reports(&self, tenure: Tenure) -> Option<Vec<Tenure>> {
         let (lower, upper) = boundaries(tenure.range);
         let below = self.find_chain(lower, |range| (boundaries(range).1, boundaries(range).0))?;
