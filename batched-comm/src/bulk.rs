@@ -30,10 +30,10 @@
 //!
 //! # Wire format
 //!
-//! **Other versions read this format, so it must not change.** Transfers do not use the connection that carries
-//! messages, but a separate one, which is opened on demand. On a shared connection, the median latency of a call (a
-//! request and its answer) would rise from microseconds to tens of milliseconds. Each transfer is one bidirectional
-//! QUIC stream:
+//! **Other versions read this format, so it must not change.** Transfers have their own connection, which is opened on
+//! demand. If they shared the connection that carries messages, they would slow down calls (requests that wait for an
+//! answer): the median latency of a call would rise from microseconds to tens of milliseconds. Each transfer is one
+//! bidirectional QUIC stream:
 //!
 //! ```text
 //! request: version u8 | mailbox_bytes u8 | 0 u16 | header_bytes u32, mailbox, header, the bytes, FIN
@@ -126,9 +126,9 @@ impl BulkSender {
         BulkSender { transport, mailbox, writing: false, early_reply: None, sent_bytes: 0 }
     }
 
-    /// The number of bytes written so far, excluding the header. The last few megabytes may still be in flight. When
-    /// `finish` returns the receiver's reply, all bytes have normally arrived. But a receiver may also reply early,
-    /// without reading to the end.
+    /// The number of bytes written so far, excluding the header. The last few megabytes may still be in flight. Once
+    /// `finish` has returned the receiver's reply, all bytes have arrived, unless the receiver replied without reading
+    /// to the end.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }

@@ -5,9 +5,9 @@
 //! ignored. Calls have no timers of their own: the deadlines are in a heap, and a single timer fires at the earliest
 //! deadline. When a call is answered, its deadline becomes *stale*. A stale deadline stays in the heap, and the timer
 //! is not reset. When the timer fires, `Calls::expire` removes all stale deadlines from the top of the heap. The timer
-//! is then set to the earliest deadline of an unanswered call. So the timer rarely fires as long as calls are answered
-//! in time. With a call timeout of 5 s, for example, it fires only about every 5 s. Stale deadlines are also removed
-//! when the heap has too many of them.
+//! is then set to the earliest deadline of an unanswered call. So if calls are answered in time, the timer rarely
+//! fires. For example, if all calls have a timeout of 5 s, that earliest deadline is nearly 5 s away each time the
+//! timer is set. Stale deadlines are also removed when the heap has too many of them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -126,8 +126,8 @@ mod tests {
         .assert_eq(&table);
     }
 
-    /// The state of one side of a lane, and what is in flight to this side: a FIN (the end of a stream's half), or the
-    /// acknowledgement of a FIN.
+    /// One side of a simulated lane: its state, and the packets that are in flight to it. A FIN is the packet that ends
+    /// one half of the stream.
     struct Side {
         state: Closing,
         /// The other side has sent its FIN (the end of its half of the stream).
@@ -145,7 +145,8 @@ mod tests {
         for stops in [[true, false], [false, true], [true, true]] {
             for order in 0..6_u64.pow(8) {
                 if order % 97 != 0 {
-                    // Test only a sample of all orders. The sample still has each action in every position.
+                    // Test only every 97th order of steps. In this sample, each of the six actions still occurs at each
+                    // step.
                     continue;
                 }
                 walk(stops, order);

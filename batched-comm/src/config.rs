@@ -10,8 +10,8 @@ use crate::error::ConfigError;
 /// The maximum size of a message, in bytes. Larger content needs a bulk transfer.
 pub const MAX_MESSAGE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The upper limit for the setting `max_batch_messages`. A message that is addressed to a list of `n` mailboxes is sent
-/// once, but counts as `1 + n` messages towards that setting.
+/// The upper limit for the setting `max_batch_messages`. One message can be addressed to a list of `n` mailboxes. Such
+/// a message is sent only once, but it counts as `1 + n` messages towards `max_batch_messages`.
 pub(crate) const MAX_BATCH_MESSAGES: u32 = 65_536;
 
 /// The upper limit for [`Batching::max_batch_bytes`].
@@ -161,9 +161,9 @@ impl Default for EndpointConfig {
     fn default() -> Self {
         EndpointConfig {
             batching: Batching::default(),
-            // A larger queue would only add delay, because two more buffers already keep the network busy. One holds
-            // the batches that are being written, up to another `max_queued_bytes`. The other is the 2 MiB send buffer
-            // of quinn, the QUIC library.
+            // A larger queue would only add delay. The network stays busy anyway, because the messages pass through two
+            // more buffers after this queue. The first holds the batches that are being written, and can be as large as
+            // the queue. The second is the 2 MiB send buffer of quinn, the QUIC library.
             max_queued_bytes: 1024 * 1024,
             max_message_bytes: MAX_MESSAGE_BYTES,
             hello_timeout: Duration::from_secs(2),

@@ -44,8 +44,8 @@ pub(crate) enum Connection {
     Dialling { attempt: u32 },
     /// There is a QUIC connection, and this node has sent its hello over it.
     Greeting { attempt: u32 },
-    /// The hello was answered, and messages flow. `attempt` is the number of failed attempts before this connection.
-    /// `instance` identifies the peer's process, and changes when the peer restarts.
+    /// The hello was answered, and messages flow. `attempt` counts the attempts that failed before this connection was
+    /// established. `instance` identifies the peer's process, and changes when the peer restarts.
     Up { dialled: Dialled, instance: u64, since: Instant, attempt: u32 },
     /// The connection is up, but nothing was received for a while.
     Suspect { dialled: Dialled, instance: u64, up_since: Instant, since: Instant, attempt: u32 },
@@ -85,8 +85,8 @@ pub(crate) struct Illegal {
 pub(crate) enum Verdict {
     /// Accept the new connection. It replaces the existing connection, if there is one.
     Accept,
-    /// Refuse the new connection. This node keeps the connection that it has dialled itself. The kept connection is in
-    /// the state `Up` or `Greeting`.
+    /// Refuse the new connection. This node keeps the connection that it has dialled itself, which is in the state `Up`
+    /// or `Greeting`.
     Refuse,
 }
 
@@ -152,8 +152,9 @@ impl Connection {
     /// `own_name_is_lower` is true if this node's name sorts before the peer's name.
     ///
     /// If both nodes dial at the same time, the node with the lower name wins: the connection that it has dialled is
-    /// kept. Once that node has sent its own hello, it refuses the incoming connection. The node with the higher name
-    /// accepts every connection. So exactly one of the two connections is accepted.
+    /// kept. To achieve this, the node with the lower name refuses an incoming connection if it has already sent a
+    /// hello on its own connection. The node with the higher name accepts every connection. So exactly one of the two
+    /// connections is accepted.
     ///
     /// If the peer has restarted, its new connection always replaces an established connection, because the new process
     /// cannot use the old connection.

@@ -285,8 +285,9 @@ impl Endpoint {
     }
 
     /// Asks the node at `address` for its name and its instance number ([`Endpoint::instance`]). Unlike
-    /// [`Endpoint::probe`], this method does not add a peer. It works even if the other node refuses the connection,
-    /// for example because both nodes have the same name.
+    /// [`Endpoint::probe`], this method does not add a peer. The other node may refuse the connection, for example
+    /// because both nodes have the same name. This method still succeeds, because the refusal also contains the name
+    /// and the instance number.
     ///
     /// # Errors
     /// If no node answers, if the node uses a different CA, or if this endpoint is shut down.
@@ -417,10 +418,10 @@ impl Endpoint {
     /// From now on, the endpoint accepts no new messages for sending. Your code has half a second to answer the calls
     /// (requests) that have already arrived. Then the endpoint sends the queued messages. Each peer then sends the
     /// messages that it has queued for this node, and the endpoint waits until these have arrived. So two nodes that
-    /// shut down at the same time lose no messages. If a peer does not answer, the shutdown takes about two seconds. In
-    /// the worst case, every step of the shutdown times out, and the shutdown takes three seconds. After the shutdown,
-    /// each mailbox still returns its queued messages, and then `None`. But calls that are still in a mailbox are
-    /// dropped, because they can no longer be answered.
+    /// shut down at the same time lose no messages. The endpoint waits at most two seconds for unresponsive peers.
+    /// Closing the socket can take up to one more second. After the shutdown, you can still read the messages that are
+    /// left in a mailbox, and then the mailbox returns `None`. The exception is calls: they are dropped, because they
+    /// can no longer be answered.
     pub fn shutdown(&self) -> impl Future<Output = ()> + Send {
         async move {
             let shared = self.shared();
@@ -477,8 +478,8 @@ fn bind_error(address: SocketAddr, source: io::Error) -> BindError {
 fn bind_socket(address: SocketAddr, is_client: bool) -> io::Result<std::net::UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if is_client && address.is_ipv6() {
-        // A *client* is an endpoint that only dials. It needs a dual-stack socket, because it must reach both IPv4 and
-        // IPv6 addresses. Other endpoints keep the system's default for this option.
+        // A *client* is an endpoint that only dials. It must reach both IPv4 and IPv6 addresses, so let its IPv6 socket
+        // handle IPv4, too. For other endpoints, the system's default applies.
         socket.set_only_v6(false)?;
     }
     // Ignore errors: the system may only allow smaller buffers, and those work too.

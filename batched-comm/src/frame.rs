@@ -19,8 +19,8 @@
 //!
 //! All numbers are little-endian. "zeros to 16" means padding with zeros to a multiple of 16 bytes. Every batch, frame
 //! and body begins at a multiple of 16 bytes, counted from the first batch. So a receiver with an aligned buffer can
-//! read rkyv archives in place. A frame's header has 24 bytes, which leaves 8 bytes until the next multiple of 16. So a
-//! mailbox name of up to 8 bytes takes no extra space.
+//! read rkyv archives in place. A frame's header has 24 bytes, so the body begins at byte 32 at the earliest. A mailbox
+//! name of up to 8 bytes fits into that gap, and takes no extra space.
 
 use rkyv::util::AlignedVec;
 

@@ -14,10 +14,11 @@
 //! the connection is refused, `code` is the number of a [`Refusal`], and `text` explains the refusal. The first eight
 //! bytes have the same layout in all versions. So two nodes of different versions can read each other's version.
 //!
-//! The bits of `flags` describe the sender. The flag 1 means that the sender belongs to a cluster. The flags 2 and 4
-//! mean that it can decompress LZ4 and zstd, respectively. A node compresses its messages with an algorithm only if the
-//! other node has set the flag for that algorithm. The flag 8 means that the sender is a *client*: an endpoint that
-//! cannot be dialled. A client may use the same certificate, and thus the same `name`, as other processes.
+//! The bits of `flags` describe the sender. The bit with the value 1 means that the sender belongs to a cluster. The
+//! value 2 means that it can decompress LZ4, and 4 that it can decompress zstd. A node compresses its messages with an
+//! algorithm only if the other node has set the bit for that algorithm. The value 8 means that the sender is a
+//! *client*: an endpoint that cannot be dialled. A client may use the same certificate, and thus the same `name`, as
+//! other processes.
 
 use thiserror::Error;
 
@@ -61,7 +62,7 @@ pub(crate) enum Purpose {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Introduction {
     /// The name in the node's certificate. After validating a hello, the receiver replaces this name with the result of
-    /// [`Introduction::known_as`]. That changes only the names of clients.
+    /// [`Introduction::known_as`], which adds the instance number if the sender is a client.
     pub name: NodeName,
     pub is_client: bool,
     pub cluster: Option<ClusterId>,

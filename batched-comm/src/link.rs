@@ -36,18 +36,18 @@ const HELLO_WINDOW_BYTES: u32 = 16 * 1024;
 /// would have more bytes in flight, and calls would wait longer behind them.
 const SEND_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 /// The upper limit for QUIC's path MTU discovery. Loopback and networks with jumbo frames can carry datagrams of this
-/// size. Such datagrams need about 33 % less CPU time per byte than those of the usual size. The limit cannot be much
-/// higher, because quinn passes ten datagrams in one system call, and the kernel accepts at most 64 KiB per call. If
-/// the ten datagrams exceeded 64 KiB together, all of them would be lost, and QUIC would fall back to its minimum
-/// datagram size.
+/// size. With such datagrams, each byte needs about 33 % less CPU time than with datagrams of the usual size. The limit
+/// cannot be much higher, because quinn passes ten datagrams in one system call, and the kernel accepts at most 64 KiB
+/// per call. If the ten datagrams exceeded 64 KiB together, all of them would be lost, and QUIC would fall back to its
+/// minimum datagram size.
 pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6_500;
 /// The initial congestion window: ten datagrams of the maximum size, by analogy with the ten segments that RFC 6928
 /// allows for TCP. quinn's default window holds only about two datagrams of the maximum size. That default is too
 /// small: the large probe packets of MTU discovery could fill the whole window. QUIC could then send nothing else, not
 /// even the packet that closes the connection.
 const INITIAL_WINDOW_BYTES: u64 = 10 * MAX_DATAGRAM_BYTES as u64;
-/// The number of received packets whose acknowledgement a node may delay. If more packets arrive, the node acknowledges
-/// them immediately. A delayed acknowledgement goes out with the node's next message, or after 25 ms. Delaying the
+/// How many packets a node may receive without acknowledging them immediately. One more packet triggers an immediate
+/// acknowledgement. A delayed acknowledgement goes out with the node's next message, or after 25 ms. Delaying the
 /// acknowledgement saves work, because a separate acknowledgement costs as much as a small batch of messages. But the
 /// threshold must stay low. After packet loss, a sender's congestion window may hold only a few packets. With a high
 /// threshold, these few packets would not trigger an immediate acknowledgement, and the sender would stall.
@@ -61,10 +61,9 @@ const SOCKET_POLL: Duration = Duration::from_millis(1);
 /// QUIC requires a server name. The nodes ignore it, because they compare the names in the certificates.
 const SERVER_NAME: &str = "node";
 
-/// The TLS alerts that indicate a rejected certificate (RFC 8446, section 6.2). The alerts 42 to 46 range from
-/// `bad_certificate` to `certificate_unknown`. The others are `unknown_ca`, `access_denied`, `decrypt_error` and
-/// `certificate_required`. `decrypt_error` occurs if the certificate was signed by a CA that has the expected name but
-/// a different key.
+/// The TLS alerts that indicate a rejected certificate (RFC 8446, section 6.2). They are `bad_certificate` (42) through
+/// `certificate_unknown` (46), `unknown_ca` (48), `access_denied` (49), `decrypt_error` (51) and `certificate_required`
+/// (116). `decrypt_error` occurs if the certificate was signed by a CA that has the expected name but a different key.
 const CERTIFICATE_ALERTS: [u8; 9] = [42, 43, 44, 45, 46, 48, 49, 51, 116];
 
 /// The reason for closing a connection, as sent to the other side.
@@ -264,7 +263,8 @@ impl Connector {
     }
 
     /// Exchanges hellos, and returns the other node's introduction: its name and other data about it. This works even
-    /// if one of the nodes refuses the connection. The connection is closed afterwards.
+    /// if the connection is refused, because a refusal also contains the introduction. The connection is closed
+    /// afterwards.
     pub(crate) async fn identify(&self, connected: NewConnection) -> Result<Introduction, ConnectError> {
         let NewConnection { address, connection, names, .. } = connected;
         let asked =
@@ -474,9 +474,9 @@ fn check_answer(own: &Introduction, peer: &Introduction, certified: &[NodeName])
 /// Checks whether this node may accept a connection that the peer has dialled.
 fn check(own: &Introduction, peer: &Introduction, certified: &[NodeName]) -> Result<(), Refusal> {
     check_name(peer, certified)?;
-    // Refuse a peer that has this node's name but is another process, as its different `instance` shows. Clients
-    // (endpoints that only dial) are exempt, because they may share this node's certificate. `known_as` gives each
-    // client a unique name, so this check never refuses a client.
+    // Refuse another process that has this node's name. A different `instance` number shows that the peer is another
+    // process. A client (an endpoint that only dials) may share this node's certificate, and must not be refused. It
+    // passes this check, because `known_as` gives each client a unique name.
     if peer.known_as() == own.known_as() && peer.instance != own.instance {
         return Err(Refusal::OwnName { name: own.name.clone() });
     }

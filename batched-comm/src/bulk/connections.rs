@@ -170,9 +170,9 @@ impl BulkLink {
     }
 
     /// Closes the outgoing connection, and the incoming connections from the peer's process `instance`. Transfers on
-    /// these connections fail. This method is called when the connection that carries ordinary messages has ended. The
-    /// exception is a peer that has replaced that connection with a new one without restarting: its bulk connections
-    /// stay open.
+    /// these connections fail. This method is called when the connection that carries ordinary messages has ended. It
+    /// is not called if the same process of the peer has only replaced that connection with a new one. The bulk
+    /// connections then stay open.
     pub(crate) fn close(&self, instance: u64, why: Close) {
         let mut connections = self.connections.lock();
         let incoming = &mut connections.incoming;
@@ -238,7 +238,8 @@ mod tests {
                 link.sweep_at(late);
             });
             is_begun.recv().unwrap();
-            // If the sweep checked `activity` before taking the lock, it would do so during this sleep.
+            // Give the sweep time to reach the lock. A faulty sweep that read `activity` before locking would now see
+            // no transfer, and would later close the connection.
             std::thread::sleep(Duration::from_millis(50));
             let guard = TransferGuard::new(&link.activity);
             drop(held);

@@ -21,9 +21,8 @@ const MAX_HANDSHAKES: usize = 256;
 /// with spoofed source addresses cannot occupy the remaining handshake slots.
 const MAX_UNVALIDATED: usize = MAX_HANDSHAKES / 2;
 /// New connections are refused while at least `peers * CONNECTIONS_PER_PEER + MAX_NON_PEER_CONNECTIONS` connections are
-/// open. `MAX_HANDSHAKES` alone would not bound the memory: an aborted connection frees its slot immediately, but keeps
-/// its memory for three more seconds. QUIC needs that memory to answer packets that still arrive for the aborted
-/// connection.
+/// open. The limit `MAX_HANDSHAKES` is not enough to bound the memory. When a handshake is aborted, its slot is free
+/// immediately. But QUIC keeps the connection in memory for three more seconds, to answer packets that arrive late.
 const MAX_NON_PEER_CONNECTIONS: usize = 4 * MAX_HANDSHAKES;
 /// The number of open connections that are allowed for each peer. A peer needs three: one for messages, and one for
 /// bulk transfers in each direction. This constant allows twice as many, because an old connection and its replacement
@@ -128,9 +127,9 @@ async fn serve_bulk(shared: &Shared, mut link: PeerConnection) {
     }
     drop(guard);
     if peer.name.is_client() {
-        // The peer is a *client*, an endpoint that only dials. Remove it if it is idle. A client normally has a second
-        // connection for messages, and `offer` removes the client when that connection ends. But a client that uses
-        // only bulk transfers may never open the second connection, so it must be removed here.
+        // A *client* is an endpoint that only dials. It is normally removed by the function `offer`, when its
+        // connection for messages ends. But a client that uses only bulk transfers may never open a connection for
+        // messages. So also remove the client here, if it is idle.
         shared.remove_if_idle(&peer.name);
     }
 }

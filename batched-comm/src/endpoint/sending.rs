@@ -22,8 +22,8 @@ impl Endpoint {
     ///
     /// # Errors
     /// An error means that the message was certainly not sent. If there is no connection, the error is returned
-    /// immediately; use [`Endpoint::connected`] to wait for a connection. A full or unknown mailbox causes an error
-    /// only if `to` is an address on this node.
+    /// immediately; use [`Endpoint::connected`] to wait for a connection. If `to` is an address on this node, you also
+    /// get an error if the mailbox is full or unknown.
     pub async fn send<M: Message>(&self, to: &Address, message: &M) -> Result<(), SendError> {
         self.shared().target(&to.node)?.send(self.shared(), to, M::TYPE, &value_encoder(message)).await
     }
@@ -38,9 +38,8 @@ impl Endpoint {
 
     /// Sends a message that may be lost. This never waits and never fails. A message may be dropped because there is no
     /// connection, because the send queue is full, or because the message is too large. This node counts such drops in
-    /// its statistics for the destination peer. If the destination is not a peer, [`Endpoint::dropped_casts`] counts
-    /// the drop instead. That counter covers messages to unknown nodes, and messages to a full or unknown mailbox on
-    /// this node.
+    /// its statistics for the destination peer. Two other kinds of drops are counted by [`Endpoint::dropped_casts`]:
+    /// messages to an unknown node, and messages to a full or unknown mailbox on this node.
     pub fn cast<M: Message>(&self, to: &Address, message: &M) {
         self.shared().cast(self.shared().target(&to.node), to, M::TYPE, &value_encoder(message));
     }
@@ -124,8 +123,8 @@ impl Endpoint {
         results
     }
 
-    /// The number of messages that `cast` has dropped, counting only those addressed to an unknown node or to this node
-    /// itself. Its other drops are counted in the statistics for their destination peer.
+    /// The number of messages to an unknown node, or to this node itself, that `cast` has dropped. A dropped message to
+    /// a known peer is counted in the statistics for that peer instead.
     pub fn dropped_casts(&self) -> u64 {
         self.shared().dropped_casts.total()
     }

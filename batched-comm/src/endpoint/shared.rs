@@ -281,8 +281,8 @@ impl Shared {
         self.watches.set(name, Some(PeerState::Idle), || true);
         let predecessor = peers.ending.remove(name).and_then(|ending| ending.upgrade());
         self.spawn(async move {
-            // Wait until the previous driver for this name has ended. Otherwise, the previous driver could publish its
-            // last event after the first events of the new driver.
+            // Wait until the previous driver for this name has ended. Otherwise, subscribers could get the previous
+            // driver's last state change after the new driver's first one.
             if let Some(predecessor) = predecessor {
                 predecessor.ended().await;
             }

@@ -308,7 +308,7 @@ impl<W: Worker> Asking<W> {
                 self.state = State::Back(message);
                 Some(Err(AskError::NotHappened(NotHappened::NoWorker)))
             }
-            // Only the sender of a `tell` gets this receipt.
+            // A request never gets this receipt. It is only for `tell`, which sends a message without a reply.
             Receipt::Accepted => None,
         }
     }
@@ -376,8 +376,8 @@ impl<W: Worker> Future for Asking<W> {
         if let Poll::Ready(Err(AskError::NotHappened(_))) = outcome
             && let Some(failure) = self.retry.as_mut().and_then(|retry| retry.failure.take())
         {
-            // Return the previous attempt's error. A worker may have received the message in that attempt, so
-            // `NotHappened` would be wrong.
+            // The last attempt reached no worker, but the attempt before it may have reached one. So `NotHappened`
+            // would be wrong. Return the error of that earlier attempt instead.
             return Poll::Ready(Err(failure));
         }
         outcome

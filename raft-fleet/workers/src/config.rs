@@ -27,13 +27,13 @@ pub const HANDOFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long `Workers::shutdown` gives workers to drain their inboxes and stop, unless `.grace(..)` sets another time.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
-/// During a shutdown, workers first handle their queued messages. In the last part of the grace period, they take no
-/// further messages and must stop. That part lasts `grace / SHUTDOWN_END_SHARE`.
+/// During a shutdown, workers first handle their queued messages. When only `grace / SHUTDOWN_END_SHARE` of the grace
+/// period is left, they take no further messages and must stop.
 pub(crate) const SHUTDOWN_END_SHARE: u32 = 4;
 
-/// How long the supervisor waits for an aborted task to end. Such a task keeps running if it blocks its thread. If the
-/// task's worker must be restarted, the supervisor waits without a limit, because the old and the new task must never
-/// run at the same time.
+/// How long the supervisor waits for an aborted task to end. Such a task keeps running if it blocks its thread. This
+/// timeout applies only to a worker that stops permanently. Before a restart, the supervisor waits without a limit,
+/// because the old and the new task must never run at the same time.
 pub const BLOCKED_GRACE: Duration = Duration::from_secs(1);
 
 /// The backoff before a restart, as a range from the first pause to the maximum pause, unless `.back_off(..)` sets

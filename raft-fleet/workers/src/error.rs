@@ -60,8 +60,8 @@ pub enum NotHappened {
     #[error("no other node could take the message: {0}")]
     Unreachable(String),
     /// This node cannot reach the cluster, and the worker belongs to a consistent registry. A registry is a set of
-    /// named workers. A consistent registry never has two workers with the same name, so the cluster must confirm where
-    /// a worker runs.
+    /// named workers. A consistent registry never has two workers with the same name. To guarantee this, it serves
+    /// requests only on nodes that can reach the cluster.
     #[error(
         "this node cannot reach the cluster, which has to confirm where the worker runs: try later, or on another node"
     )]

@@ -110,9 +110,9 @@ impl<W: Worker> IntoFuture for TellEveryone<W> {
     }
 }
 
-/// The maximum number of futures that are polled before this task yields. tokio's cooperative budget allows a task 128
-/// operations per poll. Once the budget is used up, every tokio future returns `Pending` even if it is ready, so
-/// polling more futures would be useless.
+/// The maximum number of futures that are polled before this task yields. The limit stays well below tokio's
+/// cooperative budget, which allows a task 128 operations per poll. Once that budget is used up, every tokio future
+/// returns `Pending` even if it is ready, so polling more futures would be useless.
 const MAX_POLLS_PER_TURN: usize = 32;
 
 /// Runs the futures concurrently, and returns their outputs in order. After its first poll, each future is polled again

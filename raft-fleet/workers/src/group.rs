@@ -48,8 +48,8 @@ impl<W: Worker> Group<W> {
         try_tell(&Route::Any(self.0.clone()), message)
     }
 
-    /// Sends a request to each member, and returns a result for each. Members that are restarting get the request too,
-    /// and the call waits for their replies.
+    /// Sends a request to each member, and returns a result for each. If a member is restarting, the request waits in
+    /// that member's inbox, and the call waits for its reply, too.
     #[doc(alias = "multi_call")]
     pub fn ask_everyone(&self, message: &W::Message) -> AskEveryone<W>
     where
@@ -170,8 +170,8 @@ impl<W: Worker> ShutdownTarget for LocalGroup<W> {
 }
 
 impl<W: Worker> WorkerContext<W> {
-    /// Adds this worker to a group. To stay a member across restarts, the worker must join again each time its `start`
-    /// method runs. When the worker stops permanently, it leaves the group.
+    /// Adds this worker to a group. The membership ends at the next restart, unless the worker joins again in its
+    /// `start` method. When the worker stops permanently, it leaves the group.
     pub fn join(&self, group: &str) -> bool {
         LocalGroup::of(&self.core.context, group).join(&self.myself(), true)
     }

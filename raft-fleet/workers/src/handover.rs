@@ -123,9 +123,9 @@ impl<W: Worker> Paused<W> {
             Some(self.core.ended().await)
         };
         if !matches!(timeout(DEFAULT_GRACE, ends).await, Ok(Some(_))) {
-            // The instance has not ended. Either it hangs in an earlier command, or it panicked during that command.
-            // After a panic, its supervisor would restart it. In both cases, ask the supervisor to stop the worker
-            // permanently.
+            // The instance has not carried out `Command::Die`. It may hang in an earlier command. Or it has panicked in
+            // an earlier command, and its supervisor is about to restart it. In both cases, ask the supervisor to stop
+            // the worker permanently.
             self.core.stop(why);
             self.core.ended().await;
         }

@@ -64,8 +64,8 @@ pub(crate) trait RemoteMembers<W: Worker>: Send + Sync {
     /// [`LocalGroup::reconsider`] whenever this value changes.
     fn is_known(&self) -> bool;
     /// Sends a message to each member. `is_known` says whether this node knows that the group exists on some node. If
-    /// `is_known` is false, the message goes to all nodes, because one of them may have made the group so recently that
-    /// this node has not learned of it.
+    /// not, the message goes to all nodes. One of them may have just made the group, and the news may still be on its
+    /// way to this node.
     fn everyone(
         &self,
         message: W::Message,
@@ -208,8 +208,8 @@ impl<W: Worker> LocalGroup<W> {
         self.roster.read().members.len()
     }
 
-    /// Whether the group has ended, which means that no member is left. A group that has never been made may still get
-    /// members. It therefore counts as ended only after the shutdown of `Workers` has begun.
+    /// Whether the group has ended, which means that no member is left. A group that has never been made has no members
+    /// either, but it may still get some. Such a group counts as ended only after the shutdown of `Workers` has begun.
     pub(crate) fn has_ended(&self) -> bool {
         let roster = self.roster.read();
         (roster.was_made || self.context.is_shut_down()) && roster.members.is_empty() && roster.living == 0
@@ -242,8 +242,9 @@ impl<W: Worker> LocalGroup<W> {
         };
         let (first, count) = match choice {
             Choice::Free => match roster.joined_at(turn) {
-                // Workers that joined the group do not read the common queue. They get their share of the messages by
-                // round robin instead.
+                // Only members that the group started read the common queue. To give the members that joined their
+                // share of the messages, all members take turns. If it is the turn of a member that joined, the message
+                // goes to that member's own inbox.
                 Some(joined) if roster.readers == 0 => (joined, roster.members.len()),
                 Some(joined) => {
                     match roster.members[joined].worker.push(envelope, false) {

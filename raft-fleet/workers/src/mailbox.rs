@@ -87,8 +87,8 @@ pub(crate) enum Refusal {
 /// A message that was taken out of a queue, with its number.
 pub(crate) type Numbered<M, R> = (u64, Envelope<M, R>);
 
-/// A message that was removed from a queue. If the removal made room for a waiting message, `came_in` is the channel of
-/// that message's sender.
+/// A message that was removed from a queue. The removal may make room for another message that was waiting. `came_in`
+/// is then the channel on which to notify that other message's sender.
 struct Removed<M, R> {
     envelope: Envelope<M, R>,
     was_in: bool,
@@ -178,9 +178,9 @@ struct Own<M, R> {
     /// Whether the loop has seen `request`.
     is_seen: bool,
     closed: bool,
-    /// Whether the loop is waiting for a message, or is not running. This decides when a sender learns that its message
-    /// was dropped without a reply. If `idle` is true, the sender is notified immediately. Otherwise the notification
-    /// is delayed: the loop may be about to fail, and the sender should then get the loop's error.
+    /// True if the loop is waiting for a message, and also if it is not running. This flag matters when the worker
+    /// drops a message without a reply. If `idle` is true, the message's sender is notified immediately. Otherwise the
+    /// notification is delayed: the loop may be about to fail, and the sender should then get the loop's error.
     idle: bool,
     /// The senders whose messages the worker dropped without a reply while `idle` was false. These senders are notified
     /// when the loop fails or asks for its next message.
@@ -285,9 +285,8 @@ impl<M, R> Mailbox<M, R> {
     }
 
     /// Called after the loop has returned, to find out why it returned. If the loop has seen a pause request, the
-    /// result is `Returned::Paused`, even if the pause has been cancelled since. If the result were
-    /// `Returned::ByItself` in that case, the caller would assume that the worker has finished, and would not run the
-    /// loop again.
+    /// result is `Returned::Paused`, even if the pause has been cancelled since. The caller then runs the loop again.
+    /// `Returned::ByItself` would be wrong here, because it means that the worker has finished.
     pub(crate) fn returned(&self) -> Returned {
         let mut own = self.0.lock();
         let is_seen = take(&mut own.is_seen);

@@ -110,7 +110,8 @@ impl<W: MovableWorker> Registry<W> {
             Answer::Registered(run) => Ok(ByName::reference(&self.0, name, Some(run))),
             Answer::Taken(_) => Err(NameError::Taken),
             Answer::StartFailed(why) => Err(NameError::StartFailed(why.to_string())),
-            // Another node has become responsible for the name. Ask it which worker has the name.
+            // The outcome is unknown, because another node has become responsible for the name. Ask that node which
+            // worker has the name. If it is the one that this request started, the request has succeeded.
             Answer::Lost(Some(run)) if self.find(name).await? == Some(run) => {
                 Ok(ByName::reference(&self.0, name, Some(run)))
             }

@@ -66,9 +66,8 @@ impl Sizing {
         let size = if self.busy_checks >= LOOKS_TO_GROW {
             (members + (members / 2).max(1)).min(*self.bounds.end())
         } else if self.idle_checks >= LOOKS_TO_SHRINK {
-            // The group may be below its lower bound, because members that stopped for good are not replaced. Raising
-            // the result to the lower bound would then grow the group instead of shrinking it. So cap the result at the
-            // current size.
+            // Shrink by 25 %, but not below the lower bound. The group may already be below that bound, because members
+            // that stopped for good are not replaced. The final `min` keeps such a group from growing here.
             (members.saturating_sub((members / 4).max(1))).max(*self.bounds.start()).min(members)
         } else {
             return None;

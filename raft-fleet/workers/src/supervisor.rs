@@ -102,8 +102,8 @@ impl Restart {
     }
 
     fn longest(&self) -> Duration {
-        // The backoff is reset whenever an instance has run for as long as the maximum pause. So the maximum must be
-        // above zero, or every instance would reset the backoff, even one that fails immediately.
+        // The backoff is reset whenever an instance has run for as long as the maximum pause. With a maximum of zero,
+        // even an instance that fails immediately would reset the backoff. So the maximum is at least `MIN_BACK_OFF`.
         self.pauses.end.max(self.pauses.start).max(MIN_BACK_OFF)
     }
 

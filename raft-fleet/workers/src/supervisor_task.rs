@@ -95,8 +95,8 @@ type Request = Box<dyn FnOnce(&mut SupervisorTask) + Send>;
 
 /// A handle to a supervisor's task. When the last handle is dropped, all workers of the supervisor end.
 ///
-/// Neither channel needs a bound: there is one event for each start and each end of a worker, and one request for each
-/// caller.
+/// The channels `events` and `requests` are unbounded, but they cannot grow without limit. A worker sends only one
+/// event per start and one per end, and each caller sends only one request.
 #[derive(Clone)]
 pub(crate) struct SupervisorHandle {
     requests: mpsc::UnboundedSender<Request>,

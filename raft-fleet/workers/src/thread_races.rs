@@ -20,8 +20,8 @@ use crate::sync::runs::{Timers, on_thread, or_cancel, run_seeds};
 use crate::{Attached, Failure, Inbox, Registry, Worker, WorkerContext, Workers};
 
 const SEEDS: u64 = 2;
-/// One in this many seeds runs a consistent registry on three nodes. The other seeds run an available registry on one
-/// node, because a consistent registry needs five seconds to start.
+/// One in this many seeds runs a consistent registry (one that guarantees unique names) on three nodes. Such a registry
+/// needs five seconds to start. To save time, the other seeds run a default registry on one node.
 const SEEDS_PER_CLUSTER: u64 = 10;
 const THREADS: usize = 4;
 const STEPS: usize = 40;
@@ -29,8 +29,8 @@ const STEPS: usize = 40;
 const WORKER_NAMES: [&str; 2] = ["w1", "w2"];
 /// The names that existing tasks attach to.
 const TASK_NAMES: [&str; 2] = ["t1", "t2"];
-/// The time limit of one step. It is shorter than the timeout after which the registry ends a worker by force, because
-/// that timeout would hide a lost wake-up.
+/// The time limit of one step. If a worker misses a wake-up, the registry ends it by force after `DEFAULT_GRACE`, and
+/// the step then succeeds. This limit is shorter, so that the test fails instead.
 const MAX_STEP_TIME: Duration = DEFAULT_GRACE.saturating_sub(Duration::from_millis(100));
 
 /// Records which names have an owner.

@@ -72,8 +72,8 @@ pub trait Worker: Sized + Send + 'static {
 
     /// Returns the state for the successor, which is the instance that takes over from this one. This is called when
     /// the worker must move to another node. It is also called when this instance must give up its name because another
-    /// instance has the same name. Some resources can be open in only one instance at a time. Close such a resource
-    /// here, and open it in `run`.
+    /// instance has the same name. If only one instance at a time can have a resource open, close that resource here.
+    /// Open it in `run`, so that this instance opens it again if the move fails.
     ///
     /// If the call takes longer than [`HANDOFF_TIMEOUT`](crate::HANDOFF_TIMEOUT), its future is dropped at the current
     /// `await`. The worker then stays on its node, and `run` is called again. But if the node is about to leave the

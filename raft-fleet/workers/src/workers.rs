@@ -50,9 +50,8 @@ impl WorkersBuilder {
     }
 
     /// Sets a function that is called each time an instance of a worker ends. (Each start or restart of a worker
-    /// creates a new instance.) There is one exception. When a worker fails, its supervisor may restart other workers
-    /// along with it, and the function is not called for these other workers. The function is meant for logging, and
-    /// must return quickly.
+    /// creates a new instance.) The function is not called for healthy workers that are restarted only because another
+    /// worker has failed. The function is meant for logging, and must return quickly.
     ///
     /// While the function runs, no other worker of the same group or registry (a set of named workers) is started or
     /// stopped. This matters in a *consistent* registry, which promises that a worker never runs on two nodes at once.

@@ -434,7 +434,8 @@ async fn a_ref_keeps_its_order_through_many_moves() {
     let asking = tokio::spawn(async move {
         let mut before = 0;
         for number in 0..2_000 {
-            // Compare only the last digits, and restart the worker before the total overflows.
+            // Each request appends a digit to the worker's total. Compare only the last six digits. Before the total
+            // overflows, make the worker fail, so that it restarts with a total of 0.
             let digit = number % 10;
             let now = sum.ask(ToSum::Add(digit)).await.unwrap();
             assert_eq!(now % 1_000_000, (before * 10 + digit) % 1_000_000, "{number}");

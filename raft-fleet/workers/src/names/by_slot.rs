@@ -1,5 +1,5 @@
-//! A map keyed by slot (a hash bucket of names), with constant-time lookups. Lookups must be fast. Each name is stored
-//! on three nodes, and together they make about twenty lookups to register the name.
+//! A map keyed by slot (a hash bucket of names), with constant-time lookups. Lookups must be fast, because registering
+//! one name takes about twenty of them, summed over the three nodes that store the name.
 
 use super::slots::Slot;
 

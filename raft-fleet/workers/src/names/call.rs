@@ -3,10 +3,10 @@
 //!
 //! Each name hashes to a *slot*. The slot's *registrar* is the node that owns it, and two other nodes keep *copies*
 //! (replicas) of it. A *run* is one execution of a worker, identified by its *host* (the node that executes it) and by
-//! a *token* (a number that increases with each run). The *list* is the cluster's committed list of nodes, and a *view*
-//! is the version of that list that a node works with. A *registration* gives a name to a worker. It lasts until the
-//! name is freed, and can span several runs. A name's *record* describes its registration and its current run. A
-//! *report* is the data that a node sends to a registrar about that registrar's slots.
+//! a *token* (a number that increases with each run). The *list* is the cluster's committed list of nodes. A node's
+//! *view* is the version of the list that the node currently uses. A *registration* gives a name to a worker. It lasts
+//! until the name is freed, and can span several runs. A name's *record* describes its registration and its current
+//! run. A *report* is the data that a node sends to a registrar about that registrar's slots.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,9 +54,9 @@ wire! {
         Names { after: Option<Name>, limit: u32 },
         // Calls from a registrar.
         /// Asks the called node to report its data on the calling registrar's slots. The report starts at the position
-        /// `from`. `stamp` is the id of the caller's view, and `since` holds the ids of earlier views. If the caller
-        /// already owned a slot in all of those earlier views, the report skips that slot. If `since` is empty, the
-        /// report covers all of the registrar's slots.
+        /// `from`. `stamp` is the id of the caller's view. `since` holds the ids of earlier views, and keeps the report
+        /// short: the report skips each slot that the caller already owned in all of those views. If `since` is empty,
+        /// the report covers all of the registrar's slots.
         Ask { stamp: u64, since: Vec<u64>, from: Option<Cursor> },
         /// Like `Copy`, but for a single slot. Nodes with earlier program versions do not know `Copy`, and use this
         /// variant instead.
@@ -72,8 +72,8 @@ wire! {
 }
 
 wire! {
-    /// The position at which a report continues. The rest of the report has the names in `slot` that follow `after`,
-    /// and then all later slots. If `after` is `None`, the report continues with the first name in `slot`.
+    /// The position at which a report continues. The report continues in `slot`, with the name that follows `after`.
+    /// All later slots come next. If `after` is `None`, the report continues with the first name in `slot`.
     #[derive(Eq, PartialOrd, Ord)]
     pub(crate) struct Cursor {
         pub(crate) slot: Slot,
@@ -115,8 +115,8 @@ wire! {
         Taken(Run),
         /// The worker did not start, and its name is free. The text is the reason.
         StartFailed(Name),
-        /// The token in an `Attach` call was too low. Each change to a slot gets a token, just as each run does. The
-        /// call's token must be higher than the token of the slot's last change. The caller must retry with a token
+        /// The token in an `Attach` call was too low. Tokens number not only the runs, but also the changes to a slot.
+        /// The call's token must be higher than the token of the slot's last change. The caller must retry with a token
         /// greater than `above`.
         TooLow { above: u64 },
         Found(Option<Run>),
@@ -182,8 +182,8 @@ wire! {
         pub(crate) state: Option<SlotState>,
         /// The workers that run on the node.
         pub(crate) runs: Vec<(Name, Record)>,
-        /// Runs that wait for the registrar to grant their names. The registrar may already have granted a name, and
-        /// its answer may still be in flight.
+        /// Runs that have requested their names from the registrar, and have no answer yet. Such a run may already own
+        /// its name, because the answer may be in flight.
         pub(crate) attaching: Vec<Run>,
         /// Registrations whose workers ran on the node and have ended permanently.
         pub(crate) over: Vec<Run>,

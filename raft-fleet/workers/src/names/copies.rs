@@ -13,8 +13,8 @@ use super::slot_state::SlotState;
 use super::slots::Slot;
 
 /// The maximum number of entries in a slot's log of changes. The registrar uses the log to update copies that lag
-/// behind. A copy that is further behind gets all of the slot's records instead. Sending all records costs little more,
-/// because a slot has few names.
+/// behind. If a copy lags so far behind that the log no longer has its missing changes, it gets all of the slot's
+/// records instead. Sending all records costs little more, because a slot has few names.
 const MAX_LOGGED: usize = 128;
 
 /// The copies of one slot, and the actions (such as replies) that must wait until the copies have stored a change. Most
@@ -165,8 +165,8 @@ impl<T> Copies<T> {
     }
 
     /// Removes and returns the actions that may run now. Normally, an action waits until all copies have its version.
-    /// But it never waits for a silent (unresponsive) node. The action also stops waiting for a node whose last call
-    /// failed, once `timeout` has passed and another copy has the version.
+    /// But it never waits for a silent (unresponsive) node. After `timeout`, it also stops waiting for a node whose
+    /// last call failed, provided that another copy has the version.
     pub(crate) fn done(&mut self, now: Time, timeout: Duration, is_silent: impl Fn(ProcessId) -> bool) -> Vec<T> {
         let mut done = Vec::new();
         while let Some((version, since, _)) = self.waiting.front() {

@@ -54,8 +54,8 @@ use watchers::Watchers;
 /// How long a registry in [`Mode::Available`] waits for a node's answer before it continues without that node. The
 /// registry does not wait at all for a *silent* node, that is, a node that is already known to be unresponsive.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The maximum size of the names and records in one message. The limit must be well below 8 MiB, because a transport
-/// may refuse messages of that size. It must also leave room for any single record, which contains up to 64 KiB of
+/// The maximum size of the names and records in one message. The limit must be well below 8 MiB, which is the largest
+/// message that the transport accepts. It must also be above the size of one record, which contains up to 64 KiB of
 /// worker arguments.
 const MAX_BYTES: usize = 1 << 20;
 /// After the view has changed, every name is checked, because its worker may have to be restarted or moved. This is the

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use super::run::{ProcessId, Run};
 
 /// The maximum number of departed processes (those no longer in the list of nodes) that the history remembers. The
-/// history keeps the most recent of these processes, because a node that was cut off by a partition may still have
-/// records of their registrations.
+/// history keeps those with the most recent registrations. It needs them because a node that was cut off by a partition
+/// may still have records of their registrations.
 const MAX_GONE: usize = 16;
 
 wire! {

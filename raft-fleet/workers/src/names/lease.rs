@@ -8,11 +8,11 @@
 //! others   see A listed as unreachable -> wait 4.8 s -> read again: if A is still unreachable, its workers have ended
 //! ```
 //!
-//! The protocol is safe for the following reasons. Suppose A holds a lease when it is listed as unreachable. That lease
-//! expires before the other nodes finish their wait. A can get a new lease only if it is listed as reachable again. If
-//! that happens before the other nodes' final read, they see A as reachable, and no node takes over A's names. If it
-//! happens after that read, A's old lease has already expired, and A has ended all of its workers. A then asks all
-//! nodes to report their names, and only afterwards acts again.
+//! The protocol is safe for the following reasons. Suppose A holds a lease when it is listed as unreachable. The other
+//! nodes wait 4.8 s, and then do a *final read* of the list. By then, A's lease has expired. A can get a new lease only
+//! if it is listed as reachable again, which happens either before or after the final read. If it happens before, the
+//! other nodes see A as reachable, and no node takes over A's names. If it happens after, A has already ended all of
+//! its workers. A then asks all nodes to report their names, and only afterwards acts again.
 //!
 //! The final read costs nothing extra, because each node reads the list anyway to renew its own lease.
 //!
@@ -36,10 +36,10 @@ use super::slots::List;
 
 /// How long a node may act, counted from the start of its read.
 pub(crate) const LEASE: Duration = Duration::from_secs(4);
-/// How long other nodes wait before they take over the names of an unreachable node. If that node's clock is 9 % slow,
-/// its lease lasts 4.4 s of real time. If a waiting node's clock is 9 % fast, its wait shrinks to the same 4.4 s of
-/// real time, which is just enough to outlast the lease. Nodes with an older program version wait 4.1 s, which is
-/// enough if the clocks' speeds differ by at most 2 %.
+/// How long other nodes wait before they take over the names of an unreachable node. The value allows for clocks that
+/// are 9 % off. If the unreachable node's clock is 9 % slow, its lease of 4 s lasts 4.4 s of real time. If a waiting
+/// node's clock is 9 % fast, its wait of 4.8 s also lasts 4.4 s of real time. So even then, the wait just outlasts the
+/// lease. Nodes with an older program version wait 4.1 s, which is enough if the clocks' speeds differ by at most 2 %.
 pub(crate) const TAKEOVER: Duration = Duration::from_millis(4_800);
 /// A node begins to stop its workers this long before its lease expires.
 pub(crate) const STOP_MARGIN: Duration = Duration::from_millis(500);
@@ -54,7 +54,8 @@ pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 /// A placeholder for processes that this node may never have seen. While this node had no lease, it may have missed
-/// updates of the list. A process may have been added and removed again in those updates, and may still hold a lease.
+/// updates of the list. One of those updates may have added a process, and a later one may have removed it again. That
+/// process may still hold a lease.
 const UNKNOWN: ProcessId = ProcessId { node_id: 0, boot: 0 };
 
 /// The time until which workers may run on this node. The `Directory` shares this value with a watchdog task, which
@@ -70,10 +71,9 @@ pub(crate) enum LeaseDeadline {
 }
 
 impl LeaseDeadline {
-    /// Updates the lease's expiry time after a step of the `Directory`. Normally returns `true`. But during the step,
-    /// the watchdog may have ordered all workers to end, while the `Directory` still believes that it holds a lease. In
-    /// that case, this method changes nothing and returns `false`. The caller must then tell the `Directory` about the
-    /// order.
+    /// Updates the lease's expiry time after a step of the `Directory`. Normally returns `true`. Returns `false` and
+    /// changes nothing if the watchdog has ordered all workers to end during the step. The `Directory` does not know
+    /// about that order yet, so the caller must notify it.
     pub(crate) fn renew(&mut self, end: Option<Time>) -> bool {
         let is_known = *self != Self::StoppedByWatchdog || end.is_none();
         if is_known {

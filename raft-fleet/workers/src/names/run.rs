@@ -40,10 +40,9 @@ wire! {
     /// A registered worker.
     #[derive(Eq)]
     pub(crate) struct Record {
-        /// Identifies the registration, and does not change when the worker is restarted. During the worker's first
-        /// start, `origin` equals `run`. When the registrar then records the registration, it replaces the token in
-        /// `origin` with a new one. An attached worker (see `args`) is the exception: its `origin` keeps the first
-        /// token.
+        /// Identifies the registration, and does not change when the worker is restarted. While the worker starts for
+        /// the first time, `origin` equals `run`. When that start has succeeded, the registrar gives `origin` a new
+        /// token, which is final. For an attached worker (see `args`), `origin` keeps the token of `run`.
         pub(crate) origin: Run,
         pub(crate) run: Run,
         /// The arguments with which any node can start the worker. `None` for an attached worker, which is one of the

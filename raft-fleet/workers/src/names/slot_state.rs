@@ -75,8 +75,8 @@ impl SlotState {
 
     /// Marks the registrations that have lost their names as ended, by adding them to the history. Call this only after
     /// [`Self::claim`] has merged all records of a node's report. A history entry also covers all earlier registrations
-    /// of the same process, and a covered registration without a record counts as ended. So if the entry were added
-    /// during the merge, registrations whose records are not merged yet could wrongly count as ended.
+    /// of the same process, and a covered registration without a record counts as ended. During the merge, some records
+    /// are still missing. If the entry were added then, their registrations could wrongly count as ended.
     pub(crate) fn record_ended(&mut self, merged: &mut Merged) {
         merged.ended.drain(..).for_each(|origin| self.history.add(origin));
     }

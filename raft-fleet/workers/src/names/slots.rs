@@ -56,9 +56,10 @@ pub(crate) struct Participant {
     /// The version of this entry in the list. All nodes see the same number, and it changes with each relevant change
     /// of the entry.
     ///
-    /// Suppose the list briefly shows a node as unreachable or as not serving, and the node itself never sees that
-    /// revision of the list. During that time, other nodes act as the registrars of its names. Without this number, the
-    /// list would afterwards look the same as before, and the node would not know that it has missed their decisions.
+    /// A node needs this number to detect changes that it has missed. Suppose that the list briefly shows node A as
+    /// unreachable or as not serving, and that A never sees that revision. During that time, other nodes act as the
+    /// registrars of A's names. Afterwards, only this number differs from before. So only this number shows A that
+    /// other nodes may have made decisions about its names.
     pub(crate) changed: u64,
     /// A number that changes when the process replaces its [`Directory`](super::directory::Directory) with a new one.
     /// All data that the old directory had received is then lost.
@@ -163,8 +164,8 @@ impl View {
         self.members.iter().any(|member| member.process == process && member.serves)
     }
 
-    /// Whether any reachable node must not run workers, because it is about to leave or because the registry's settings
-    /// do not select it. The workers of such a node move immediately.
+    /// Whether the view has a reachable node whose `serves` flag is false. Such a node is about to leave, or is
+    /// excluded by the registry's settings. Its workers move immediately.
     pub(crate) fn has_leaving_node(&self) -> bool {
         self.members.iter().any(|member| member.is_reachable && !member.serves)
     }

@@ -32,7 +32,7 @@ impl<W: MovableWorker> Registry<W> {
     /// ```
     ///
     /// Each name is returned once. A name that is registered or freed during the iteration may or may not be included.
-    /// If nodes join or leave during the iteration, even a name that stays registered may be missing.
+    /// If nodes join or leave during the iteration, the iterator may also skip names that were registered all the time.
     pub fn registered(&self) -> Registered<W> {
         Registered { registry: self.0.clone(), last: None, view: None, pages: Vec::new() }
     }

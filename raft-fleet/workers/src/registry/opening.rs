@@ -28,9 +28,9 @@ use crate::workers::Workers;
 /// The maximum number of waiting calls from other nodes.
 const MAILBOX_CAPACITY: usize = 65_536;
 /// All nodes must have the same *definition* of a registry: its consistency mode, its kind of worker, and the worker's
-/// types. If another node has a different definition, this node waits this long before it returns an error. The wait
-/// helps if the other node has already stopped, but is still listed as active. The cluster soon updates its list, and
-/// the stopped node's definition is then ignored.
+/// types. If another node has a different definition, this node waits this long before it returns an error. This node
+/// waits because the other node may have stopped already, although the cluster still lists it as active. In that case,
+/// the cluster soon updates its list, and the stopped node's definition no longer counts.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a node cannot take part in a registry.
@@ -127,8 +127,8 @@ impl<W: MovableWorker> RegistryBuilder<W> {
     }
 
     /// Selects the nodes that run workers. The default is all nodes. A node that joins the registry but is not selected
-    /// can still use its names. The selection is not shared between nodes: a node runs workers if its own name matches
-    /// its own selection.
+    /// can still use its names. The nodes do not exchange this setting. Each node checks only whether its own name
+    /// matches the `nodes` that you pass on that node.
     pub fn nodes(mut self, nodes: Nodes) -> Self {
         self.nodes = nodes;
         self
@@ -202,8 +202,8 @@ impl<W: MovableWorker> RegistryBuilder<W> {
             let registry = registry.clone();
             tokio::spawn(async move {
                 // Before running workers, wait until all earlier leases (time-limited permissions to run workers) have
-                // expired. A node that was recently removed from the cluster may still hold a lease and run workers.
-                // This node may never have seen that node in the list of nodes.
+                // expired. The list of nodes does not show all holders of a lease: a node that was recently removed
+                // from the cluster may still hold one and run workers.
                 sleep(TAKEOVER).await;
                 let _ = registry.join(true).await;
             });

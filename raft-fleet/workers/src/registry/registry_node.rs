@@ -107,8 +107,8 @@ pub(crate) struct RegistryNode<W: Worker> {
     /// The mailbox through which the registry's nodes reach each other.
     pub(super) mailbox: MailboxName,
     pub(super) settings: RegistrySettings,
-    /// Whether this node runs workers. The node normally announces this value. But if it is about to leave, it
-    /// announces that it only uses the registry.
+    /// Whether this node runs workers. This is the role that the node announces, with one exception: a node that is
+    /// about to leave always announces that it only uses the registry.
     serves: AtomicBool,
     leaves: AtomicBool,
     /// Whether this node has withdrawn its announcement.
@@ -190,8 +190,8 @@ impl<W: Worker> RegistryNode<W> {
     }
 
     /// The key of the attribute that this process sets when it closes the registry, and so discards its directory.
-    /// Other nodes need to know about this, because a new directory does not have the data that they sent to the old
-    /// one.
+    /// Other nodes need to know about this. If the process opens the registry again, it starts with an empty directory,
+    /// so they must send their data again.
     fn ended_attribute(&self) -> String {
         format!("{}.ended", self.attribute())
     }
@@ -274,9 +274,9 @@ impl<W: Worker> RegistryNode<W> {
                 zone: (&*node.info.zone).into(),
                 serves: serves && matches!(node.info.state, NodeState::Active | NodeState::Unreachable),
                 is_reachable: node.unreachable_since.is_none() && node.info.state != NodeState::Dead,
-                // `changed` must stay the same unless something relevant to the registry changes. But `node.revision`
-                // changes each time that a draining node reports its progress. So for a draining node, use the time at
-                // which the drain began.
+                // `changed` must change only if the node changes in a way that matters to the registry. `node.revision`
+                // normally does that. But while a node is draining (moving its work to other nodes), each progress
+                // report raises its revision. So for a draining node, use the time at which the drain began.
                 changed: match node.info.state {
                     NodeState::Draining => node.info.since.as_millis(),
                     _ => node.revision,
@@ -289,8 +289,8 @@ impl<W: Worker> RegistryNode<W> {
         List { revision: nodes.revision, members }
     }
 
-    /// Returns the address of the registry on another node. Returns `None` if that node is not connected, because a
-    /// call would then wait for the connection.
+    /// Returns the address of the registry on another node. Returns `None` if that node is not connected, so that the
+    /// caller makes no call that would have to wait for a connection.
     pub(super) fn address(&self, process: ProcessId) -> Option<Address> {
         let (node, peers) = (self.node(process)?, self.peers.clone().get());
         matches!(peers.get(&node)?, PeerState::Up { .. } | PeerState::Suspect { .. })
@@ -637,7 +637,8 @@ impl<W: Worker> ShutdownTarget for RegistryNode<W> {
     fn end(self: Arc<Self>, grace: Duration) -> BoxFuture<()> {
         Box::pin(async move {
             let until = Instant::now() + grace;
-            // Use only half of the grace period for moves, because the workers that do not move need time to end.
+            // Spend only half of the grace period on moving workers to other nodes. The remaining workers need the
+            // other half to end.
             let _ = timeout(grace / 2, Self::leave(Arc::downgrade(&self))).await;
             // End the workers that have not moved. Other nodes will restart them.
             self.hosting.end(until.saturating_duration_since(Instant::now())).await;

@@ -9,9 +9,9 @@ use crate::names::run::ProcessId;
 
 /// How long a node must be disconnected before it counts as silent.
 const SILENT_AFTER: Duration = Duration::from_millis(1_200);
-/// The maximum time that one periodic check adds to a node's disconnected time. Normally, a check adds the time since
-/// the previous check, which is a fraction of this maximum. A longer gap between two checks means that this process
-/// itself was paused, and so could not have received anything.
+/// The maximum time that one periodic check adds to a node's disconnected time. Each check adds the time since the
+/// previous check, which is normally far below this maximum. A longer gap means that this process itself was paused.
+/// Such a pause must not make the other nodes count as silent.
 const MAX_PER_CHECK: Duration = Duration::from_millis(300);
 
 #[derive(Default)]

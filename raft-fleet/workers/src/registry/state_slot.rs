@@ -29,9 +29,9 @@ pub(super) struct StateSlot {
     /// The token of the worker's very first start, or `None` if that start was not on this node. A state that was saved
     /// with a lower token belongs to an earlier worker that had the same name.
     first: Option<u64>,
-    /// The token of the last instance that started on this node. For a newly registered worker, the store may still
-    /// hold the state of an earlier worker with the same name. The value is then 0 until the first instance has cleared
-    /// any such state.
+    /// The token of the last instance that started on this node. For a newly registered worker, the value is 0 at
+    /// first, because the store may still hold the state of an earlier worker with the same name. The value is set once
+    /// the first instance has cleared any such state.
     latest: AtomicU64,
 }
 
@@ -47,8 +47,8 @@ impl StateSlot {
     /// again.
     pub(super) async fn delete(&self) {
         let latest = self.latest.load(Ordering::Relaxed);
-        // If no instance has started here, keep the state. Another worker with this name may have saved the state and
-        // may still need it. This can happen, for example, after all nodes were down.
+        // If no instance has started here, keep the state. The state then belongs to another worker with this name,
+        // which may still need it. For example, that worker may have saved the state before all nodes went down.
         if latest > 0 {
             let _ = self.store.forget(&self.key, latest).await;
         }

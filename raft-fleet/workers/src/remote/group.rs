@@ -30,9 +30,9 @@ impl RemoteGroup {
         Self(Arc::new(GroupLink { net: net.clone(), group_nodes, group }))
     }
 
-    /// Measures the current load of the local members. Otherwise, the load is measured only when this node sends its
-    /// periodic report to the other nodes. Between two reports, the local members could then appear idle, and get a
-    /// whole burst of messages.
+    /// Measures the current load of the local members. The load is also measured for each periodic report to the other
+    /// nodes, but that alone would be too rare. Members that were idle at the last report would get all messages of a
+    /// burst, until the next report.
     fn update_load<W: Worker>(&self, local: &LocalGroup<W>) {
         let Some(host) = self.0.group_nodes.here() else { return };
         let members = host.share.members.len() as u64;
@@ -60,10 +60,9 @@ impl<W: Worker<Message: Wire, Reply: Wire>> RemoteMembers<W> for RemoteGroup {
         };
         self.update_load(here);
         let first = self.0.choose(key, &[]);
-        // Returning `None` leaves the message to the local group. That is right in two cases. In the first, this node
-        // was chosen. In the second, no node was chosen, but the group has members on this node or was created here. If
-        // no node was chosen and the second case does not apply, the remote handle below reports that the group is
-        // empty or unreachable.
+        // Return `None`, which leaves the message to the local group, if this node was chosen. If no node was chosen,
+        // also return `None` if the group has members on this node or was created here. In all other cases, return a
+        // remote handle. A handle without a chosen node reports that the group is empty or unreachable.
         if first.as_ref().map_or(here.len() > 0 || here.is_made(), |host| host.is_here) {
             return None;
         }

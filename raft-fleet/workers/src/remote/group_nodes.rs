@@ -13,7 +13,8 @@ use crate::sizing::Load;
 /// A group's kind and name.
 pub(crate) type GroupId = (String, String);
 
-/// The load value that stands for one message per member: `load = (busy + waiting) * LOAD_SCALE / members`.
+/// Scales a node's load, so that an integer can express fractions of a message per member:
+/// `load = (busy + waiting) * LOAD_SCALE / members`.
 const LOAD_SCALE: usize = 16;
 
 /// The part of a group on one node.

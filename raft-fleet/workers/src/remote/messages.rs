@@ -173,7 +173,8 @@ impl From<StopReason> for End {
             StopReason::Failed(why) => Self::Failed(why),
             StopReason::Panicked(why) => Self::Panicked(why),
             StopReason::CutOff => Self::CutOff,
-            // The other reasons exist only for workers with names.
+            // Report all other reasons as `Stopped`. They need no variants of their own, because they concern named
+            // workers, not group members.
             _ => Self::Stopped,
         }
     }

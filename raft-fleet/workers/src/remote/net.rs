@@ -369,7 +369,8 @@ pub(crate) async fn serve(net: Arc<Net>, context: Weak<Context>, mut mailbox: Ma
             let net = net.clone();
             if incoming.type_number == AskEnd::TYPE {
                 // Do not count these requests in `net.answering`. A leaving node waits until that count drops to zero.
-                // It would wait forever, because these callers keep repeating their requests.
+                // If these requests were counted, the node would wait forever, because their callers keep repeating
+                // them.
                 let may_wait = waiting.len() < MAX_WAITING_FOR_ENDS;
                 waiting.spawn(async move { net.answer(context, incoming, may_wait).await });
             } else {

@@ -20,9 +20,9 @@ use crate::stop_reason::StopReason;
 use crate::worker::Worker;
 use crate::worker::core::{BoxFuture, Delivered, Ref, RefTarget, RemoteHandle, RemoteRecipient};
 
-/// The node that receives a message must deliver it within a time that is shorter than the caller's timeout. The
-/// difference is reserved for sending the answer back: `min(timeout / 10, MAX_REPLY_RESERVE)`. This reserve lets the
-/// caller learn the outcome instead of timing out.
+/// The maximum part of a caller's timeout that is reserved for sending the answer back. The reserve is
+/// `min(timeout / 10, MAX_REPLY_RESERVE)`. The receiving node must deliver the message within the rest of the timeout.
+/// So the caller learns the outcome instead of timing out.
 const MAX_REPLY_RESERVE: Duration = Duration::from_millis(100);
 /// A message is retried on another node only if at least this much of the caller's timeout is left. With less time, the
 /// node's answer would come too late, and the caller would not know whether a worker received the message.

@@ -60,9 +60,9 @@ impl Ledger {
             .registered
             .iter()
             .find(|((other, old), state)| other == name && *old != origin && **state == State::Live);
-        // A second live registration of the same name is normally an error, with two exceptions. One is a network
-        // partition. The other is an old worker that was attached, because such a worker loses its name when its node
-        // is unreachable.
+        // A second live registration of the same name is an error, except in two cases. It is allowed during a network
+        // partition. It is also allowed if the first registration belongs to an attached worker, because such a worker
+        // loses its name when its node is unreachable.
         if let Some(((_, old), _)) = others.filter(|((_, old), _)| !self.may_split && !self.attached.contains(old)) {
             self.wrong.get_or_insert(format!("{name} lost its registration {old:?}, and now has {origin:?}"));
         }
@@ -100,8 +100,8 @@ impl Ledger {
     }
 
     /// Relaxes the checks after severe faults. A live registration may be lost if every node that remembers it has
-    /// crashed or is cut off from the majority. An ended registration may reappear if its end was forgotten, while some
-    /// node still remembers the registration itself.
+    /// crashed or is cut off from the majority. An ended registration may reappear if some node still has its record,
+    /// and no running node knows that it has ended.
     pub(super) fn allow_losses(
         &mut self,
         is_kept: impl Fn(&Name, Run) -> bool,

@@ -27,9 +27,9 @@ pub(super) enum PlantedBug {
     KeepEnded,
 }
 
-/// Each bug, with the mode and the range of seeds in which to search for it. The first seed of each range finds the
-/// bug. That may stop being true if a code change alters how the random numbers are used. The test should then still
-/// pass, because each range contains many other seeds that find the bug.
+/// Each bug, with the mode and the range of seeds in which to search for it. Currently, the first seed of each range
+/// finds the bug. After a code change that uses the random numbers differently, that seed may miss the bug. The test
+/// should then still pass, because each range contains many other seeds that find the bug.
 pub(super) const ALL: [(PlantedBug, Mode, Range<u64>); 6] = [
     (PlantedBug::NoLastRead, Mode::Consistent, 42..400),
     (PlantedBug::CopiesNotRenewed, Mode::Available, 68..200),

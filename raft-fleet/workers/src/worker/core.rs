@@ -211,8 +211,8 @@ impl<W: Worker> Core<W> {
         self.with_rare_state(|rare_state| rare_state.commands.take())
     }
 
-    /// Resumes the worker's loop, unless the commands of a move are pending. The check and the resumption happen under
-    /// one lock, so that a paused loop always finds its commands.
+    /// Resumes the worker's loop, unless a new move has meanwhile requested a pause and stored its channel of commands.
+    /// The check and the resumption happen under one lock, so that a loop is never left paused without such a channel.
     pub(crate) fn end_pause(&self) {
         self.with_rare_state(|rare_state| {
             if rare_state.commands.is_none() {
@@ -451,9 +451,9 @@ impl<W: Worker> WorkerContext<W> {
     /// ```
     ///
     /// If this statement changes no row, a newer instance has already written to the row, and this instance should end.
-    /// A token fits into a signed `BIGINT`. By default, both sides of a network partition can issue the same token. To
-    /// prevent that, open the worker's registry (the set of named workers that it belongs to) with
-    /// `RegistryBuilder::consistent`. The token of a worker without a name is 0.
+    /// A token fits into a signed `BIGINT`. During a network partition, two workers with the same name may get the same
+    /// token, one on each side. To prevent that, open the worker's registry (the set of named workers that it belongs
+    /// to) with `RegistryBuilder::consistent`. The token of a worker without a name is 0.
     pub fn token(&self) -> u64 {
         self.token
     }

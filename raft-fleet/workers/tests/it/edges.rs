@@ -176,7 +176,8 @@ async fn immediate_failures_without_a_back_off_cause_no_busy_loop() -> Result<()
     let restart = Always.back_off(Duration::ZERO..Duration::ZERO);
     workers.make_group::<Broken>("broken").run(starts.clone(), 1).restart(restart).await?;
     sleep(ms(50)).await;
-    // Starts are at least 0.75 ms apart, except that the first restart is immediate.
+    // The first restart is immediate. Later starts are at least 0.75 ms apart: the minimum backoff is 1 ms, and jitter
+    // can shorten it by 25 %.
     let (starts, took) = (starts.load(Ordering::SeqCst), begun.elapsed());
     assert!(starts as u128 <= took.as_micros() / 750 + 2, "{starts} starts in {took:?}");
     Ok(())

@@ -499,7 +499,8 @@ async fn a_connection_has_a_name_until_it_ends_or_comes_back_elsewhere() {
 async fn a_cancelled_replacement_does_not_take_the_name_from_a_later_owner() {
     let world = World::new();
     let nodes = world.start(0..3).await;
-    // Find the registrar: the node that owns the session's name. A device with the same name runs on that node.
+    // Find the registrar: the node that owns the session's name. To do so, register a device with the same name,
+    // because a device starts on its name's registrar.
     let device = within("registered", nodes[0].devices.register("ann", &100)).await.unwrap();
     let registrar: usize = add(&device, 0).await.node[1..].parse().unwrap();
     let (slow, quick) = ((registrar + 1) % 3, (registrar + 2) % 3);

@@ -441,7 +441,7 @@ async fn each_side_of_a_partition_reaches_its_members_and_names_the_others() {
     }
     world.net.partition(&[&[address(0)], &[address(1), address(2), address(3)]]);
     sleep(ms(600)).await;
-    // The other nodes have not timed out yet, so the result still includes their members.
+    // Node 0 does not consider the other nodes dead yet, so the result still includes their members.
     let all = nodes[0].runners().ask_everyone(&job(1)).timeout(ms(500)).await;
     let failed = all.iter().filter(|(_, done)| matches!(done, Err(AskError::NotHappened(NotHappened::Unreachable(_)))));
     assert_eq!((all.len(), failed.count()), (8, 6));
@@ -655,7 +655,8 @@ async fn pending_calls_of_ended_do_not_delay_messages() {
         watching.spawn(async move { member.ended().await });
     }
     sleep(ms(200)).await;
-    // The `ended` calls stay pending on the other node for ten seconds. This request must not wait behind them.
+    // Each call of `ended` above is a request that stays pending on the other node for ten seconds. The next request
+    // must not wait behind them.
     let asked = nodes[0].runners().ask_one(job(1)).timeout(Duration::from_secs(5)).await;
     assert!(asked.is_ok(), "{asked:?}");
     watching.shutdown().await;

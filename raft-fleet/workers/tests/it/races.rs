@@ -241,8 +241,8 @@ async fn ask_everyone_returns_the_failure_of_each_member() {
     let group = workers.make_group::<TestWorker>("all").balance(Balance::RoundRobin).run(log, 3);
     let group: Group<TestWorker> = group.restart(Always.back_off(ms(20)..ms(40))).await.unwrap();
     let members = group.members();
-    // Before they get to the request, member 0 panics and member 1 runs another job. Member 2 stops permanently while
-    // the request is in its inbox.
+    // The request below goes to all three members, and each has another job to handle first. Member 0 panics in its
+    // job, and member 1 completes its job. Member 2 is stopped permanently while the request is still in its inbox.
     members[0].tell(Job::Panic).await.unwrap();
     members[1].tell(run(1, ms(30))).await.unwrap();
     members[2].tell(run(2, ms(30))).await.unwrap();

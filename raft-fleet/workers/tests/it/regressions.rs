@@ -105,8 +105,8 @@ async fn a_flood_of_messages_does_not_starve_other_tasks() -> Result<(), Failure
     Ok(())
 }
 
-/// Leaves `Keep` requests unanswered until it receives `Answer`. Each instance joins its own group, `life N`, and the
-/// group `always`.
+/// Leaves `Keep` requests unanswered until it receives `Answer`. Each instance joins two groups: `always`, and
+/// `life N`, where N counts the instances from 0.
 struct Keeper {
     me: WorkerContext<Keeper>,
     kept: Vec<ReplyTo<Keeper>>,

@@ -115,8 +115,9 @@ fn a_rolling_restart_loses_no_message_and_no_state() {
         assert_eq!(taken.get(&name).copied().unwrap_or(0), total, "{name}\n{}", history.excerpt_for_name(name));
     }
     if is_consistent() {
-        // The number of moves is not checked here. In a consistent registry, a node accepts workers only 4.8 s after it
-        // starts. By then, the next node has already left, so workers may move more often.
+        // The number of moves is not checked here. In a consistent registry, a restarted node must wait 4.8 s before it
+        // accepts workers. The next node leaves during that wait, so its workers go to nodes that have yet to restart,
+        // and must move again.
         history.check_no_overlap();
     } else {
         assert!(history.most_moves() <= 2);

@@ -23,8 +23,8 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// A node's report that has not arrived completely yet.
 #[derive(Debug, Default)]
 struct PartialReport {
-    /// The stamps (ids) of earlier views of the node list. They keep the report short: if this node owned a slot in
-    /// every one of these views, the reporting node leaves that slot out. If `since` is empty, all slots are reported.
+    /// The stamps (ids) of earlier views of the node list. They keep the report short: the reporting node leaves out
+    /// each slot that this node already owned in all of these views. If `since` is empty, all slots are reported.
     since: Vec<u64>,
     /// The position from which the report continues.
     next: Option<Cursor>,
@@ -59,9 +59,9 @@ fn runs(report: &SlotReport) -> impl Iterator<Item = Run> {
 /// Appends a later part of a slot's report. Each part carries the slot's *history*, which says which registrations the
 /// reporting node has seen. If a registration is in the history but has no record, it counts as ended.
 ///
-/// This function keeps only the first part's history. To see why, suppose that a name is registered between the two
-/// parts, and sorts into the range of the first part. Its record never arrives, because that part was already sent. But
-/// the later part's history lists the registration. With that history, the registration would wrongly count as ended.
+/// This function keeps only the first part's history. To see why, suppose that the first part covers the names from "a"
+/// to "m". After that part was sent, the name "b" is registered. No part contains the record of "b", but the second
+/// part's history lists its registration. With that history, the registration would wrongly count as ended.
 fn append(part: &mut SlotReport, rest: SlotReport) {
     if let Some(state) = rest.state {
         part.state.get_or_insert_default().records.append(state.records);
@@ -71,8 +71,9 @@ fn append(part: &mut SlotReport, rest: SlotReport) {
     part.over.extend(rest.over);
 }
 
-/// The slots whose reports are complete, and optionally all runs on the reporting node. The runs are `Some` only if the
-/// report covers all slots and its last part has arrived.
+/// The data that is complete after one part of a report has arrived. The first element has the slots that are now fully
+/// reported. The second has all runs on the reporting node. It is `Some` only after the last part of a report that
+/// covers all slots.
 type Complete = (Vec<SlotReport>, Option<BTreeSet<Run>>);
 
 /// The reports of the other nodes since the list of nodes last changed.
@@ -125,7 +126,8 @@ impl Inquiry {
     /// are now complete (see [`Complete`]), or `None` if the part is not the expected next part.
     pub(super) fn add(&mut self, nodes: &mut Nodes, from: ProcessId, asked: Asked, report: Report) -> Option<Complete> {
         let (number, is_all, position) = asked;
-        // Also compare the inquiry's number, because an earlier inquiry may have used the same view of the nodes.
+        // Also compare the inquiry's number. Otherwise a late answer to an earlier inquiry could be accepted, because
+        // two inquiries can use the same view of the nodes.
         let is_next = |partial: &&mut PartialReport| {
             number == self.number && partial.next == position && partial.since.is_empty() == is_all
         };

@@ -13,8 +13,8 @@ use super::{
     Slot, SlotReport, Ticket, View, next_batch,
 };
 
-/// A run on this node. It has the fields of a [`Record`], except for `run`. That field can be derived from this value's
-/// key in [`ByRun`].
+/// A run on this node. It has the fields of a [`Record`], except for `run`, which is not needed: the host is this node,
+/// and the token is part of the key in the map [`ByRun`].
 #[derive(Debug)]
 struct LocalRun {
     origin: Run,
@@ -90,8 +90,9 @@ impl LocalRuns {
         }
     }
 
-    /// Whether this node has the run. If the result is `false`, the registrar restarts the worker. So if a worker has
-    /// ended permanently, its run still counts as present until the registrar has learned of the end.
+    /// Whether this node has the run. If the result is `false`, the registrar restarts the worker. A worker that has
+    /// ended permanently must not be restarted. So its run still counts as present until the registrar has learned of
+    /// the end.
     pub(super) fn contains(&self, name: &Name, run: Run) -> bool {
         self.runs.get(name, run.token).is_some_and(|local| !matches!(local.phase, Phase::Over { again: true }))
     }
@@ -324,10 +325,10 @@ impl LocalRuns {
         match std::mem::replace(&mut local.phase, Phase::Over { again }) {
             Phase::Over { again } => return local.phase = Phase::Over { again },
             Phase::Ending(tickets) => {
-                // The registrar has ordered this end, so it normally needs no separate report. An attached worker is
-                // the exception. Suppose that the registrar ends it to give the name to another worker, but loses
-                // ownership of the name before it records the change. The new registrar then still has the old record.
-                // No node restarts an attached worker, so only a report tells the new registrar that the name is free.
+                // The registrar has ordered this end, so the reply below is normally enough. But the end of an attached
+                // worker is also reported in a separate call, because the name may have a new registrar by now. If the
+                // old registrar did not record the end in time, the new one still has the worker's record. It never
+                // tries to restart an attached worker, so without this call it would not notice that the name is free.
                 self.remove(nodes, out, name, token, !is_attached);
                 return tickets.into_iter().for_each(|ticket| out.reply(ticket, Answer::Done));
             }

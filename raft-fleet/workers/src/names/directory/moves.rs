@@ -81,9 +81,9 @@ impl Moves {
     }
 
     /// Returns the next batch of workers to move. Workers on a leaving node move immediately. Other workers move only
-    /// if `is_stable` is true, which means that the list of nodes has been stable for a while. Workers with stale
-    /// records are also returned immediately, because an attempt to move a worker reveals whether it still runs on its
-    /// recorded host.
+    /// if `is_stable` is true, which means that the list of nodes has been stable for a while. A worker with a stale
+    /// record is also returned immediately. The attempt to move it shows whether it still runs on the host that the
+    /// record names.
     pub(super) fn next(&mut self, nodes: &Nodes, is_stable: bool, states: &States, tasks: &Tasks) -> Vec<(Name, Run)> {
         self.arrived = 0;
         let Some(view) = nodes.view() else { return Vec::new() };

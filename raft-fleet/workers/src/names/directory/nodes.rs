@@ -15,8 +15,8 @@ use super::super::lease::Lease;
 use super::super::slots::List;
 use super::{Mode, ProcessId, Slot, Time, View};
 
-/// The maximum number of views to keep. Old views are needed when another registrar asks this node for a report. That
-/// registrar may have missed some views. It then asks for everything that has changed since an older view.
+/// The maximum number of views to keep. Old views are needed for reports. A registrar that asks this node for a report
+/// may have missed some views. That registrar then asks for everything that has changed since an older view.
 const MAX_VIEWS: usize = 64;
 
 /// This node's knowledge of all nodes. See the module documentation.
@@ -41,8 +41,8 @@ pub(crate) struct Nodes {
     /// The index in `views` of the latest settled view.
     settled: Option<usize>,
     /// The nodes that may send a short report next time. A short report covers only the slots whose registrar has
-    /// changed. A node qualifies if it has reported for the latest settled view or a later one, and has stayed
-    /// reachable since that report.
+    /// changed. A node is in this set if it meets two conditions. It has sent a report for the latest settled view, or
+    /// for a later view. And it has stayed reachable since that report.
     trusted: BTreeSet<ProcessId>,
 }
 
@@ -109,8 +109,8 @@ impl Nodes {
         }
     }
 
-    /// Whether this node must wait for leases to expire. This is the case if a process is not listed as reachable, but
-    /// may still hold a lease.
+    /// Whether this node must wait for leases to expire. This is the case while a process that is unreachable or
+    /// missing from the list may still hold a lease.
     pub(super) fn awaits_leases(&self) -> bool {
         self.mode == Mode::Consistent && self.lease.expiring() > 0
     }
@@ -169,8 +169,8 @@ impl Nodes {
         self.mode == Mode::Consistent && self.lease.expiring() < expiring
     }
 
-    /// Notes that some worker is recorded as running on `host`. If `host` is not listed as reachable, this node assumes
-    /// that `host` may still hold a lease.
+    /// Notes that some worker is recorded as running on `host`. If `host` is unreachable or missing from the list, it
+    /// may still hold a lease. This node then waits for that lease to expire, unless it knows that the lease has ended.
     pub(super) fn assume_lease(&mut self, host: ProcessId) {
         self.lease.assume_lease(self.now, host);
     }

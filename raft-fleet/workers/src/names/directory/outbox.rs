@@ -12,9 +12,9 @@ use super::{Answer, Call, Cursor, Effect, Name, ProcessId, Run, Slot, Ticket};
 pub(super) type Key = (Slot, Name, u64);
 
 /// The owner of a slot asks other nodes to *report* their data about that slot. A report is sent in parts, and this
-/// type identifies one requested part. The first field is the number of the inquiry, which is one round of such
-/// requests. The second is `true` if the report covers all slots, and `false` if it covers only those that changed
-/// their owner. The third is the position at which the part starts.
+/// type identifies one requested part. The owner asks all nodes in one round, which is called an *inquiry*. The first
+/// field is the number of the inquiry. The second is `true` if the report covers all slots, and `false` if it covers
+/// only those that changed their owner. The third is the position at which the part starts.
 pub(super) type Asked = (u64, bool, Option<Cursor>);
 
 /// Describes an in-flight call. The outbox does not send a call if an equal one is already in flight.

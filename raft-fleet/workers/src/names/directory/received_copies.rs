@@ -82,9 +82,9 @@ impl ReceivedCopies {
                 let all = SlotState { version: copy.version, history: copy.history, records };
                 state.merge(&all);
                 if state.records != all.records {
-                    // This copy has records that the registrar is missing, and the registrar will ask for them. Reset
-                    // the copy's version number, so that the registrar sends all records next time. Incremental changes
-                    // would not make the copy equal to the registrar's state.
+                    // The copy now differs from the registrar's state, because it has records that the registrar is
+                    // missing. The registrar will ask for those records. Incremental changes would not remove the
+                    // difference, so reset the copy's version number. The registrar then sends all records next time.
                     state.version = 0;
                     self.current.remove(copy.slot);
                     return Copied::Has(Some(copy.version));

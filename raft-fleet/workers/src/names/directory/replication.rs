@@ -98,8 +98,8 @@ impl Replication {
         self.queues.values().map(|queue| queue.waiting.len()).sum()
     }
 
-    /// Called when `node` has lost its copies. For each slot, the registrar remembers which version that node has
-    /// confirmed as stored. This method forgets all of these versions.
+    /// Called when `node` has lost its copies. Forgets which versions of the slots that node has confirmed as stored,
+    /// so that the node gets all records again.
     pub(super) fn distrust_all(&mut self, node: ProcessId) {
         self.copies.values_mut().for_each(|copies| copies.distrust(node));
     }

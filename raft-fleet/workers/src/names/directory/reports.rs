@@ -51,9 +51,9 @@ impl Directory {
     }
 
     /// Searches the open slots for missing workers. `runs` lists the workers that the node `host` has reported. A
-    /// worker is missing if its record places it on `host`, but it is not in `runs`. A missing worker may have started
-    /// after the report was made. So this method keeps its record, and schedules a move of the worker to this node. The
-    /// host's answer to the move request shows whether the worker exists.
+    /// worker is missing if its record places it on `host`, but it is not in `runs`. A worker may only seem to be
+    /// missing, because it started after the report was made. So this method keeps the worker's record, and schedules a
+    /// move of the worker to this node. The host's answer to the move request shows whether the worker exists.
     fn find_stale(&mut self, host: ProcessId, runs: &BTreeSet<Run>) {
         let open = self.states.iter().filter(|(slot, _)| self.nodes.is_open(*slot));
         let stale = open

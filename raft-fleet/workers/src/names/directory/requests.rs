@@ -8,8 +8,8 @@
 //! A *registration* gives a name to a worker. It lasts until the name is freed, can span several runs, and also has a
 //! token. A slot keeps a *record* of each current registration. To recognize ended registrations, the slot also keeps a
 //! *history*. Each registration originates in one process. For each process, the history stores the highest token among
-//! that process's ended registrations. The history *covers* all of the process's registrations up to this token,
-//! whether they have ended or not. A covered registration counts as ended if the slot has no record of it.
+//! that process's ended registrations. The history is said to *cover* every registration of that process up to this
+//! token. A covered registration is still current if the slot has a record of it. Otherwise it counts as ended.
 
 use std::slice;
 
@@ -73,9 +73,9 @@ impl Directory {
                 None => return,
             },
             (Call::Attach { run, .. }, Some(record)) if record.run == run => Answer::Registered(run),
-            // Reject a stale call. Its sender may have timed out long ago, and the current worker may have got the name
-            // only after the call was sent. Such a call must not replace that worker. A sender that is still waiting
-            // retries with a higher token.
+            // Reject a call whose token is not newer than the slot's last change. Such a call may have been delayed for
+            // so long that its sender has timed out, and a newer worker has got the name. The call must not replace
+            // that newer worker. A sender that is still waiting retries with a higher token.
             (Call::Attach { run, replace: true, .. }, Some(_)) if run.token <= self.states.version(slot) => {
                 Answer::TooLow { above: self.nodes.clock() }
             }
@@ -116,9 +116,9 @@ impl Directory {
                 }
                 None if !again && !self.states.get(slot).is_some_and(|state| state.history.knows(over.origin)) => {
                     // Add the ended registration to the history, because another node may still have its record and
-                    // report it later. But first wait for the host's report, which provides the records of the host's
-                    // running workers. The new history entry also covers the host's earlier registrations, and any of
-                    // them without a record would count as ended.
+                    // report it later. But the new history entry also covers all earlier registrations from the same
+                    // host. Those whose records are still missing here would wrongly count as ended. So first wait for
+                    // the host's report, which provides these records.
                     if !self.inquiry.has_reported(&self.nodes, from) {
                         return self.out.reply(ticket, elsewhere);
                     }
@@ -217,9 +217,10 @@ impl Directory {
                 // with `why` as the reason.
                 let why = if is_move { EndReason::Moved } else { EndReason::Conflict };
                 if record.origin == run {
-                    // Give the registration a fresh token. While the worker was starting, a later registration may have
-                    // begun and ended. The history then covers all lower tokens, too, including this registration's
-                    // original token. If this registration kept that token, it could be mistaken for an ended one.
+                    // Give the registration a fresh token. While the worker was starting, another name in this slot may
+                    // have been registered and freed again, with a higher token. The history then covers this
+                    // registration's original token, too. A node that has this history but not yet the new record would
+                    // consider the registration ended.
                     record.origin.token = self.next_token(slot);
                     self.runs.set_origin(name, token, record.origin);
                 }

@@ -408,8 +408,8 @@ fn in_consistent_mode_a_worker_that_a_report_supersedes_ends_before_its_successo
     nodes.pass(Duration::from_secs(10));
     let Answer::Registered(ours) = nodes.register("a", b"") else { panic!() };
     let [registrar, copy, late] = nodes.nodes_of("a");
-    // Cut off the node `late`, and change its data. According to that data, the registration above has ended, and the
-    // name was registered again. The new record places the worker on a node that has since restarted.
+    // Cut off the node `late`, and give it a newer record of the name, as if the name had been freed and registered
+    // again. That record places the worker in a process that no longer exists.
     nodes.decide(&[registrar, copy]);
     let state = nodes.directories[late].states.get_mut(Slot::of("a")).unwrap();
     let origin = state.remove("a").unwrap().origin;
@@ -429,7 +429,8 @@ fn a_node_that_was_unreachable_for_a_moment_reports_all_its_workers() {
     nodes.events.push_back((host, Event::Attach { ticket: 1, name: "a".into(), replace: false }));
     nodes.work();
     assert!(matches!(nodes.answers.remove(&1), Some(Answer::Registered(_))));
-    // Another worker gets the name while `host` is listed as unreachable and the report of `muted` is still missing.
+    // List `host` as unreachable, and register another worker under the name. The registrar is still waiting for the
+    // report of the node `muted` when `host` becomes reachable again.
     nodes.muted = Some(muted);
     nodes.decide(&[registrar, muted, other]);
     nodes.begin(registrar, Call::Register { name: "a".into(), args: [].into() });

@@ -21,8 +21,8 @@ fn replacing_a_worker_on_another_node_takes_five_calls_at_most() {
         let before = nodes.called;
         let run = attach(&mut nodes, node, true);
         assert_eq!((nodes.find("a"), nodes.running.len()), (Some(run), 0));
-        // There are four calls that replace the worker: one to the registrar, one to the old worker's node, and one to
-        // each of the two copies. In the fifth call, the old worker's node reports that worker's end to the registrar.
+        // Replacing the worker takes four calls: one to the registrar, one to the old worker's node, and one to each of
+        // the two copies. In the fifth call, the old worker's node reports that worker's end to the registrar.
         assert!(nodes.called - before <= 5, "{} calls", nodes.called - before);
     }
     assert!(nodes.directories.iter().all(|directory| directory.pending_work().is_none()));
