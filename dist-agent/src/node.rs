@@ -122,8 +122,8 @@ impl NodeBuilder {
     }
 
     /// Allows HTTP clients with the role `read` to listen to the agents of this type. The route
-    /// `GET /v1/agents/{quota}/{module}/{key}/listen` sends one server-sent event for each message of
-    /// [`Outcome::tell`](crate::Outcome::tell).
+    /// `GET /v1/agents/{quota}/{module}/{key}/listen` sends one server-sent event for each message that the agent
+    /// publishes with [`Outcome::tell`](crate::Outcome::tell).
     pub fn listeners<A: Tells<Message: Serialize>>(mut self) -> Self {
         self.codecs.show_messages::<A>();
         self
@@ -155,8 +155,8 @@ impl NodeBuilder {
 
     /// Declares that a module has no agents any more, and that its code is permanently removed. If the log still
     /// contains commands for the module, they then have no effect. Without this call, a replica stops when it reaches a
-    /// command for an unknown module. Other nodes may still be able to run that command, so skipping it could make the
-    /// replicas diverge.
+    /// command for an unknown module. The replica cannot simply skip such a command. Other nodes may still know the
+    /// module and run the command, and the replicas would then diverge.
     pub fn retire(mut self, module: &str) -> Self {
         self.modules.add(|registry| registry.retire(module));
         self
@@ -199,8 +199,8 @@ impl NodeBuilder {
         if !self.modules.has_name(<modules::Topic as crate::agent::Agent>::MODULE) {
             self = self.agent::<modules::Topic>().show_state::<modules::Topic>().listeners::<modules::Topic>();
         }
-        // If the program has called `show_state::<Timer>()`, replace that registration, because `Timer` cannot read the
-        // states of the module's version 2.
+        // The node runs version 2 of the module `timer`. Its state type is `SinkTimer`, and `Timer` cannot read these
+        // states. So if the program has called `show_state::<Timer>()`, this call replaces that registration.
         self.show_state::<modules::SinkTimer>()
     }
 

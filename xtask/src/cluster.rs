@@ -212,8 +212,9 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     result.with_context(|| format!("the test failed (to repeat it: cargo xtask chaos {repeat})"))
 }
 
-/// Returns the environment variables that give each node the sink, and its own adjustable clock and disk. The sink is
-/// not passed as a flag, because an old executable would refuse an unknown flag.
+/// Returns the environment variables of each node. They give the node its own adjustable clock and disk, and the
+/// address of the test's *sink* (an HTTP server to which agents send data). That address is not passed as a flag,
+/// because an old executable would refuse an unknown flag.
 fn environment(machines: Option<Machines>, sink: String) -> Environment {
     Arc::new(move |node| {
         let own = machines.iter().flat_map(|machines| machines.environment(node));

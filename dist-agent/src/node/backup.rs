@@ -29,7 +29,7 @@ pub(crate) const MAX_BLOCK_BYTES: usize = 63 << 20;
 /// The maximum number of agents in one *release* request, which resumes the timers and effects of restored agents.
 pub(crate) const MAX_RELEASED_AT_ONCE: usize = 500;
 
-/// If an error message ends with this text, a new backup may succeed.
+/// The error message of a failed backup ends with this text if starting the backup again may help.
 pub(crate) const BACK_UP_AGAIN: &str = "back up again";
 
 /// A part of a backup.
@@ -52,8 +52,8 @@ pub(crate) enum Block {
     /// Like `Keys`, but with expiry times. Older programs cannot read this kind of block, so it is used only if at
     /// least one of its keys expires.
     ExpiringKeys { keyspace: String, keys: Vec<SavedKey> },
-    /// Pairs of an agent's stored key and its encoded `AgentCell` (everything that is stored for the agent). `version`
-    /// is the version of that encoding, which is independent of the backup format's version.
+    /// Agents, each as its key and its encoded `AgentCell`. The cell holds everything that is stored for the agent.
+    /// `version` is the version of the cells' encoding. It is independent of the backup format's version.
     Agents { version: u64, agents: Vec<(String, Vec<u8>)> },
     /// The end of the backup. Without it, the file is not complete.
     End,

@@ -239,8 +239,9 @@ async fn common_layer(
     around(&shared, None, request, |request| admission::admit(State(admission), request, next)).await
 }
 
-/// Runs all steps of [`common_layer`] except admission. The program's own routes use these steps, too.
-/// `route` is the pattern of the request's path. It is needed only if no router has seen the request.
+/// Runs all steps of [`common_layer`] except admission. The program's own routes use these steps, too. `route` is the
+/// pattern of the request's path, for the metrics. Pass it only if the request has bypassed the routers, because a
+/// router attaches the pattern to the request.
 async fn around<F: Future<Output = Response>>(
     shared: &SharedState,
     route: Option<&'static str>,
@@ -250,11 +251,11 @@ async fn around<F: Future<Output = Response>>(
     let mut response = unread::read_rest(request, |request| count(route, request, answer)).await;
     // Make proxies and browsers revalidate every answer, because an answer may be outdated immediately. Without this
     // header, they may decide on their own to cache an answer. Some of them decide by the status code. Others cache an
-    // answer if its path ends in a file extension, which can happen because a path may end in a user's key.
+    // answer if the path looks like a file name, and a path that ends in a key such as `logo.png` does.
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache"));
     if *shared.is_stopping.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        // Close the connection. Proxies and load balancers already direct their new connections to other nodes, but
-        // they would keep using their existing connections to this node.
+        // The node is stopping, so close the connection. Proxies and load balancers already send new connections to
+        // other nodes, but they would keep using a connection that stays open.
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response

@@ -17,8 +17,8 @@ pub(crate) fn to_etag(version: u64) -> String {
     format!("\"{version:x}\"")
 }
 
-/// Parses an ETag into a version. Returns `None` if [`to_etag`] cannot produce this text, in which case no value
-/// matches the ETag.
+/// Parses an ETag into a version. Returns `None` for any text that [`to_etag`] cannot produce. Such an ETag matches no
+/// value.
 pub(crate) fn from_etag(etag: &str) -> Option<u64> {
     let digits = etag.strip_prefix('"')?.strip_suffix('"')?;
     let version = u64::from_str_radix(digits, 16).ok()?;

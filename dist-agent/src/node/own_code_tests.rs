@@ -162,7 +162,7 @@ async fn a_task_that_ignores_the_stop_is_cancelled_after_the_timeout() {
 #[tokio::test]
 async fn a_node_that_waits_for_its_cluster_answers_503_and_runs_no_task() {
     let tls = tempfile::tempdir().unwrap();
-    // The seed is a socket of this test, which never answers.
+    // The seed (the address at which the node looks for its cluster) is a socket that never answers.
     let seed = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let builder = with_routes(Router::new().route("/app", get("here"))).run(|_| async { Err("it ran".into()) });
     let flags = format!("--dev-tls {} --seed {}", tls.path().display(), seed.local_addr().unwrap());

@@ -153,8 +153,9 @@ impl Signals {
                 _ = self.interrupt.recv() => return,
                 _ = self.hang_up.recv() => {}
             }
-            // A SIGHUP stops the node only if the terminal was closed. In that case, the shell sends another SIGHUP. A
-            // second signal to stop would abort the graceful shutdown, so clear `has_terminal` to ignore that SIGHUP.
+            // A SIGHUP stops the node only if the terminal was closed. In that case, the shell sends a second SIGHUP,
+            // which must not abort the graceful shutdown. Clearing `has_terminal` makes the node ignore that second
+            // signal.
             if self.has_terminal && !has_terminal() {
                 self.has_terminal = false;
                 return;

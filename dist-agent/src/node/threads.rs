@@ -99,7 +99,8 @@ mod worker_tests {
         let is_named = Arc::new(AtomicBool::new(false));
         let (names, (sender, mut notices)) = (is_named.clone(), mpsc::unbounded_channel());
         let runtime = one_thread(move |notice| {
-            // On a busy machine, the watchdog may report the thread as blocked before the worker blocks it.
+            // Ignore all notices before the first one that names the worker. On a busy machine, the watchdog may report
+            // the thread as blocked before the worker has blocked it.
             let by_it = matches!(&notice, Notice::Blocked { by, .. } if by == "a live worker of the kind blocker");
             if names.fetch_or(by_it, Ordering::AcqRel) || by_it {
                 let _ = sender.send(notice);

@@ -17,8 +17,8 @@ use super::profile;
 use super::protocols::{AGENTS, Protocol};
 
 /// How long the logs must stay unchanged before the nodes count as idle. A command causes two kinds of delayed work,
-/// and both happen within this time. First, each agent belongs to a *quota*, which can limit the number of agents, and
-/// that quota is updated. Second, the Raft groups hibernate (stop their heartbeats) once they are idle.
+/// and both happen within this time. First, the agent's *quota* (a limit on the number of agents) is updated. Second,
+/// the Raft groups hibernate (stop their heartbeats) once they are idle.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for the nodes to become idle.

@@ -68,8 +68,8 @@ impl<'a> Bench<'a> {
     }
 
     /// Measures the `sides` of a comparison alternately, each once per round. Each side consists of a protocol, a
-    /// prefix and a workload. The client process receives the workload as a `work` command, and the prefix (such as
-    /// `bulk`) is put in front of that command.
+    /// prefix such as `bulk`, and a workload. The side's client process gets the prefix and the workload as one line:
+    /// `PREFIX work …`.
     fn interleave(&mut self, sides: &[(Protocol, &str, Work)]) -> Result<Vec<Measured>> {
         for (protocol, _, _) in sides {
             if !self.pairs.contains_key(protocol) {

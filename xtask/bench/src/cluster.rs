@@ -63,7 +63,8 @@ pub enum Side {
 /// The number of nodes, and how they reach each other.
 pub struct Layout<'a> {
     pub nodes: usize,
-    /// Gets the addresses at which the nodes listen, and returns the addresses at which other nodes reach them.
+    /// A function that takes the addresses at which the nodes listen, and returns the addresses at which other nodes
+    /// reach them.
     pub advertise: &'a mut dyn FnMut(&[SocketAddr]) -> Result<Vec<SocketAddr>>,
 }
 
@@ -268,8 +269,8 @@ impl Cluster {
     }
 }
 
-/// Returns an error if a node has got less than 90 % of the log entries that another node has got during a round.
-/// `before` and `after` have each node's number of entries. Each node must have a replica of every group.
+/// Returns an error if a node lags behind: during a round, its log grew by less than 90 % of the growth of another
+/// node's log. `before` and `after` have each node's number of entries. Each node must have a replica of every group.
 pub fn check_lag(before: &[f64], after: &[f64]) -> Result<()> {
     let added = || before.iter().zip(after).map(|(before, after)| after - before);
     let most = added().fold(0.0, f64::max);

@@ -22,8 +22,8 @@ use super::protocols::{self, Protocol, TICK};
 use super::row::{Rounds, Row, Target};
 use super::side::{Measured, at_least, at_most, describe, undisturbed, versus_etcd};
 
-/// The number of clients in the row `command-1000`. That row's target, `COMMANDS_PER_SECOND`, is derived from a
-/// benchmark in Elixir, which used the same number of clients.
+/// The number of clients in the row `command-1000`. The 1000 in that name is the number of agents. The row's target,
+/// `COMMANDS_PER_SECOND`, is derived from a benchmark in Elixir, which used the same number of clients.
 const SOME_CLIENTS: usize = 64;
 const CLIENTS: usize = 256;
 /// The number of clients that activate agents. Each agent belongs to a quota, which can limit the number of agents. A

@@ -1,5 +1,5 @@
-//! Measures how a cluster grows: the rate of commands with 3, 6 and 12 nodes, and the cost of each further node for an
-//! idle node.
+//! Measures how a cluster scales. The first benchmark measures the rate of commands with 3, 6 and 12 nodes. The second
+//! measures how much more CPU time and memory an idle node needs for each node that is added to its cluster.
 //!
 //! For the rates, each node is limited to a fixed share of a core, so that more nodes have more CPU time in total. The
 //! numbers of shards, agents and clients grow with the number of nodes.
@@ -21,11 +21,12 @@ use super::protocols::{self, AGENTS, Protocol};
 use super::row::{Rounds, Row};
 use super::side::{Measured, at_least, describe, undisturbed};
 
-/// The target: twice the nodes handle at least this many times the commands.
+/// The target: doubling the number of nodes must multiply the rate of commands by at least this factor.
 const GAIN: f64 = 1.7;
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// The number of nodes in each cluster with load, and the names of its rows. The last four rows belong to [`COSTS`].
+/// The clusters that are measured under load. Each entry has the number of nodes, and the names of the cluster's rows
+/// in the result table. The last four of these rows show the counters in [`COSTS`].
 const SIZES: [(usize, [&str; 7]); 3] = [
     (
         3,
@@ -68,7 +69,8 @@ const SIZES: [(usize, [&str; 7]); 3] = [
 /// messages, its log entries, and the syncs of its log.
 const COSTS: [&str; 4] = ["messages", "batches", "entries", "syncs"];
 
-/// The numbers of nodes in two idle clusters. The difference between them shows the cost of a peer.
+/// The numbers of nodes in two idle clusters. Comparing a node of each cluster shows how much one additional peer costs
+/// a node.
 const IDLE_SIZES: [usize; 2] = [8, 32];
 /// The name and the unit of each row about idle nodes, in the order of the results of [`idle_node`].
 const IDLE_ROWS: [(&str, &str); 2] = [("peer-cpu", "us/s"), ("peer-memory", "KB")];
@@ -87,7 +89,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The results of a cluster with load.
+/// The results of a cluster under load.
 #[derive(Default)]
 struct Loaded {
     measured: Measured,
@@ -166,12 +168,13 @@ fn print_balance(before: &[Value], after: &[Value]) -> Result<()> {
     Ok(())
 }
 
-/// Returns, for each node, how much a field of its answer to `count` has grown.
+/// Returns how much the counter `field` has grown on each node. `before` and `after` are the nodes' answers to the
+/// command `count`.
 fn increases(before: &[Value], after: &[Value], field: &str) -> Result<Vec<f64>> {
     before.iter().zip(after).map(|(before, after)| Ok(number(after, field)? - number(before, field)?)).collect()
 }
 
-/// Measures how much each further node costs an idle node.
+/// Measures how much more CPU time and memory an idle node needs for each additional node in its cluster.
 fn peers(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     let [few, many] = IDLE_SIZES;
     let (small, large) = (idle_node(options, few, tls)?, idle_node(options, many, tls)?);

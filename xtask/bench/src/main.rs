@@ -78,8 +78,8 @@ struct Cli {
 }
 
 impl Options {
-    /// Whether the rows of this layer are measured. If no layer is named, the flags that describe a network select the
-    /// layer `zones`.
+    /// Whether the rows of this *layer* (a group of benchmarks) are measured. A network flag such as `--delay` selects
+    /// the layer `zones`, unless the command line names a layer.
     fn measures(&self, layer: Layer) -> bool {
         let named = self.layer.or(self.network.is_given().then_some(Layer::Zones));
         named.is_none_or(|named| named == layer)

@@ -10,7 +10,8 @@ use clap::ValueEnum;
 
 /// The sampling frequency of `perf`. It is prime, so that sampling does not run in lockstep with periodic work.
 const SAMPLES_PER_SECOND: &str = "397";
-/// The longest round trip that a flag accepts. With much longer ones, both systems need other timeouts.
+/// The longest round trip that a flag accepts. With much longer round trips, dist-agent and etcd would both need longer
+/// timeouts than their defaults.
 const MAX_ROUND_TRIP_MS: f64 = 200.0;
 /// The highest loss that `--loss` accepts.
 const MAX_LOSS_PERCENT: f64 = 20.0;

@@ -169,9 +169,9 @@ impl<'a> Bench<'a> {
     /// and covers the entries that arrived during the previous sync.
     ///
     /// With a fast disk and few cores, a sync covers far fewer entries than there are clients. Each client has one
-    /// write in flight, but most of these writes are waiting for a CPU core and not for the disk. This benchmark does
-    /// not measure slower disks; a test of the log simulates one. In that test, a sync takes as long as a client needs
-    /// to send its next write. The test checks that a sync then covers the writes of at least half of the clients.
+    /// write in flight, but most of these writes are waiting for a CPU core and not for the disk. A slow disk is not
+    /// measured here, but is simulated in a test of the log. That test makes each sync take as long as a client needs
+    /// to send its next write. It checks that a sync then covers the writes of at least half of the clients.
     fn entries_per_sync(&mut self) -> Result<Vec<Row>> {
         self.clusters.clear();
         let side = Side::Ours { groups: GROUPS };

@@ -3,8 +3,8 @@
 //! Each member advertises the address of a listener in the relay. For each direction of a connection, one thread reads
 //! the bytes, and another thread writes them when they are due.
 //!
-//! The relay cannot lose bytes, because the kernel has already acknowledged them to the sender. For the same reason,
-//! TCP's congestion control does not notice the delay.
+//! The kernel acknowledges bytes to the sender before the relay reads them. So the relay cannot simulate packet loss,
+//! and TCP's congestion control does not notice the delay.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -89,8 +89,8 @@ impl Shared {
     }
 
     /// Finds out which member has opened a connection. Each request that carries Raft messages names the address that
-    /// its sender advertises, in the header `X-PeerURLs`. Other requests, such as health checks, lack this header. They
-    /// count as requests from the member after `target`.
+    /// its sender advertises, in the header `X-PeerURLs`. Other requests, such as health checks, lack this header.
+    /// Their sender is unknown, so they are attributed to the member whose index follows `target`.
     fn source(&self, caller: &TcpStream, target: usize) -> Result<usize> {
         let mut head = vec![0; MAX_CHUNK_BYTES];
         let length = caller.peek(&mut head)?;

@@ -24,14 +24,16 @@ const ROUND_TRIP: Duration = Duration::from_millis(2);
 const CLIENTS: usize = 256;
 /// The size of a counter's value. etcd gets values of the same size.
 const BYTES: usize = 8;
-/// The warm-up of a round with many clients. They need longer than one client, because they open connections.
+/// The warm-up of a round (one timed run) with many clients. It is longer than for one client, because all clients must
+/// open their connections.
 const LONG_WARM_UP: Duration = Duration::from_secs(1);
-/// The number of datagrams that measure the relay's real round trip.
+/// The number of datagrams that are sent to measure the real round trip through the relay.
 const PINGS: usize = 25;
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 const ROUND_TRIP_ROW: &str = "zones-round-trip";
-/// The name, the unit and the source of each row that is measured for both systems.
+/// The rows of the result table that are measured for both systems. Each has a name, a unit, and a function that picks
+/// its values from the results.
 const ROWS: [(&str, &str, Pick); 8] = [
     ("zones-leader-p50", "us", |results| &results.at_leader.p50_us),
     ("zones-leader-p99", "us", |results| &results.at_leader.p99_us),
@@ -140,7 +142,7 @@ impl System {
         let (cores, mut relay_cores) = (busy_time().map_or(1, |(_, cores)| cores), 0.0);
         options.name_profile(label);
         let round = undisturbed(options, || {
-            // During a round, the relays do almost all the work of this process.
+            // Attribute all CPU time of this process to the relays, because it does little else during a round.
             let (start, cpu) = (Instant::now(), own_cpu_time());
             let (round, _) = self.cluster.round_with(&prefix, work)?;
             relay_cores = (own_cpu_time() - cpu).div_duration_f64(start.elapsed());

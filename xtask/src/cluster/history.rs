@@ -44,7 +44,8 @@ pub const KEYSPACE: &str = "history";
 /// The maximum number of impossible answers to print. An answer is impossible if a correct node would never give it,
 /// whatever the order of the operations.
 const MAX_SHOWN: usize = 5;
-/// The minimum share of the histories that the second checker must confirm. It gives up if a search takes too long.
+/// The minimum share of the histories that the second checker must confirm. The share is below 100 %, because that
+/// checker abandons a search that takes too long.
 const MIN_CONFIRMED_PERCENT: u64 = 50;
 
 /// The settings for a recording.

@@ -80,13 +80,13 @@ struct State {
 struct Direction {
     is_cut: bool,
     link: Link,
-    /// Decides which datagrams are lost. It hashes the seed, the direction and the number of datagrams, so traffic in
-    /// other directions does not change the decisions.
+    /// Decides which datagrams are lost. It hashes the seed, the direction, and the number of datagrams in this
+    /// direction so far. So traffic in other directions does not change the decisions.
     random: DefaultHasher,
     delayed_bytes: usize,
 }
 
-/// The way that a datagram takes out of the relay.
+/// The socket through which a datagram leaves the relay, and the datagram's destination.
 #[derive(Clone)]
 struct Route {
     direction: usize,
@@ -264,7 +264,7 @@ impl Links {
 
 impl Drop for Relays {
     fn drop(&mut self) {
-        // Hold the lock, so that `next_due` cannot begin to wait after it has read the old value of `ends`.
+        // Hold the lock, so that `next_due` cannot miss the notification between its check of `ends` and its wait.
         let state = self.links.state.lock();
         self.links.ends.store(true, Ordering::SeqCst);
         self.links.alarm.notify_one();

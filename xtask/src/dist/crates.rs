@@ -32,7 +32,8 @@ pub(super) struct Crate {
     pub(super) dependencies: BTreeSet<CrateId>,
 }
 
-/// Whether a list has procedural macros and their dependencies. They run in the compiler, and are not linked.
+/// Whether a list of crates includes procedural macros and their dependencies. These crates run in the compiler, and
+/// are not linked into the program.
 #[derive(Clone, Copy)]
 pub(super) enum Macros {
     Included,

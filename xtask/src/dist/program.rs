@@ -82,8 +82,8 @@ fn build(target: &str) -> Result<PathBuf> {
     // Remap the source paths that panic messages contain, so that the executable does not depend on where it was built.
     let cargo_home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
     let cargo_home = cargo_home.context("cannot find cargo's home directory: set CARGO_HOME")?;
-    // If several prefixes match a path, rustc uses the last one. So the repository, which may contain the other two
-    // folders, comes first.
+    // If several prefixes match a path, rustc uses the last one. The other two folders may be inside the repository, so
+    // list them after it.
     let folders = [
         (Some(workspace::root()), "dist-agent"),
         (workspace::target_directory(), "target"),

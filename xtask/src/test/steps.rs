@@ -111,8 +111,8 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         },
     },
     // The next steps check our crates with fewer features, as users of a single crate would build them. These steps
-    // also pass `-p xtask`, and enable xtask's feature `as-for-the-node`. With that feature, most dependencies get the
-    // same features as in the step "docs". Its only purpose is that cargo need not check those dependencies again.
+    // also pass `-p xtask`, and enable xtask's feature `as-for-the-node`. This only saves time: most dependencies then
+    // get the same features as in the step "docs", so cargo need not check them again.
     Step {
         name: "agents without the node",
         tier: Tier::Full,
@@ -150,8 +150,9 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
             ],
         },
     },
-    // With default features off, none of these crates depends on another. So no crate enables features of another one.
-    // In this step, tokio, rustls and rustix get only the features that these four crates request, and none from xtask.
+    // One step can check all four crates, because with default features off they are independent, and cannot enable
+    // each other's features. This step leaves out xtask, so tokio, rustls and rustix get only the features that the
+    // four crates request.
     Step {
         name: "batched-comm, rafted-value, quota and fleet-workers without default features",
         tier: Tier::Full,

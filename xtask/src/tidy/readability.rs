@@ -22,8 +22,7 @@ pub fn check(source: &Source) -> Vec<Violation> {
 }
 
 fn comments(source: &Source, violations: &mut Vec<Violation>) {
-    // Set while the current sentence begins with one of the `FORBIDDEN_FIRST_WORDS`. Holds that word and its line
-    // number.
+    // If the current sentence begins with one of the `FORBIDDEN_FIRST_WORDS`, this holds the line number and the word.
     let mut open: Option<(usize, &str)> = None;
     let mut is_start = true;
     let mut is_code = false;

@@ -97,16 +97,16 @@ const ROLE_FOR_COMMANDS: Role = Role::Write;
 /// The route that tells a client its own permissions. Even clients that are limited to certain quotas may use it.
 const WHO_AM_I: &str = "/v1/whoami";
 
-/// The route of listeners. They have their own limit, so a listener counts as an open request only until its stream
-/// begins.
+/// The route of *listeners*, the clients that stream an agent's messages. The number of listeners is limited
+/// separately, so a listener counts as an open request only until its stream begins.
 const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
 
 /// The routes that may answer with an event stream.
 const STREAMS: [&str; 4] = [LISTEN, "/v1/agents/{quota}/{module}/{key}/watch", "/v1/events", "/v1/kv/{keyspace}"];
 
-/// Returns the role that a request requires. If the router does not serve the path or method, the request requires only
-/// `Read`. The client then gets 404 or 405, whatever its role. If the router serves a path that is missing from
-/// [`ROUTES`], the request requires `Admin`.
+/// Returns the role that a request requires. A request with an unknown path or method requires only `Read`, the lowest
+/// role, so that every known client gets 404 or 405. If the router serves a path that is missing from [`ROUTES`], the
+/// request requires `Admin`.
 fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
     let method = if *method == Method::HEAD { &Method::GET } else { method };
     let Some(path) = path.map(MatchedPath::as_str) else { return Some(Role::Read) };
@@ -115,17 +115,18 @@ fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
     of_path.find(|(its_method, _, _)| its_method == method).map_or(Some(otherwise), |(_, _, role)| *role)
 }
 
-/// A part of `--max-open-requests` is reserved for the node's routes: the limit divided by this number. Without this
-/// reserve, clients without a token could fill the limit through the program's public routes, and lock the operator
-/// out.
+/// `--max-open-requests` divided by this number is reserved for the node's built-in routes. The reserve is needed
+/// because the routes that the user's program adds are public. Anonymous clients could use these routes to fill the
+/// whole limit, and lock the operator out.
 const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 
 /// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
-/// extension. An error is sent to the client only if the handler requires a `Caller`.
+/// extension. If authentication has failed, the client gets the error only if the route's handler has a `Caller`
+/// argument.
 #[derive(Clone)]
 pub(super) struct Authenticated(pub(super) Result<Caller, ApiError>);
 
-/// The condition on the client of a request.
+/// The requirement that a client must meet for its request to be admitted.
 #[derive(Clone, Copy)]
 enum Needs<'a> {
     KnownClient,
@@ -224,7 +225,8 @@ impl Admission {
 
     /// Checks a request to a route of the program. Such a route is public, so the client need not be known.
     fn check_public(&self, request: &mut Request) -> Result<OwnedSemaphorePermit, ApiError> {
-        // A WebSocket begins with a GET, but the page that opens it can then send anything.
+        // Treat a protocol upgrade as a write. A WebSocket begins with a GET, but the web page that opens it can then
+        // send anything.
         let may_write = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
         self.check_site(request, may_write)?;
         let reserved = self.max_open / RESERVED_FOR_NODE_DIVISOR;
@@ -412,7 +414,7 @@ fn token(value: &[u8]) -> Option<Cow<'_, [u8]>> {
     Some(pair.split_off(colon + 1).into())
 }
 
-/// Without a client, the node has no list of clients. Every caller is then an admin.
+/// Converts a client to a `Caller`. `client` is `None` if the node has no list of clients. The caller is then an admin.
 fn caller(client: Option<&ApiClient>) -> Caller {
     Caller::Client {
         name: client.map(|client| client.name.clone()),

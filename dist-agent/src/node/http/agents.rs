@@ -89,8 +89,9 @@ pub(super) async fn query(
     Ok(answer("answer", &found))
 }
 
-/// Ends one agent. The module must be one that accepts commands over HTTP. This excludes the module that stores the
-/// states of live workers: deleting such an agent would let a replaced worker overwrite the state of its successor.
+/// Ends one agent. The module must be one that accepts commands over HTTP. This rule protects the agents that store the
+/// states of live workers (supervised async tasks). Such an agent rejects writes from a worker that has been replaced.
+/// If the agent were deleted, the replaced worker could overwrite its successor's state.
 pub(super) async fn end(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,

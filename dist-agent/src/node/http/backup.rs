@@ -295,12 +295,12 @@ async fn scan_keys(
     options: &Options,
 ) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
     let (keyspace, nodes) = (serving.kv.keyspace::<Blob>(keyspace), serving.agents.nodes());
-    // Until the cluster writes the data formats for expiring keys, scan without expiry times (*deadlines*). The shard's
-    // leader may still run an older program, which cannot answer a query for expiry times.
+    // During an upgrade, the cluster may still use older data formats, in which keys cannot expire. In that case, scan
+    // without expiry times (*deadlines*). The shard's leader may still run an older program, which cannot report them.
     if !nodes.published().writes_forms(EXPIRY_FORMS) {
         let scan = keyspace.scan((), from.clone()).timeout(options.timeout()).await?;
-        // Check again, because the cluster may have switched to these formats a moment ago. In that case, some of the
-        // scanned keys may have an expiry time.
+        // Check again, because the cluster may have switched to the newer formats a moment ago. In that case, some of
+        // the scanned keys may have an expiry time, so the scan is repeated below.
         if !nodes.latest(options.timeout() / 2).await.writes_forms(EXPIRY_FORMS) {
             return Ok((scan.keys.into_iter().map(|(key, value)| (key, value, None)).collect(), scan.next));
         }

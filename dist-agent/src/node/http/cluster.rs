@@ -28,8 +28,8 @@ const REPLICAS_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_NAMED: usize = 10;
 
 /// Lists the nodes. This node first catches up with the cluster group, because its own copy of the list may be
-/// incomplete after a network partition. An incomplete list is dangerous, because operators delete the data of a
-/// draining node as soon as that node is no longer listed. They could then delete data that is still needed.
+/// incomplete after a network partition. An incomplete list is dangerous. If a draining node is missing from the list,
+/// an operator assumes that the drain has finished, and may delete data that is still needed.
 pub(super) async fn nodes(
     State(shared): State<Shared>,
     ApiQuery(page): ApiQuery<Page>,

@@ -1,8 +1,8 @@
 //! Answers `POST /v1/agents/QUOTA/MODULE/KEY/command` without axum's router, because it is the most frequent request.
 //! On each request, the router and its layers clone their services and box several futures.
 //!
-//! The router still has this route, and gets the unusual requests, such as those with a percent-encoded path. Both ways
-//! call the same functions to admit, run and count a request.
+//! The router still has this route, and gets the unusual requests, such as those with a percent-encoded path. This
+//! module and the router call the same functions to admit, run and count a request.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -49,7 +49,7 @@ impl CommandRoute {
     }
 }
 
-/// If the request is a usual command, returns its agent.
+/// If the request is a command that can bypass the router, returns the agent that the command is addressed to.
 fn usual_agent(request: &Request) -> Option<AgentId> {
     let path = request.uri().path().strip_prefix("/v1/agents/")?.strip_suffix("/command")?;
     if request.method() != Method::POST || path.contains('%') || sse::is_requested(request.headers()) {

@@ -67,8 +67,7 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const MAX_CONNECTIONS: usize = 131_072;
 
 /// The number of file descriptors that connections must leave for the Raft log and for sinks. The node stalls if it
-/// cannot open a log file. If the process's limit is less than twice this number, half of the limit is reserved
-/// instead.
+/// cannot open a log file. If the process's limit on open files is low, the reserve shrinks to half of that limit.
 #[cfg(unix)]
 const RESERVED_FILES: usize = 4_096;
 
@@ -135,9 +134,9 @@ pub(crate) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Returns how many listeners (clients that stream an agent's messages) the node accepts. This is `configured`, unless
-/// the limit on open files is too low for it. Listeners may take only three quarters of the connections, so that
-/// commands and health checks can still connect.
+/// Returns how many listeners (clients that stream an agent's messages) the node accepts. This is `configured`, but at
+/// most three quarters of the maximum number of connections, which depends on the limit on open files. The last quarter
+/// remains for commands and health checks.
 pub(super) fn max_listeners(configured: u32) -> usize {
     (configured as usize).min(max_connections() / 4 * 3)
 }

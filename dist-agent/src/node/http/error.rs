@@ -63,7 +63,7 @@ impl Code {
     pub(crate) const AGENT_FAILED: Self = Self(StatusCode::INTERNAL_SERVER_ERROR, "agent_failed");
     pub(crate) const INTERNAL: Self = Self(StatusCode::INTERNAL_SERVER_ERROR, "internal");
     pub(crate) const NO_LEADER: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "no_leader");
-    /// The request failed here, but nodes that run another version of the program accept it.
+    /// This node cannot handle the request, but a node that runs another version of the program can.
     pub(crate) const OTHER_VERSION: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "other_version");
     pub(crate) const NOT_READY: Self = Self(StatusCode::SERVICE_UNAVAILABLE, "not_ready");
     /// The request had many commands, and the node did not start this one.

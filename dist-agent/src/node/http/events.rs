@@ -48,7 +48,7 @@ const MAX_STREAMS: usize = 64;
 /// The time between two checks of the node's view.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// If a check takes time T, the next check is due at least `T * MAX_CHECKING_SHARE` after the start of that check. So
+/// The time from the start of one check to the next check is at least this many times the first check's duration. So
 /// the node spends at most 5 % of the time on checks, even if the cluster has very many Raft groups.
 const MAX_CHECKING_SHARE: u32 = 20;
 

@@ -85,7 +85,7 @@ pub(crate) struct WorkerList {
 
 impl WorkerList {
     /// Merges the answers. If a node sent only part of its rows, the merged list is cut off after the last row from
-    /// that node. Otherwise, the next page would skip the node's remaining rows.
+    /// that node. The next page begins where this list ends, so a longer list would skip that node's remaining rows.
     fn of(answers: impl IntoIterator<Item = (String, Option<WorkerRows>)>) -> Self {
         let (mut gathered, mut end) = (Self::default(), None::<String>);
         for (node, answer) in answers {

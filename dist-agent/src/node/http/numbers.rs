@@ -21,7 +21,7 @@ use super::peers::{
 use super::request::{ApiQuery, Options, Page, paged};
 use crate::node::measuring::history::{STEP, Sample, TimeLine, step_at};
 
-/// The grace period after the end of a step. After this period, every node is assumed to have sampled that step.
+/// This long after the end of a step, every node is assumed to have taken its sample for that step.
 const SETTLED: Duration = Duration::from_millis(500);
 
 /// The minimum space for one node's samples in a response. Each node gets an equal share of `MAX_SAMPLES_BYTES`, but at

@@ -58,8 +58,8 @@ pub(super) const MAX_HOT: usize = 20;
 #[serde(rename_all = "snake_case")]
 pub(super) enum NodeQuery {
     /// Asks for the samples whose numbers are above `after`. A node's sample numbers begin at 0 again after each
-    /// restart. `run` identifies the node's process that `after` refers to. If the node has restarted since then, it
-    /// ignores `after` and sends all its samples. If the samples exceed `max_bytes`, the oldest are left out.
+    /// restart. So `run` identifies the process that issued the number `after`. If the node is now a different process,
+    /// it ignores `after` and sends all its samples. If the samples exceed `max_bytes`, the oldest are left out.
     Samples { run: u64, after: Option<u64>, max_bytes: usize },
     /// Asks for the shards that the node leads.
     Shards,
@@ -164,8 +164,8 @@ async fn ask(fleet: &Fleet, node: &ListedNode, query: NodeQuery, time_limit: Dur
     answer.ok().map(|answer| answer.to_vec())
 }
 
-/// Answers the requests of other nodes, until this node stops. Also receives request counts from clients that use the
-/// Rust library, and adds them to this node's counts.
+/// Answers the requests of other nodes, until this node stops. Also receives reports from clients that use the Rust
+/// library. Such a client counts its own requests to agents, and this node adds those counts to its statistics.
 pub(crate) async fn serve(shared: Shared, fleet: Fleet) {
     let open = |name| fleet.endpoint().mailbox(name, MAX_WAITING);
     let (mut queries, mut reports) = match (open(MAILBOX), open(client_counts::MAILBOX)) {

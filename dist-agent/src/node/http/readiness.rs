@@ -36,8 +36,8 @@ pub(crate) struct Readiness {
 struct CopyProgress {
     /// The lowest number of missing replicas so far.
     fewest: usize,
-    /// Each check adds up the log entries that the missing replicas have copied. This is the highest such sum. Only
-    /// checks that found exactly `fewest` missing replicas count.
+    /// The highest total of log entries that the missing replicas have copied. Only the checks that found exactly
+    /// `fewest` missing replicas are considered.
     most_entries: u64,
     /// When `fewest` or `most_entries` last changed.
     since: Instant,

@@ -235,9 +235,9 @@ async fn restore_keyspace(
     let restored = RestoreCounts { restored: 1, ..RestoreCounts::default() };
     let policy: Policy = from_json(policy)?;
     match serving.kv.keyspace_info(name).await {
-        // Every new cluster has the keyspace of agents. If it still has a default policy, overwrite that policy even
-        // without `replace`. There is one exception. If both the keyspace and the backup have a default policy, keep
-        // the existing policy, provided that it adapts to the cluster's size.
+        // The keyspace of agents exists in every new cluster. If it still has a default policy, the backup's policy
+        // replaces that policy even without `replace`. There is one exception: if the existing policy adapts to the
+        // cluster's size, another default policy does not replace it.
         Ok(found) if name == AGENTS_KEYSPACE && is_untouched_policy(&found.policy) => {
             if found.policy.follows_cluster() && is_untouched_policy(&policy) {
                 return Ok(restored);
@@ -313,8 +313,7 @@ async fn restore_agent(
     }
 }
 
-/// The result for an item whose restore only reports whether the item was written. Such an item never waits for a
-/// release, and never counts as `changed`.
+/// Returns the result for an item that does not wait for a release, and does not count as `changed`.
 fn not_held(is_written: bool) -> Restored {
     Restored { is_written, was_changed: false, is_held: false }
 }

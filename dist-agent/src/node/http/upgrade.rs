@@ -97,9 +97,9 @@ fn long_hold(held: Option<Duration>) -> Option<String> {
     Some(format!("the upgrade has been held for {days} days: roll it back, or run `ctl upgrade hold --end`"))
 }
 
-/// After a rollback, the older program may be unable to read a Raft group's new snapshots. Such a group takes no
-/// snapshots while a rollback is possible. It keeps its log instead, so that the older program can replay the log. This
-/// function returns a warning if the kept log has reached half of `--max-kept-log`.
+/// Returns a warning if the log has reached half of `--max-kept-log`. After a rollback, the older program may be unable
+/// to read a Raft group's new snapshots. So while a rollback is possible, such a group takes no snapshots. Instead, it
+/// keeps its whole log for the older program to replay, and the log keeps growing.
 fn long_log((bytes, most): (u64, u64), groups: usize) -> Option<String> {
     (groups > 0 && bytes >= most / 2).then(|| {
         format!(

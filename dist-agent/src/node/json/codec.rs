@@ -141,8 +141,8 @@ fn from_json<T: Wire + DeserializeOwned + Serialize>(json: &[u8], integers: Inte
     encode_to_vec(&value).map_err(error)
 }
 
-/// The maximum number of `Result`s in one request that may be spelled `ok` or `err` instead of `Ok` or `Err`. Each of
-/// them causes the request to be parsed again.
+/// The maximum number of `Result`s in one request that may be spelled `ok` or `err` instead of `Ok` or `Err`. The
+/// number is limited because the request is parsed again for each lowercase spelling.
 const MAX_LOWERCASE_RESULTS: usize = 64;
 
 /// Parses JSON. A `Result` may be written as `{"ok": …}`, in snake case like other variants, or as `{"Ok": …}`, as

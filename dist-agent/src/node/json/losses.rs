@@ -107,9 +107,9 @@ fn unescaped(name: &[u8]) -> Cow<'_, [u8]> {
 /// An integer beyond 64 bits is converted to the nearest double. It counts as lossless under two conditions. First,
 /// JavaScript must write that double with the same digits as the integer. This ensures that two different integers
 /// never become the same double. Second, the integer must equal the double exactly, because senders in languages such
-/// as Python mean exactly the integer that they write. The second condition is skipped if the sender may be JavaScript.
-/// But it always applies to an integer of [`JAVASCRIPT_EXPONENT`] or more, because JavaScript would have written such a
-/// number with an exponent.
+/// as Python mean exactly the integer that they write. The second condition is skipped if the integer may come from
+/// JavaScript. An integer of [`JAVASCRIPT_EXPONENT`] or more cannot come from JavaScript, which writes such numbers
+/// with an exponent.
 ///
 /// Most languages store fractions as doubles, and some write 17 digits even if fewer would be enough. So a fraction may
 /// have more digits than necessary. A fraction with N significant digits counts as lossless if rounding the nearest

@@ -191,8 +191,8 @@ impl TimeLine {
 
     /// Returns the last step to send to a client that already has all steps up to `after`. The result is usually
     /// `settled`, the last step that all nodes should have sampled by now. But if a node has only just stopped
-    /// answering, the result is `after`, so the new steps are held back. Each step is sent only once. So if the new
-    /// steps were sent now, the client would never get the silent node's samples for those steps.
+    /// answering, the result is `after`, so the new steps are held back. They are held back because each step is sent
+    /// only once: if they were sent now, the client would never get the silent node's samples for them.
     pub(crate) fn last_step_to_send(
         &mut self,
         settled: u64,

@@ -59,8 +59,9 @@ impl Mount {
         let own = cgroups.lines().find_map(|line| self.version.cgroup_in(line))?;
         let below = match own.strip_prefix(&self.top) {
             Ok(below) => below,
-            // The hierarchy was mounted outside the process's cgroup namespace, so the paths `own` and `self.top` are
-            // not comparable. The cgroup at the mount point is the process's own, or one above it.
+            // The hierarchy was mounted outside the process's cgroup namespace, so the paths `own` and `self.top`
+            // cannot be compared. Use the cgroup at the mount point, which is the process's own cgroup or an ancestor
+            // of it.
             Err(_) if own == Path::new("/") || self.top.starts_with("/..") => Path::new(""),
             Err(_) => return None,
         };
@@ -88,7 +89,7 @@ impl Version {
         match self {
             Self::Two => number("memory.max"),
             Self::One => {
-                // This field includes the limits of the cgroups that a container cannot see.
+                // This field also reflects the limits of ancestor cgroups, which are invisible inside a container.
                 let inherited = field(&read(&cgroup.join("memory.stat")), "hierarchical_memory_limit ");
                 number("memory.limit_in_bytes").into_iter().chain(inherited).min()
             }

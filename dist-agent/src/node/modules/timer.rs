@@ -64,8 +64,8 @@ crate::messages! {
     pub(crate) struct Fired(Vec<Json>);
 }
 
-/// Reads the arguments of `after`, and refuses a note that could never be sent. Commands of version 2 are only ever
-/// made from JSON, so they all pass this check.
+/// Reads the arguments of `after`, and refuses a note that could never be sent. This check runs when JSON is parsed. No
+/// command can bypass it, because commands of version 2 are always made from JSON.
 fn deliverable<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SinkAfter, D::Error> {
     let after = SinkAfter::deserialize(deserializer)?;
     let Some(sink) = &after.sink else { return Ok(after) };
@@ -87,7 +87,8 @@ fn payload(note: &Json) -> Vec<u8> {
 impl Agent for SinkTimer {
     crate::versions!();
     const MODULE: &'static str = Timer::MODULE;
-    /// Earlier releases of dist-agent know only version 1, so they could not replay version 2 after a rollback.
+    /// Version 2 of this module is used only once the cluster writes version 3 of the data formats. Until then, the
+    /// cluster may be rolled back to an earlier release of dist-agent, which knows only version 1 of this module.
     const NEWEST_VERSION_FORMS: u32 = 3;
     type Command = SinkTimerCommand;
     type Reply = ();
@@ -192,7 +193,8 @@ impl From<Timer> for SinkTimer {
     }
 }
 
-/// Used only for states that came from a [`Timer`], and so have no sinks.
+/// This conversion drops the notes' sinks. Nothing is lost, because it is used only for states that came from a
+/// [`Timer`], and those have no sinks.
 impl From<SinkTimer> for Timer {
     fn from(SinkTimer { pending, fired }: SinkTimer) -> Self {
         Self { pending: pending.into_iter().map(|Scheduled { due, note, .. }| Pending { due, note }).collect(), fired }

@@ -1,5 +1,5 @@
-//! Measures budgets. Our budgets are compared with budgets that are stored in PostgreSQL and in Redis. Another
-//! benchmark compares a large budget with a small one.
+//! Measures budgets, which are agents that grant units up to a limit. Our budgets are compared with budgets that are
+//! stored in PostgreSQL and in Redis. Another benchmark compares a large budget with a small one.
 
 use std::ops::Range;
 use std::path::Path;
@@ -19,8 +19,8 @@ use crate::side::{Measured, describe, undisturbed};
 
 /// The number of budgets in the benchmark whose result rows are named in [`MANY`].
 const MANY_BUDGETS: u64 = 10_000;
-/// The number of connections to PostgreSQL in the pooled benchmark. There, callers wait for a shared connection, as
-/// with a connection pooler.
+/// The number of connections to PostgreSQL in the benchmark that imitates a connection pooler. In that benchmark,
+/// callers share these connections, and wait for their turn.
 const POOLED_CONNECTIONS: usize = 16;
 const REPLICATED: &str = "three copies on three logs";
 const SINGLE: &str = "one copy on one disk";
@@ -50,7 +50,7 @@ pub fn many(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     compare(options, tls, MANY_BUDGETS, MANY)
 }
 
-/// Compares a budget that has many limits and open holds with a budget that has one limit.
+/// Compares a budget that has many limits and many open holds (reservations of units) with a budget that has one limit.
 pub fn large(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     // Budget 0 is the small one, and budget 1 is the large one.
     let mut nodes = start_library(tls, 0..2)?;

@@ -38,8 +38,8 @@ use super::shard::scattered;
 use super::{Client, PeerOptions, Protocol, do_work, input, now_us, parse};
 use crate::machine::own_cpu_time;
 
-/// The number of agents that are created (activated) before the measurement. Workloads that should not create agents
-/// send their commands to these.
+/// The number of agents that are created (activated) before the measurement. The workloads for existing agents send
+/// their commands to these agents.
 pub const AGENTS: u64 = 1_000;
 /// The name of the quota to which all agents belong. A quota can limit the number of agents, but this one has no limit.
 pub const QUOTA: &str = "bench";

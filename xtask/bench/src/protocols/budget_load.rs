@@ -74,9 +74,9 @@ impl Tally {
     /// Runs one measurement, and returns the results. `work` holds the words `work KIND ...` of the control command.
     /// `client` must call [`Self::acknowledge`] for each operation.
     ///
-    /// The results count all operations that end during the measurement. This replaces the count of
-    /// `closed_loops_until`, which leaves out operations that began during the warm-up. Each caller has one such
-    /// operation. On a slow system, these are a large share of all operations.
+    /// The results count all operations that end during the measurement. The count from `closed_loops_until` is not
+    /// used, because it leaves out the operations that began during the warm-up and ended after it. Each caller has one
+    /// such operation, so on a slow system that count would be much too low.
     pub async fn measure<C: Client>(&self, client: &C, work: &[&str]) -> Result<Json> {
         let work = parse(&work.join(" "))?;
         let (first, last) = (Cell::new(0), Cell::new(0));

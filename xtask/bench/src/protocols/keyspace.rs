@@ -53,8 +53,8 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     while let Some(line) = input.recv().await {
         let answer = match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["count"] => {
-                // Report the logged entries as `applied`, too. This is a good substitute, because each node has a
-                // replica of each shard, and so logs every command.
+                // Use the number of logged entries as an estimate of the number of applied entries. Each node has a
+                // replica of each shard, so it logs every command.
                 let log = kv.fleet().store().log_stats();
                 json!({ "applied": log.entries, "entries": log.entries, "batches": log.batches })
             }

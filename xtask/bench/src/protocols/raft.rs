@@ -57,10 +57,10 @@ pub fn group_name(group: usize) -> String {
     format!("bench-{group}")
 }
 
-/// Returns the groups' settings. A single group uses the defaults. Several groups use a longer heartbeat interval.
-/// These groups never hibernate (pause their heartbeats while idle), and an operator would also raise the interval for
-/// thousands of such groups. At the default of 50 ms, 2,000 groups send 80,000 heartbeats per second, which would
-/// dominate the measurement.
+/// Returns the groups' settings. A single group uses the defaults. Several groups use a longer heartbeat interval,
+/// because the groups in this benchmark never hibernate (pause their heartbeats while idle). At the default of 50 ms,
+/// 2,000 groups would send 80,000 heartbeats per second, and dominate the measurement. An operator with thousands of
+/// such groups would raise the interval, too.
 fn config(options: &PeerOptions) -> Result<GroupConfig> {
     if options.groups == 1 {
         return Ok(GroupConfig::default());

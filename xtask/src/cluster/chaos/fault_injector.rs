@@ -44,7 +44,7 @@ use super::{
 const FAULT_INTERVAL_MS: (u64, u64) = (500, 4_000);
 /// The minimum and maximum duration of a fault, in ms. This applies to kills, pauses, partitions and clock skew.
 const FAULT_DURATION_MS: (u64, u64) = (200, 8_000);
-/// The links of a node with the fault `Slow`.
+/// The delay and the packet loss between a node with the fault `Slow` and the other nodes.
 const SLOW_LINK: Link = Link { delay: Duration::from_millis(40), loss: 0.05 };
 /// The maximum number of open faults.
 const MAX_OPEN: usize = 3;
@@ -53,10 +53,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout for a keyspace to reach the requested number of shards. Nodes may stop and start during this time.
 const RESHARD_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time until the first calm period. Later calm periods are at least `CALM_EVERY / 3` apart. Some faults, such as a
-/// wipe (the deletion of a node's data), start only when no other fault is open. After the start of such a fault, the
-/// next calm period is also at least `CALM_EVERY / 3` away.
+/// wipe (the deletion of a node's data), start only when no other fault is open. Such a fault postpones the next calm
+/// period until at least `CALM_EVERY / 3` after the fault's start.
 const CALM_EVERY: Duration = Duration::from_secs(75);
-/// The time within which a full disk should stop a node's log. Until then, the log fills the segments that it has.
+/// How long to wait for a node's log to run out of space after its disk has become full. The log does not fail
+/// immediately, because it first fills the files that it has allocated in advance.
 const FILL_TIMEOUT: Duration = Duration::from_secs(40);
 /// The upgrade is released after `Plan::time / UPGRADE_SHARE`, where `Plan::time` is the test's duration.
 const UPGRADE_SHARE: u32 = 5;
@@ -130,7 +131,8 @@ enum State {
     ClockSkewed {
         until: Instant,
     },
-    /// The node's disk is full, but its log still has room. `refused` is the node's earlier count of refused writes.
+    /// The node's disk is full, but its log still has room. `refused` is the number of log writes that the node's disk
+    /// had refused before this fault.
     Filling {
         since: Instant,
         refused: i64,

@@ -19,7 +19,8 @@ use super::super::{
 };
 use super::health;
 
-/// The timeout for a replica to become the leader and return the state of the next agent.
+/// The timeout for reading one agent's state from a replica. It includes the time that the replica needs to become the
+/// leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two requests to a replica while its group has no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,7 +67,8 @@ fn led_by(
     replicas: &[String],
     paths: &[&String],
 ) -> Result<Vec<Value>> {
-    // A leader soon hands over to the group's preferred leader. So one term may be too short to read all agents.
+    // The replica may lose the leadership before all agents are read, because a leader soon hands over to the group's
+    // preferred leader. In that case, force another election, and continue with the remaining agents.
     let (mut states, mut start) = (Vec::new(), Instant::now());
     while states.len() < paths.len() {
         let others = || replicas.iter().filter(|other| *other != replica);

@@ -14,7 +14,7 @@ pub struct Statistics {
     answered: u64,
     /// The number of operations that were answered while at least one fault was open.
     during_faults: u64,
-    /// The number of full disks that lasted until the node's log could not grow.
+    /// How often a disk stayed full for so long that the node's log ran out of space.
     pub stopped_logs: u32,
     /// The number of calm periods in which the machine was too busy to check for unexpected elections.
     pub inconclusive: u32,

@@ -1,8 +1,8 @@
-//! Clients that use the features beyond plain commands and keys while the faults happen. Each workload checks the
-//! promises of one feature.
+//! Clients that use further features, such as budgets and watches, while the faults happen. Plain commands and keys are
+//! tested elsewhere. Each workload checks the guarantees of one feature.
 //!
-//! A workload is a function that runs until [`Run::is_over`], and then returns a summary. If a promise is broken, it
-//! returns an error instead, which fails the test.
+//! A workload is a function that runs until [`Run::is_over`], and then returns a summary. If a guarantee is violated,
+//! it returns an error instead, which fails the test.
 
 mod budgets;
 mod expiry;
@@ -31,7 +31,8 @@ struct Workload {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Needs {
     AnyVersion,
-    /// A node of today's version. The workload waits until an upgrade is released.
+    /// The current version of the node. If the test begins with an upgrade, the workload waits until that upgrade is
+    /// final.
     NewVersion,
     /// Like `NewVersion`, but with the agents and workers of the program `chaos`.
     ChaosProgram,
@@ -50,7 +51,7 @@ const WORKLOADS: [Workload; 10] = [
     Workload { name: "available workers", run: workers::available, needs: Needs::ChaosProgram },
 ];
 
-/// Runs all workloads, and returns a line for each. Records each broken promise in `run.tally` immediately.
+/// Runs all workloads, and returns a line for each. Records each violated guarantee in `run.tally` immediately.
 pub fn run(run: &Run<'_>) -> Vec<String> {
     let summary = |workload: &Workload| {
         let (name, summary) = (workload.name, run_one(run, workload));

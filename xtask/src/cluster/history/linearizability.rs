@@ -112,8 +112,8 @@ pub fn check(history: &[Operation]) -> Verdict {
     Verdict::Linearizable
 }
 
-/// Whether an operation has a known outcome. A read, swap or increment whose answer is only `Done` counts as unknown,
-/// because that answer does not show its result.
+/// Whether an operation has a known outcome. The answer `Done` carries no result. So a read, swap or increment with
+/// this answer counts as unknown.
 fn is_certain(operation: &Operation) -> bool {
     let is_vague = matches!(operation.call, Call::Swap { .. } | Call::Add | Call::Read);
     operation.returned.is_some_and(|(_, answer)| !(is_vague && answer == Answer::Done))

@@ -51,7 +51,8 @@ impl<'a> Specification for Model<'a> {
             (Call::Swap { from, .. }, Some(Answer::Swapped(swapped))) => swapped == (from == state),
             _ => false,
         };
-        // The library cannot be cancelled. But if no step fits any more, its search ends quickly.
+        // The library has no way to cancel a search. So after `MAX_STEPS`, reject every step, which ends the search
+        // quickly.
         (fits && step.tried.get() <= MAX_STEPS, next)
     }
 }
@@ -62,14 +63,15 @@ pub fn is_linearizable(history: &[Operation]) -> Option<bool> {
     let mut events = Vec::new();
     for (index, operation) in history.iter().enumerate() {
         let step = Step { call: operation.call, answer: operation.returned.map(|(_, answer)| answer), tried: &tried };
-        // An operation of unknown outcome returns after all others. So it can take effect at any time after its start,
-        // or so late that no other operation sees it.
+        // Treat an operation of unknown outcome as if it returned after all others. It can then take effect at any time
+        // after its start, or so late that no other operation sees it.
         let returned = operation.returned.map_or(u64::MAX, |(at, _)| at);
-        // The library pairs the calls and responses of one process, so each operation is a process of its own.
+        // The library matches a response to its call by a process id. Use the operation's index as that id.
         events.push((operation.invoked, index, Action::Call(step.clone())));
         events.push((returned, index, Action::Response(step)));
     }
-    // Operations that meet at one instant count as concurrent.
+    // At equal times, sort calls before responses. So if one operation starts just as another returns, the two count as
+    // concurrent.
     events.sort_by_key(|(at, _, action)| (*at, matches!(action, Action::Response(_))));
     let actions: Vec<_> = events.into_iter().map(|(_, process, action)| (process, action)).collect();
     let has_order = actions.is_empty() || WGLChecker::<Model<'_>>::is_linearizable(History::from_actions(actions));

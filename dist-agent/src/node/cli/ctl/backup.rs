@@ -102,9 +102,9 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
     Ok(Some(Answer { json, text, failure }))
 }
 
-/// Returns a handle to standard output if `file` is a path to standard output, such as `/dev/stdout`. The handle
-/// matters if standard output is redirected to a regular file. Writing through the handle preserves that file's
-/// existing content, whereas creating the file again by its path would discard the content.
+/// Returns a handle to standard output if `file` is a path to standard output, such as `/dev/stdout`. The backup is
+/// then written through this handle, because standard output may be redirected to a file that already has content.
+/// Creating that file again by its path would discard the content.
 #[cfg(unix)]
 fn own_output(file: &Path) -> io::Result<Option<File>> {
     use std::os::{fd::AsFd as _, unix::fs::MetadataExt as _};
@@ -178,7 +178,7 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
     };
     let get = |path: &str| retry_for(RETRY_TIMEOUT, || client.send(&Method::GET, path, None));
     let mut answered = match wanted.pauses.then(|| get(&format!("{first_path}{separator}moment=true"))) {
-        // Older nodes refuse the parameter `moment`.
+        // Older nodes refuse the parameter `moment`, so try again without it.
         Some(Err(CtlError::Refused { code, .. })) if code == "invalid_request" => get(&first_path)?,
         Some(answered) => answered?,
         None => get(&first_path)?,

@@ -60,8 +60,8 @@ fn change(client: &Client, args: &DeadLetterArgs, agents: &[Value]) -> Answer {
     Answer { json, text, failure: result.err() }
 }
 
-/// Removes the advice to retry with an idempotency key. This command is safe to retry without a key, because a dead
-/// letter is gone once it has been sent or dropped.
+/// Removes the advice to retry with an idempotency key. This command needs no such key. A dead letter is gone once it
+/// has been sent or dropped, so a retry cannot handle it twice.
 fn without_key(error: CtlError) -> CtlError {
     match error {
         CtlError::Unknown { why, .. } => CtlError::Refused {

@@ -6,9 +6,9 @@
 //!                            +-----------------+------- note the outcomes <-----------+
 //! ```
 //!
-//! A line is *unsure* from the time it is sent until its outcome is saved. A continued load sends the unsure lines
-//! again, with the same idempotency keys. A line may have its own key. Otherwise, its key consists of the load's random
-//! name and the line's number.
+//! A line is *unsure* from the time it is sent until its outcome is saved. If the user runs an interrupted load again,
+//! the load sends the unsure lines again, with the same idempotency keys. A line may specify its own idempotency key.
+//! Otherwise, the key consists of the line's number and a random name that identifies the load.
 
 mod bar;
 mod chunk;
@@ -168,9 +168,9 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Doubles the timeout of requests if a request was slow and finished no line. Without this, a cluster whose
-    /// answers all take longer than the timeout could never finish a line. Halves the timeout again if a request needed
-    /// under 25 % of it.
+    /// Adapts the timeout to the cluster's speed. If the last request was slow and no line got an outcome, the timeout
+    /// is doubled. Otherwise, the load could never advance on a cluster that always answers too late. If a line got an
+    /// outcome and the request took under 25 % of the timeout, the timeout is halved.
     fn adapt_timeout(&mut self, took: Duration, has_advanced: bool) {
         let timeout = match self.request_timeout {
             timeout if !has_advanced && took > timeout / 2 => timeout * 2,
@@ -205,13 +205,14 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Sends one request, and notes the outcomes. Returns the first error that asks for a retry, if there is one.
+    /// Sends one request, and notes the outcomes. Returns the first temporary error, if there is one.
     fn send_request(&mut self, chunk: &mut Chunk) -> Result<Option<String>, CtlError> {
         let (rows, body) = chunk.next_request();
         let safe_until = now() + self.args.keep.saturating_sub(KEEP_MARGIN).as_secs();
         let are_new: Vec<bool> = rows.iter().map(|row| chunk.mark_sent(*row, safe_until)).collect();
         self.save(chunk)?;
-        // Do not mark the request as safe to repeat: a retry inside the HTTP client would hide an unknown outcome.
+        // Do not let the HTTP client repeat the request. This function would see only the last attempt, and would not
+        // learn that an earlier attempt may have run some lines.
         let request = Request::post(format!("/v1/agents/{}", encode(&self.args.quota)), body.as_bytes());
         let request = request.with("Content-Type", "application/json").waits(Waits::Never);
         let request = request.patience(self.request_timeout).within(MAX_REQUEST_TIMEOUT);
@@ -245,8 +246,8 @@ impl Load<'_> {
                     obstacle.get_or_insert_with(|| format!("line {}: {error}: {message}", chunk.line(row)));
                 }
                 _ if is_new || error == "agent_failed" => self.fail(chunk, row, &format!("{error}: {message}")),
-                // An earlier attempt may have run this line, because a node may reject a line without looking up its
-                // idempotency key.
+                // The node has rejected a retry of this line. An earlier attempt may have run the line anyway, because
+                // a node may reject a line before it looks up the idempotency key.
                 _ => self.fail(chunk, row, &format!("{error}: {message}; {MAY_HAVE_RUN}")),
             }
         }

@@ -1,8 +1,8 @@
 //! Requests that are retried until their outcome is known, but run only once.
 //!
 //! Each request has an idempotency key, which consists of a client name and a serial number (*serial*). To recognize
-//! retries, an agent remembers each client name for a day. It can store only a limited number of names. That limit is
-//! as low as 256 in a cluster that can still be rolled back to the first version of dist-agent. If each `ctl` process
+//! retries, an agent remembers each client name for a day. The agent can store only a limited number of names. While a
+//! cluster can still be rolled back to the first version of dist-agent, the limit is only 256. If each `ctl` process
 //! used its own client name, the agent could reach the limit, and would then reject other clients. So all `ctl`
 //! processes on one machine share a client name, and use different serials. A serial combines the current time with the
 //! process id, so it is unique on the machine.
@@ -88,8 +88,8 @@ fn new_key() -> IdempotencyKey {
     IdempotencyKey::new(&name, 1).unwrap_or_else(|error| unreachable!("{error}"))
 }
 
-/// The client name of this machine, made from the boot id and the PID namespace. So all processes with this name share
-/// a clock, and no two of them have the same process id at the same time.
+/// The client name of this machine, made from the boot id and the PID namespace. All processes with this name share a
+/// clock, and have different process ids. So their serials are unique.
 fn machine() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let numbers = std::fs::read_link(Path::new("/proc/self/ns/pid")).ok()?;

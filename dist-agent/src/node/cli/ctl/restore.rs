@@ -2,8 +2,9 @@
 //!
 //! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
 //! timers and their effects (outgoing messages). The second pass releases the timers and effects. If the cluster
-//! already had agents that differ from the backup, a saved effect may already have run. The saved effects are then not
-//! sent, but are kept as *dead letters*.
+//! already had agents that differ from the backup, an effect in the backup may already have run. To avoid running an
+//! effect twice, the restore then sends none of them. It keeps them as *dead letters*, which an operator can send or
+//! drop later.
 
 pub(super) mod offline;
 
@@ -112,8 +113,8 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
 /// Releases the held agents (the second pass). Returns whether the saved effects are sent.
 fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
     let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
-    // These targets are not in the backup. If one of them exists in the cluster, a saved effect may already have run
-    // and created it.
+    // The remaining `targets` are agents that saved effects are addressed to, but that are not in the backup. If such
+    // an agent exists in the cluster, a saved effect may already have run and created the agent.
     for target in survey.targets.iter().filter_map(|target| AgentId::from_stored(target).ok()) {
         send_effects = send_effects && !exists(client, &target)?;
     }
@@ -162,7 +163,8 @@ fn survey(file: &Path) -> Result<Survey, CtlError> {
     Ok(survey)
 }
 
-/// Sends each block to a node, with this query parameter. Removes the backup's agents from `survey.targets`.
+/// Sends each block to a node, and adds `parameter` to the URL of each request. Removes the backup's agents from
+/// `survey.targets`.
 fn send_all(
     client: &Client,
     file: &Path,

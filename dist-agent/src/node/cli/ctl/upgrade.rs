@@ -1,6 +1,6 @@
 //! `ctl upgrade`: shows whether an upgrade can still be rolled back. It can also start or end a *hold*, during which a
-//! rollback stays possible. Finally, it can *release* the upgrade, which means making it final. The cluster then
-//! switches to the new data formats, so a rollback is no longer possible.
+//! rollback stays possible. It can also *release* the upgrade, which makes the upgrade final. The cluster then switches
+//! to the new data formats, so a rollback is no longer possible.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

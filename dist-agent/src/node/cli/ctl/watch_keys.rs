@@ -1,5 +1,5 @@
 //! `ctl watch-keys`: prints the keys with a prefix, and then their changes. After a reconnect, the node sends all keys
-//! again. This command then prints only the differences.
+//! again. This command then prints only the keys that have changed in the meantime.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -45,7 +45,7 @@ certificate = "n1"
 role = "write"
 "#;
 
-/// The two ways on which a node answers requests.
+/// The two ways in which a node answers requests. The `shortcut` answers commands to agents without the `router`.
 struct Ways {
     router: Router,
     shortcut: Arc<CommandRoute>,
@@ -86,14 +86,14 @@ async fn routes(clients: Option<&str>) -> (Fleet, Ways) {
     (fleet, Ways::new(shared, Admission::new(clients, 10)))
 }
 
-/// Sends a request without a body to the router. If the shortcut accepts the request too, checks that both answers are
-/// the same.
+/// Sends a request without a body to the router. Also offers the request to the shortcut for commands. If the shortcut
+/// takes it, checks that both answers are the same.
 async fn send(ways: &Ways, request: Request) -> StatusCode {
     let (head, _) = request.into_parts();
     let request = || Request::from_parts(head.clone(), Body::empty());
     let content = async |answer: Response| {
         let (mut head, body) = answer.into_parts();
-        // The router sets this header itself. For the shortcut, hyper sets it.
+        // Do not compare `Content-Length`. The router sets this header, but the shortcut leaves that to hyper.
         head.headers.remove(header::CONTENT_LENGTH);
         (head.status, head.headers, axum::body::to_bytes(body, usize::MAX).await.unwrap())
     };

@@ -1,9 +1,9 @@
 //! The route that runs many commands in one request. Each command has its own idempotency key and its own result, and
 //! passes the same checks as a single command.
 //!
-//! The commands for one agent run one after another. If one of them fails with an error that asks for a retry, the
-//! agent's later commands are skipped. The client then sends the failed command and the skipped commands again, so they
-//! still run in their original order.
+//! The commands for one agent run one after another. If one of them fails with a temporary error, the agent's later
+//! commands are skipped. The client then sends the failed command and the skipped commands again, so they still run in
+//! their original order.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -48,7 +48,8 @@ struct Commands<'a> {
     commands: Vec<&'a RawValue>,
 }
 
-/// One command of a request. The fields `idempotency_…` stand for the headers of a single command.
+/// One command of a request. The fields `idempotency_…` replace the `Idempotency-…` headers, which a client uses when
+/// it sends a command on its own.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Item<'a> {
@@ -107,8 +108,8 @@ pub(in crate::node::http) async fn commands(
     Ok(answer("results", &format!("[{}]", batch.run(&quota, &commands).await.join(","))))
 }
 
-/// Refuses a request that has `Idempotency-…` headers. If they were only ignored, the client might repeat the request,
-/// and its commands could run twice.
+/// Refuses a request that has `Idempotency-…` headers. These headers have no effect on a batch. A client that relied on
+/// them might repeat the request, and its commands could run twice.
 fn refuse_idempotency_headers(headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(name) = headers.keys().find(|name| name.as_str().starts_with("idempotency-")) else { return Ok(()) };
     let field = name.as_str().replace('-', "_");
@@ -145,8 +146,8 @@ impl Batch<'_> {
     /// Runs the commands of one agent. Returns the position and the result of each.
     async fn run_in_order(&self, id: AgentId, commands: Vec<Waiting<'_>>) -> Vec<(usize, String)> {
         let (mut results, mut is_held_back) = (Vec::with_capacity(commands.len()), false);
-        // If a command fails because its quota (tenant) is missing, give all later commands the same error. The quota
-        // might be created at any moment, and a later command would then overtake the failed one.
+        // If a command fails because its quota (tenant) is missing, give all later commands the same error. Do not try
+        // to run them: if the quota were created meanwhile, they would succeed, and so overtake the failed command.
         let mut no_quota = None;
         for Waiting { index, command, key } in commands {
             let reply = match (no_quota, self.reason_not_to_run(is_held_back)) {

@@ -121,7 +121,7 @@ impl MessageStream {
         Some(if all.is_empty() { first } else { all.into() })
     }
 
-    /// Returns the event for the message that the listener has just returned.
+    /// Formats `message`, which was just read from `self.listener`, as an event. `None` becomes the event `missed`.
     fn event(&self, message: Option<Arc<CopiedMessage>>) -> Bytes {
         let position = self.listener.position;
         let missed = || Bytes::from(format!("event: missed\nid: {position}\ndata: {{}}\n\n"));

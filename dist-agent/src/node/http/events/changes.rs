@@ -94,10 +94,10 @@ impl View {
         }
     }
 
-    /// If this view has no leader for a group, copies the leader from the previous view. A leader is never copied twice
-    /// in a row, so it counts as lost once it is missing from two consecutive views. The copying avoids false
-    /// `LeaderLost` events after this node's process was briefly paused. During the pause, the node received no
-    /// messages from the leaders, so they seem to be gone. The node soon finds that the same leaders are still there.
+    /// If this view has no leader for a group, copies the leader from the previous view. This avoids false `LeaderLost`
+    /// events after this node's process was briefly paused. During such a pause, the node receives no messages from the
+    /// leaders, so for a moment they seem to be gone. A leader is copied only once in a row. If it is missing from the
+    /// next view too, it counts as lost.
     pub(super) fn keep_leaders(&mut self, before: &Self) {
         for (name, group) in self.groups.iter_mut().filter(|(_, group)| group.leader.is_none()) {
             let known = before.groups.get(name).filter(|before| before.incarnation == group.incarnation);

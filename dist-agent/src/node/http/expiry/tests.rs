@@ -115,7 +115,7 @@ async fn an_expiry_is_refused_before_the_release_and_works_right_after_it() {
     let (_, checked) = first.send("POST", "/v1/restore?check=true", None, block).await;
     assert!(checked.contains("2 keys of demo: ") && checked.contains("\"restored\":0"), "{checked}");
 
-    // Shards must be able to split before the release, and keep their keys.
+    // Before the upgrade is released (made final), shards must already be able to split without losing keys.
     assert_eq!(first.put("plain", None).await.0, 204);
     first.serving.kv.set_policy("demo", Policy::new().with_shards(4..=4).unwrap()).await.unwrap();
     let splitting = async {
@@ -125,7 +125,8 @@ async fn an_expiry_is_refused_before_the_release_and_works_right_after_it() {
     };
     tokio::time::timeout(TIMEOUT, splitting).await.unwrap();
 
-    // Each node has cached the old data formats when the release returns.
+    // Make each node cache the old version of the data formats. The writes after the release must succeed although this
+    // cache is outdated.
     nodes.iter().for_each(|node| drop(node.serving.agents.nodes().published()));
     first.serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
     let keys: Vec<String> = (0..12).map(|number| format!("k{number}")).collect();

@@ -24,7 +24,8 @@ impl FaultInjector<'_, '_> {
         }
         health::settle(self.plan.client, &self.members, self.groups)?;
         self.plan.client.send(&Request::post("/v1/upgrade/release", b"").idempotent(), || false)?;
-        // A node refuses the new features until it has learned of the release.
+        // Wait until every node knows that the upgrade is released. Until then, a node refuses requests that use the
+        // new executable's features.
         for member in &self.members {
             self.run.wait_until(&format!("{member} knows of the release"), || {
                 let Ok(answer) = self.plan.client.send_to(member, &Request::get("/v1/upgrade")) else {

@@ -14,7 +14,8 @@ const CLIENTS: u64 = 3;
 const UNITS_PER_ROUND: u64 = 100;
 /// The maximum number of units in one request.
 const MAX_UNITS: u64 = 4;
-/// The duration of a hold. No hold lasts this long, because its client settles it.
+/// The time after which a *hold* (a reservation of units) expires. This never happens in the test, because each client
+/// settles its hold long before.
 const HOLD_MS: u64 = 3_600_000;
 
 pub fn run(run: &Run<'_>) -> Result<String> {
@@ -42,7 +43,8 @@ pub fn run(run: &Run<'_>) -> Result<String> {
     Ok(format!("{granted} units granted in {rounds} rounds, each until the limit was reached"))
 }
 
-/// Uses units until a request is refused, and returns how many were granted. `client` is unique in the test.
+/// Uses units until a request is refused, and returns how many were granted. `client` is a number that identifies this
+/// call among all calls in the test.
 fn spend(run: &Run<'_>, client: u64) -> Result<u64> {
     let (mut random, mut granted) = (Random(run.seed ^ client), 0);
     loop {
@@ -71,7 +73,8 @@ fn check(usage: &Value, added: u64, granted: u64) -> Result<()> {
     ensure!(granted <= added, "{granted} units were granted, but the budget has got only {added}");
     let is_exact = usage["left"] == added - granted && usage["held"] == 0;
     ensure!(is_exact, "the budget has got {added} units and has granted {granted}, but its usage is {usage}");
-    // The last refusal came when no other client had a hold.
+    // When the last client was refused, all other clients had finished and settled their holds. So fewer units must be
+    // left than that client asked for.
     ensure!(added - granted < MAX_UNITS, "a request was refused, although the usage is {usage}");
     Ok(())
 }

@@ -9,7 +9,8 @@ use super::run::Run;
 use crate::cluster::{client::Request, history::KEYSPACE};
 
 const LIFETIME: Duration = Duration::from_secs(3);
-/// How much too early a key may disappear. The nodes' estimates of the cluster's time differ by up to a round trip.
+/// A key may disappear this long before its expiry time, because the nodes' estimates of the cluster's time differ by
+/// up to a round trip.
 const TOLERANCE: Duration = Duration::from_millis(250);
 
 pub fn run(run: &Run<'_>) -> Result<String> {

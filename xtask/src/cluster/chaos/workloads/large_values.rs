@@ -1,5 +1,6 @@
 //! A client that writes large values, and reads them back. A node reserves space for its log in advance, so a full disk
-//! does not affect the log at first. This client writes at full speed until the reserved space is used up.
+//! does not affect the log at first. So while a disk is full, this client writes at full speed to use up the reserved
+//! space.
 
 use std::sync::atomic::Ordering;
 
@@ -34,11 +35,11 @@ pub fn run(run: &Run<'_>) -> Result<String> {
 }
 
 fn write(run: &Run<'_>, number: u64) -> Result<()> {
-    // An old executable accepts only numbered idempotency keys.
+    // Use an idempotency key of the form `CLIENT:SERIAL`, because a node with an old executable accepts no other form.
     run.send(&Request::put(path(number), &value(number)).once(format!("large:{number}"))).map(drop)
 }
 
-/// Checks that the write with this number is the latest one of its key.
+/// Reads the key that the write `number` has set, and checks that the key still has the value of that write.
 fn check(run: &Run<'_>, number: u64) -> Result<()> {
     let found = run.read_key(&path(number))?;
     ensure!(found.is_some_and(|found| found.body == value(number)), "{} has lost write {number}", path(number));

@@ -58,9 +58,8 @@ struct QueryAnswer {
     latest: Vec<u64>,
 }
 
-/// Bounds on the times at which a raffle had sold each number of tickets. For each `n`, there was a period in which
-/// the raffle had sold exactly `n` tickets. At index `n`, one vector holds the earliest possible start of that period,
-/// and the other holds its latest possible end.
+/// For each `n`, the period in which a raffle had sold exactly `n` tickets. The buyers know only bounds for this
+/// period: it lies between `last_asked[n]` and `first_answered[n]`.
 struct Times {
     /// The latest time at which one of the first `n` tickets was requested. The period cannot have begun earlier.
     last_asked: Vec<Option<Instant>>,

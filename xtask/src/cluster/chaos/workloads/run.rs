@@ -1,4 +1,5 @@
-//! The state that the workloads share with each other and with the fault injector, and their ways to send requests.
+//! The state that the workloads share with each other and with the fault injector, and the methods with which the
+//! workloads send requests.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -16,7 +17,7 @@ use crate::cluster::{
     signals,
 };
 
-/// The pause between two checks of a condition, and between the requests of a workload that needs no high rate.
+/// The pause between two checks of a condition. Workloads that need no high rate also use it between their requests.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// One run of the test.

@@ -1,8 +1,9 @@
-//! An HTTP sink that sometimes fails, and a client that has timers send notes to it.
+//! Tests *sinks*, the external HTTP servers to which agents send data. This file has a sink that sometimes fails, and a
+//! client. The client tells timer agents to send *notes* (small JSON values) to the sink.
 //!
-//! Each note must arrive, in the order of its timer's notes. If a note arrives again, it must have the same idempotency
-//! key. The sink answers each note with a command that sends a second note, the *echo*. An echo with two different
-//! idempotency keys shows that this command has run twice.
+//! Every note must arrive, and the notes of one timer must arrive in order. If a note arrives again, it must have the
+//! same idempotency key. The sink answers each note with a command that sends a second note, the *echo*. If the same
+//! echo arrives with two different idempotency keys, that command has wrongly run twice.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +23,7 @@ const NAME: &str = "chaos";
 const TIMERS: u64 = 8;
 /// The number of notes that each timer gets in one round.
 const NOTES_PER_ROUND: u64 = 3;
-/// The sink fails in one of this many calls, after it has recorded the note.
+/// One in `FAILS_ONE_IN` calls of the sink fails. Such a call still records its note.
 const FAILS_ONE_IN: u64 = 5;
 /// The maximum size of a request's body. A note is far smaller.
 const MAX_BODY_BYTES: usize = 4_096;
@@ -48,7 +49,7 @@ struct Received {
     /// The note of each idempotency key.
     notes: BTreeMap<String, Note>,
     calls: u64,
-    /// The first broken promise.
+    /// The first violation of the rules at the top of this file.
     violation: Option<String>,
 }
 

@@ -33,11 +33,12 @@ struct Stream {
     reconnects: u64,
 }
 
-/// A watch by prefix must arrive at the latest version of each key, and must report each removed key.
+/// Tests a watch on all keys with a prefix. The watch must eventually report the latest version of each key, and each
+/// removal of a key.
 pub fn watch_keys(run: &Run<'_>) -> Result<String> {
     let mut stream = Stream::open(run, format!("/v1/kv/{KEYSPACE}?prefix=watched-&watch=true"));
     let (mut random, mut changes) = (Random(run.seed), 0);
-    // Both maps have the ETag of each key.
+    // Both maps go from a key to its ETag: `stored` as written by this client, and `seen` as reported by the watch.
     let (mut stored, mut seen) = (BTreeMap::new(), BTreeMap::new());
     while !run.is_over() {
         for _ in 0..CHANGES_PER_ROUND {
@@ -57,7 +58,7 @@ pub fn watch_keys(run: &Run<'_>) -> Result<String> {
                 match event.name.as_str() {
                     "put" => drop(seen.insert(text("key"), text("etag"))),
                     "removed" => drop(seen.remove(&text("key"))),
-                    // The next connection begins with all keys again.
+                    // After a reconnect, the node sends all keys again.
                     LOST => seen.clear(),
                     _ => {}
                 }
@@ -69,7 +70,8 @@ pub fn watch_keys(run: &Run<'_>) -> Result<String> {
     Ok(format!("{changes} changes, {} reconnects", stream.reconnects))
 }
 
-/// A watch of a counter must arrive at the latest value, and must never show an older value after a newer one.
+/// Tests a watch on a counter. The watch must eventually report the latest value, and must never show an older value
+/// after a newer one.
 pub fn watch_agent(run: &Run<'_>) -> Result<String> {
     const COUNTER: &str = "counter/watched";
     let mut stream = Stream::open(run, format!("/v1/agents/{QUOTA}/{COUNTER}/watch?query=%22get%22"));
@@ -100,7 +102,8 @@ pub fn watch_agent(run: &Run<'_>) -> Result<String> {
 pub fn listen(run: &Run<'_>) -> Result<String> {
     const TOPIC: &str = "topic/news";
     let mut stream = Stream::open(run, format!("/v1/agents/{QUOTA}/{TOPIC}/listen?after=0"));
-    // After an upgrade, a shard may keep no messages for a while. It refuses listeners until then.
+    // After an upgrade, it may take a while until a shard begins to keep messages. Until then, the shard refuses
+    // listeners.
     run.wait_until("listening begins", || Ok(stream.next()?.is_some_and(|event| event.name == "ready")))?;
     let (mut published, mut seen) = (0, 0);
     while !run.is_over() {

@@ -1,5 +1,6 @@
-//! Clients of named live workers. Each worker counts its requests, and saves the count before it replies. The program
-//! `dist-agent/tests/programs/chaos.rs` has the workers and their route.
+//! Clients of *live workers*, which are supervised async tasks that any node can look up by name. Each worker counts
+//! its requests, and saves the count before it replies. The program `dist-agent/tests/programs/chaos.rs` has the
+//! workers and their route.
 
 use std::{sync::atomic::Ordering, time::Instant};
 
@@ -15,11 +16,11 @@ const WORKERS: usize = 12;
 /// The number of requests to each worker after the faults have ended. Each goes to a random node.
 const FINAL_REQUESTS: usize = 10;
 
-/// A client's knowledge of a worker that no other client uses.
+/// A client's record of one worker. No other client uses that worker.
 #[derive(Debug, Clone, Copy, Default)]
 struct Known {
     last: Counted,
-    /// The number of requests of unknown outcome whose increments have not appeared in the count so far.
+    /// The number of unanswered requests that may have run, but that the worker's count does not include so far.
     unresolved: u64,
     /// The value of [`Run::kills_of_all`] before the last answered request.
     kills_of_all: u64,
@@ -28,10 +29,10 @@ struct Known {
 /// The reply of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Counted {
-    /// The count with which the worker's name was registered.
+    /// The count at which the worker started when its name was registered.
     start: u64,
     count: u64,
-    /// The fencing token of the instance that replied.
+    /// The fencing token of the worker instance that replied. A newer instance has a higher token.
     token: u64,
 }
 
@@ -72,7 +73,8 @@ fn count(run: &Run<'_>, mode: &str, is_always_unique: bool) -> Result<String> {
 
 /// Sends requests to a worker until one is answered.
 fn ask(run: &Run<'_>, path: &str, known: &mut Known) -> Result<Counted> {
-    // Names are not stored on disk. If all nodes were killed, the request starts a new worker with the known count.
+    // Send the last known count with the request. Workers' names are not stored on disk, so they are lost if all nodes
+    // are killed. The request then starts a new worker, which continues from this count.
     let (request, start) = (Request::post(format!("{path}/{}", known.last.count), b""), Instant::now());
     loop {
         match run.client.send(&request, || false) {
@@ -92,7 +94,8 @@ fn ask(run: &Run<'_>, path: &str, known: &mut Known) -> Result<Counted> {
 }
 
 impl Known {
-    /// Records a reply. Returns an error if a single worker could not have sent it after the previous one.
+    /// Records a reply. Returns an error if the reply contradicts the previous reply: a count was lost, a request ran
+    /// twice, or an older instance of the worker has replied.
     fn continue_with(&mut self, counted: Counted) -> Result<()> {
         let Known { last, unresolved, .. } = *self;
         let ran = counted.count.saturating_sub(last.count + 1);

@@ -19,8 +19,8 @@ use crate::node::settings::{MAX_BATCH_COMMANDS, MAX_BODY_BYTES};
 const MAX_LINES: usize = 50_000;
 const MAX_BYTES: usize = 32 << 20;
 
-/// The maximum number of lines for one agent in a request. It equals the number of idempotency keys (`CLIENT:SERIAL`)
-/// that an agent remembers per client. So if the request is repeated, the agent recognizes all its lines.
+/// The maximum number of lines for one agent in a request. An agent remembers this many idempotency keys of the form
+/// `CLIENT:SERIAL` per client. So if the request is repeated, the agent recognizes each of these lines as a retry.
 const MAX_LINES_PER_AGENT: usize = 64;
 
 const BODY_START: &str = r#"{"commands":["#;
@@ -57,8 +57,8 @@ struct Item<'a> {
     command: &'a RawValue,
     idempotency_key: String,
     idempotency_keep_ms: u128,
-    /// Always `keep`, so that the agent remembers a refusal. Otherwise, a refused line could succeed when it is
-    /// repeated, and would then run after the agent's later lines.
+    /// Always `keep`, which makes the agent remember that it has refused a line, and refuse each retry too. Otherwise,
+    /// a retry could succeed, and the line would run out of order, after later lines for the same agent.
     idempotency_refusals: &'static str,
 }
 

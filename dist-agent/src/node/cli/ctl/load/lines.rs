@@ -64,8 +64,8 @@ pub(super) struct Lines<'a> {
     follows_return: bool,
 }
 
-/// Checks all lines, and reports the malformed ones. This happens before anything is sent, because the file must stay
-/// unchanged once `ctl load` has begun to send its lines.
+/// Checks all lines, and reports the malformed ones. This happens before anything is sent, so that the user can still
+/// correct the file. Once `ctl load` has begun to send lines, the file must stay unchanged.
 pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, CtlError> {
     let (mut lines, mut hash) = (Lines::new(path, file)?, Context::new(&SHA256));
     let (mut commands, mut malformed) = (0, 0);
