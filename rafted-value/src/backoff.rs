@@ -10,8 +10,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a sequence that begins with `first`. There is no reset method. Keep the initial `Backoff` in a constant
-    /// instead, and assign that constant to your variable to restart the sequence.
+    /// Creates a sequence that begins with `first`. To restart a sequence, replace it with a new `Backoff`. This
+    /// function is `const`, so you can keep the initial value in a constant.
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self { next: first, max }
     }

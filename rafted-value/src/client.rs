@@ -68,7 +68,8 @@ pub struct GroupClient {
 /// time for its transfer.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONGEST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Commands up to this size are sent without comparing them with the group's size limit. The leader checks them anyway.
+/// The client checks a command against the group's size limit only if the command is larger than this. The leader
+/// checks the size of every command.
 const MAX_UNCHECKED_BYTES: usize = 16 << 10;
 /// About thirty years. Replaces a timeout that would overflow when it is added to an `Instant`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
@@ -114,7 +115,8 @@ impl GroupClient {
     /// has certainly not run. Once a node may have accepted such a command, the client waits for that node's reply
     /// until the timeout, and tries no other node.
     ///
-    /// [`UnknownOutcome::Expired`] means that none of the attempts of this call ran the command.
+    /// The error [`UnknownOutcome::Expired`] guarantees that no attempt of this call ran the command. The outcome still
+    /// counts as unknown, because an earlier call with the same id may have run it.
     pub fn command<'a>(
         &'a self,
         group: &'a str,
@@ -124,7 +126,8 @@ impl GroupClient {
         self.boxed_command(group, command, timeout)
     }
 
-    /// Like [`GroupClient::command`], for callers that would otherwise box the future a second time.
+    /// Like [`GroupClient::command`], but the return type is a boxed future. So a caller that needs a boxed future does
+    /// not have to box it again.
     #[doc(hidden)]
     pub fn boxed_command<'a>(
         &'a self,
@@ -132,8 +135,9 @@ impl GroupClient {
         command: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, CommandError>> {
-        // Nearly every command is small, and is answered by the last known leader. So this future has only that first
-        // attempt. Any retry sends the same bytes, and therefore has the same id.
+        // Nearly every command is small, and is answered by the last known leader. To keep this future small, it
+        // contains only the attempt on that leader. All other attempts run in a separately boxed future. They send the
+        // same bytes, so the command keeps its id.
         Box::pin(async move {
             let deadline = deadline_in(timeout);
             let mut first = None;
@@ -159,7 +163,8 @@ impl GroupClient {
         (timeout, deadline): (Duration, Instant),
         mut first: Option<Box<(String, Outcome)>>,
     ) -> Result<Bytes, CommandError> {
-        // This lookup also wakes a hibernating group that has lost its leader.
+        // An idle group may *hibernate*: it stops its timers, and so holds no elections. If such a group has lost its
+        // leader, this lookup also wakes the group.
         let local = self.route.local(group);
         let mut search = Search::new(self, group, deadline);
         match first {
@@ -313,7 +318,7 @@ impl GroupClient {
     }
 
     /// Sends an encoded query to any member, trying this node's replica first. The answer is stale by at most `max`: it
-    /// may miss only commands that were committed later than `now - max`. See
+    /// reflects every command that was committed by the time `now - max`. See
     /// [`UntypedReplica::read_with_staleness`](crate::UntypedReplica::read_with_staleness).
     pub fn query_with_staleness<'a>(
         &'a self,
@@ -413,8 +418,8 @@ fn outcome_of(answer: Answer) -> Outcome {
     }
 }
 
-/// Returns the time to add to the timeout of an attempt, for an encoded command of `bytes` bytes. It is zero below
-/// 1 MiB. A command is transferred twice: to the leader, and from there to the followers.
+/// Returns the time to add to the timeout of an attempt, for an encoded command of `bytes` bytes. The result is zero
+/// for a command below 1 MiB. It allows for two transfers: to the leader, and from there to the followers.
 pub fn command_transfer_time(bytes: usize) -> Duration {
     2 * transfer_time(bytes)
 }

@@ -13,17 +13,20 @@
 //! ```
 //!
 //! A leader stamps each command with the later of two times. One is the median of the nodes' reported times, which
-//! requires reports from a majority. The other is the previous stamp plus the time elapsed since that stamp.
+//! requires reports from a majority. The other is the previous stamp plus 99.9 % of the time elapsed since that stamp.
+//! The missing 0.1 % lets stamps that are too far ahead slowly return to the median.
 //!
 //! Suppose that a command grants a lease. With these rules, the lease lasts as long as intended, even if the machines'
 //! clocks are corrected in the meantime. In a cluster of at least three nodes, the lease also keeps its length during a
 //! rolling restart. A restarted machine's clock may differ from the cluster's time, but the nodes that keep running are
-//! a majority, so they determine the median. After all nodes have been stopped at once, no node knows how much time has
-//! passed, so the nodes use their machines' clocks: after a day without power, the cluster's time is a day later.
+//! a majority, so they determine the median.
+//!
+//! If all nodes were stopped at the same time, no node knows how much time has passed. The nodes then use their
+//! machines' clocks. So after a day without power, the cluster's time is a day later.
 //!
 //! These rules affect only how new commands are stamped. When a command is applied, it gets its time from its stamp,
 //! and never from the node's clock. So a group can include nodes that run an older version of this crate, both as
-//! leaders and as followers. The rules of that version differ in only one way: a node's time follows its machine's
+//! leaders and as followers. The only difference is that in the older version, a node's time follows its machine's
 //! clock more quickly.
 
 use std::sync::Arc;
@@ -155,9 +158,9 @@ impl SteadyClock {
         let mut state = self.state.lock();
         let (clock, at) = (since_epoch(self.clock.wall()), self.clock.monotonic());
         let passed = at.saturating_sub(state.at);
-        // `clock` equals `expected` unless the machine's clock was set since the last update. There is no way to know
-        // when the clock was set, so assume that it happened just now. The node's time therefore begins to approach the
-        // clock's new value only with the next update.
+        // `expected` is what the machine's clock shows if it has not been set since the last update. If it was set, the
+        // moment of that change is unknown, so assume that it happened just now. The node's time then begins to
+        // approach the clock's new value with the next update.
         let expected = state.clock.saturating_add(passed);
         let time = state.time.saturating_add(passed);
         let slewed = time.clamp(expected.min(clock), expected.max(clock));
@@ -220,8 +223,8 @@ impl Default for TokioClock {
 
 #[cfg(any(test, feature = "test-store"))]
 impl Clock for TokioClock {
-    /// Counts from one origin for the whole process. So all nodes get the same time, even if virtual time is far ahead
-    /// of the machine's clock.
+    /// Reads the machine's wall clock only once per process, and adds the virtual time that has passed since then. So
+    /// all nodes get the same time, even if virtual time is far ahead of the machine's clock.
     fn wall(&self) -> LogTime {
         static ORIGIN: std::sync::LazyLock<(std::time::Instant, LogTime)> =
             std::sync::LazyLock::new(|| (std::time::Instant::now(), SystemClock::default().wall()));
@@ -263,9 +266,10 @@ pub(crate) const MAX_STEP_AHEAD: Duration = Duration::from_millis(500);
 /// Returns the stamp for a leader's next command.
 ///
 /// `last` is the previous stamp, and `since_last` is the time elapsed since then. If a majority of the members have
-/// reported their times, the new stamp is the median of these times, `agreed`, no matter how long the group was down.
-/// Otherwise the stamp is this node's time, `own`, but at most `last + since_last + MAX_STEP_AHEAD`. If there is
-/// neither a median nor a last stamp, the new stamp is zero, which means "not known".
+/// reported their times, `agreed` is the median of these times. The new stamp is then `agreed`, no matter how far it is
+/// ahead of `last`. Without a median, the stamp is this node's time, `own`, but at most
+/// `last + since_last + MAX_STEP_AHEAD`. If there is neither a median nor a last stamp, the new stamp is zero, which
+/// means "not known".
 ///
 /// Stamps never go back. Even if `last` is ahead of all clocks, the new stamp is at least `last` plus 99.9 % of
 /// `since_last`.

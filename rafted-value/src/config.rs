@@ -82,9 +82,9 @@ impl GroupConfig {
 
     /// Sets how often a leader sends heartbeats, and the shortest and longest election timeout. All are whole
     /// milliseconds, up to an hour (defaults 50 ms, 150 ms, 300 ms). Each member picks a random timeout between
-    /// `election_min` and `election_max`. After the last heartbeat, a member first waits for `election_max` (the
-    /// leader's lease), and then for its random timeout. For example, with timeouts of 600 to 1,200 ms, a member that
-    /// receives no heartbeats asks for votes after 1.8 to 2.4 s.
+    /// `election_min` and `election_max`. When heartbeats stop, a member first waits until the leader's lease expires,
+    /// which takes `election_max`. Only then does its random timeout begin. For example, with timeouts of 600 to
+    /// 1,200 ms, a member that receives no heartbeats asks for votes after 1.8 to 2.4 s.
     pub fn with_timing(
         mut self,
         heartbeat: Duration,
@@ -111,9 +111,10 @@ impl GroupConfig {
     /// with several commands counts once for each of them.
     ///
     /// A snapshot is taken earlier if the total size of the new entries reaches
-    /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes. Each
-    /// replica multiplies both thresholds, the size and the number of entries, by its own random factor of 75 to 100 %.
-    /// So the replicas take their snapshots at different times.
+    /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes.
+    ///
+    /// Each replica picks a random factor of 75 to 100 %, so that the replicas take their snapshots at different times.
+    /// The factor scales both the limit on the size and the limit on the number of entries.
     pub fn with_snapshot_after_entries(mut self, entries: u64) -> Result<Self, ConfigError> {
         self.snapshot_after_entries = entries;
         self.checked()
@@ -168,8 +169,8 @@ impl GroupConfig {
         self.snapshot_after_entries
     }
 
-    /// Whether a replica that runs with `self` needs a restart to apply `agreed`, the settings in the group's log.
-    /// openraft cannot change its timing while it runs.
+    /// Whether a replica must restart to switch from the settings `self` to `agreed`, the settings in the group's log.
+    /// A change of the timing needs a restart, because openraft cannot change its timing while it runs.
     pub(crate) fn needs_restart_for(&self, agreed: &Self) -> bool {
         let fixed = |config: &Self| (config.heartbeat, config.election());
         fixed(self) != fixed(agreed)
@@ -178,8 +179,10 @@ impl GroupConfig {
     pub(crate) fn to_openraft(&self, group: &str) -> openraft::Config {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1);
         let heartbeat = millis(self.heartbeat);
-        // Skip a heartbeat if the follower has just acknowledged a request. That time is shorter than the interval, so
-        // that one heartbeat does not suppress the next. And the next one must still arrive before an election timeout.
+        // The leader skips a heartbeat if the follower has acknowledged a request within the last `skipped_within`
+        // milliseconds. This window has two limits. It is shorter than the heartbeat interval, because otherwise each
+        // heartbeat would suppress the next one. It is also short enough that after a skipped heartbeat, the next one
+        // arrives before the follower's election timeout.
         let skipped_within = (heartbeat * 3 / 4).min(millis(self.election_min).saturating_sub(2 * heartbeat + 1));
         openraft::Config {
             cluster_name: group.to_owned(),

@@ -83,9 +83,10 @@ pub enum NotHappened {
         /// The group.
         group: String,
     },
-    /// The group does not accept commands of this version yet. A command's *version* identifies its encoding. There are
-    /// two possible causes. A member may run a program that cannot read this version. Or the upgrade that introduces
-    /// the version is not *released* (finalized) yet, and can still be rolled back ([`Forms`]).
+    /// The group does not accept commands of this version yet. A command's *version* identifies its encoding.
+    ///
+    /// This error has two possible causes. A member may run a program that cannot read this version. Or the upgrade
+    /// that introduces the version is not *released* (finalized) yet, and can still be rolled back ([`Forms`]).
     ///
     /// [`Forms`]: crate::Forms
     #[error(
@@ -110,7 +111,7 @@ pub enum NotHappened {
     },
     /// The command's expiry time is too far ahead. The sender gives each command an expiry time, and the group
     /// remembers the command until then, to detect retries. This command's expiry time is hours ahead of the group's
-    /// own clock, which means that some clock is wrong.
+    /// own clock, so either the sender's clock or the group's clock is wrong.
     #[error(
         "the command is valid until {not_after}, which is hours ahead of the time of group {group} ({log_time}): \
          correct the sender's clock, or the clocks of the group's nodes"
@@ -219,8 +220,8 @@ pub enum MembershipError {
         /// The node.
         name: String,
     },
-    /// Another membership change is in progress. If a leader has failed in the middle of a change, the next request for
-    /// a membership change also completes the interrupted one.
+    /// Another membership change is in progress. That change may have been interrupted because its leader failed. In
+    /// that case, the next request for any membership change completes it.
     #[error("another membership change is in progress; retry soon")]
     ChangeInProgress,
     /// After the change, too few voters would be reachable and up to date to form a majority.
@@ -324,8 +325,9 @@ pub enum MembersError {
     /// The change is outdated: the group has already applied another change, which was planned more recently.
     #[error("the change was planned at index {given}, but a newer change from index {taken} was made; plan again")]
     Outdated {
-        /// The log index at which this change was planned. The index refers to the log of another Raft group, which
-        /// plans this group's membership changes. In `raft-fleet`, that is the group that manages the cluster.
+        /// The log index at which this change was planned. Another Raft group plans this group's membership changes,
+        /// and the index refers to that other group's log. In `raft-fleet`, the other group is the one that manages the
+        /// cluster.
         given: u64,
         /// The log index at which the most recently applied change was planned. It refers to the same log as `given`.
         taken: u64,

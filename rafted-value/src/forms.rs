@@ -9,9 +9,9 @@
 //!   older program                                              such command, its snapshots use the newer format too
 //! ```
 //!
-//! [`Value::version_in`](crate::Value::version_in) takes a forms number, and returns the version in which a replicated
-//! value may then be encoded. Once a program has been published, later programs must keep its mapping: they may only
-//! add new forms numbers.
+//! [`Value::version_in`](crate::Value::version_in) maps each forms number to a version of a replicated value's
+//! encoding. While the cluster has that forms number, the value may be encoded in that version. Once a program has been
+//! published, later programs must keep its mapping: they may only add new forms numbers.
 //!
 //! Some values cannot be written in the older format. As long as the upgrade is not released, a group with such a value
 //! takes no snapshots, and keeps its log instead. After a downgrade, the older program can rebuild the value from that
@@ -85,8 +85,8 @@ impl Forms {
     /// The forms number of the first published version of this crate.
     pub const FIRST: u32 = 1;
     /// The highest forms number that this program supports. Each published version of this crate raises the number by
-    /// at most one, however many formats it adds. So when you add a format, check whether a published version already
-    /// has the current number. Increment the number only in that case.
+    /// at most one, however many formats it adds. So when you add a format, increment the number only if it has not
+    /// been incremented since the last published version.
     pub const NEWEST: u32 = 3;
 
     /// Allows the formats of the forms number `number` and of all lower numbers.
@@ -97,9 +97,10 @@ impl Forms {
     }
 
     /// Limits how large a node's log may grow to keep a downgrade possible. The default limit is 10 GiB. On disk, the
-    /// log may take about twice as much space as the limit. The log grows if a group's value cannot be written in an
-    /// older format ([`Value::write_pieces_as`]), because that group then skips snapshots and keeps all its log
-    /// entries.
+    /// log may take about twice as much space as the limit.
+    ///
+    /// The limit matters if a group's value cannot be written in an older format ([`Value::write_pieces_as`]). Such a
+    /// group skips its snapshots and keeps all its log entries, so the log grows.
     ///
     /// Such groups resume taking snapshots in any of three cases: the log exceeds `bytes`, the log is larger than the
     /// free space on the disk, or the groups together have kept more than 10 million entries. These snapshots have the
@@ -179,8 +180,8 @@ impl Forms {
         let is_too_long = log.bytes > self.max_kept_log_bytes
             || log.room < log.bytes
             || others.saturating_add(log.entries) > MAX_KEPT_ENTRIES;
-        // A group in the state `Nothing` has already removed a part of its log. An older program cannot use the rest,
-        // so do not start keeping the log again.
+        // `RollbackData::Nothing` means that the group has already removed a part of its log. The remaining entries are
+        // useless to an older program, so such a group never resumes keeping its log.
         let is_kept = before != Some(RollbackData::Nothing) && !is_too_long;
         let kept = if is_kept { RollbackData::Log { entries: log.entries } } else { RollbackData::Nothing };
         unwritable.insert(group.to_owned(), kept);

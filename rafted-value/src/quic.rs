@@ -39,7 +39,8 @@ const MAX_REPLICAS_IN_FLIGHT: usize = 16_384;
 const MAX_CLIENTS_IN_FLIGHT: usize = 16_384;
 /// If a client's request has waited longer than this in the mailbox, it is refused without being run. The client then
 /// retries until its caller's timeout expires. The limit is just below the timeout of a client's first attempt, which
-/// is one second. Without the limit, a node with a backlog would answer only requests that have already timed out.
+/// is one second. Without the limit, a node with a backlog would spend all its time on requests whose clients have
+/// stopped waiting.
 const MAX_CLIENT_WAIT: Duration = Duration::from_millis(750);
 /// If a replica's request has waited longer than this in the mailbox, it is dropped. With a group's default timeouts,
 /// the sender has already timed out by then. With longer timeouts, the sender retries.
@@ -244,8 +245,8 @@ async fn answer_body(handler: Arc<dyn Handler>, receiver: BulkReceiver) {
     }
 }
 
-/// A body that arrives over the connection for bulk transfers. Once the body has been read, [`answer_body`] takes the
-/// receiver out of this struct, and sends the answer through the receiver.
+/// A body that arrives over the connection for bulk transfers. The `BulkReceiver` is also needed to send the answer. So
+/// once the body has been read, [`answer_body`] takes the `BulkReceiver` out of this struct.
 struct Received(Arc<Mutex<Option<BulkReceiver>>>);
 
 impl Body for Received {

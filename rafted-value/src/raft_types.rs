@@ -56,9 +56,9 @@ impl fmt::Display for EntryData {
 pub(crate) enum Applied {
     /// The encoded reply.
     Reply(Bytes),
-    /// The command did not run now, but may have run before. Either its `not_after` deadline has passed, or its
-    /// sequence number is at or below its client's *low-water mark*. With that mark, the client promises never to
-    /// resend a command that has such a sequence number.
+    /// The command did not run now, but may have run before. There are two possible causes. The command's `not_after`
+    /// deadline may have passed. Or its sequence number may be at or below its client's *low-water mark*. The client
+    /// has promised never to resend a command with a number up to that mark.
     Expired {
         /// The time on the group's clock when the entry was applied.
         log_time: LogTime,
@@ -119,13 +119,14 @@ pub(crate) fn vote(term: u64, voted_for: u64, committed: bool) -> Vote {
     openraft::Vote { leader_id: openraft::impls::leader_id_std::LeaderId { term, voted_for }, committed }
 }
 
-/// Checks the commit position of an append request, whose term is that of `vote`. Normally returns `commit`. Returns
-/// `None` if `commit` has a higher term than the request, because only a later leader can have committed that entry.
+/// Checks the commit position of an append request. `vote` contains the request's term. Normally returns `commit`.
+/// Returns `None` if `commit` has a higher term than the request, because only a later leader can have committed that
+/// entry.
 ///
 /// A replica that lost its leadership and won it again may still send a request from its old term. openraft
-/// 0.10.0-alpha.37 puts the latest commit index into that request. But the receiver's log may end with stale entries:
-/// they are from the old term, and have since been replaced in the sender's log. The latest commit index would make the
-/// receiver apply these stale entries.
+/// 0.10.0-alpha.37 puts the latest commit index into that request. But the receiver's log may end with stale entries
+/// from the old term, which a later leader has since replaced in the sender's log. The latest commit index would make
+/// the receiver apply these stale entries.
 ///
 /// Omitting the commit index is always safe, because the leader of the later term sends it again. Both the sender and
 /// the receiver call this function, because the other side may run an older program that does not have this check.

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! This module has all operations on a replica, from its start to its shutdown. The code that openraft calls is in
-//! `raft/`. Some code is needed only in a standalone group (one without `raft-fleet`). That code is in `standalone/`,
-//! except for `rejoin_state.rs` and `standalone_membership.rs`. These two files are in `replica/`, because they
-//! implement methods of the replica.
+//! `raft/`. Some code is needed only in a standalone group (one without `raft-fleet`). Most of that code is in
+//! `standalone/`. The rest is in `replica/rejoin_state.rs` and `replica/standalone_membership.rs`, because it
+//! implements methods of the replica.
 
 mod start;
 mod standalone_membership;
@@ -183,14 +183,14 @@ impl UntypedReplica {
         self.inner.shared.log_time()
     }
 
-    /// The timestamp that a command would get now, if the median of the members' clocks were `wall`. The leader bases
-    /// its timestamps on that median.
+    /// The leader bases its timestamps on the median of the members' clocks. This method returns the timestamp that a
+    /// command would get now, if that median were `wall`.
     pub(crate) fn stamp_at(&self, wall: LogTime) -> LogTime {
         self.inner.shared.next_stamp(Some(wall))
     }
 
-    /// An upper bound on the timestamp that a command would get now, provided that this node's clock is not behind the
-    /// clocks of the other members. Use it to decide whether a deadline may have passed.
+    /// An upper bound on the timestamp that a command would get now. Use it to decide whether a deadline may have
+    /// passed. The bound may be too low if this node's clock is behind the clocks of the other members.
     ///
     /// The result is the later of [`Self::log_time`] and this node's wall time, because each of them alone may be
     /// earlier than the next timestamp. The log time may lag, because it is based on the last command, which may be
@@ -232,8 +232,10 @@ impl UntypedReplica {
     }
 
     /// Replaces the set of voters. Voters that are not in the new set leave the group. All of `voters` must already be
-    /// members. Fails unless the current membership has the log position `expected`. Also fails if the group has
-    /// already made a change with a higher `decided_at`.
+    /// members. Fails unless the current membership has the log position `expected`.
+    ///
+    /// `decided_at` orders the changes: pass a higher number for a change that was decided later. The call fails if the
+    /// group has already made a change with a higher number.
     pub fn change_voters(
         &self,
         voters: BTreeSet<ReplicaId>,
@@ -316,8 +318,8 @@ impl UntypedReplica {
         .boxed()
     }
 
-    /// Starts an election now, without waiting for the election timeout. Because of the pre-vote, this does not replace
-    /// a leader that still reaches a majority.
+    /// Starts an election now, without waiting for the election timeout. The election begins with a pre-vote, which
+    /// fails as long as the current leader reaches a majority. So this call does not replace a working leader.
     pub fn elect(&self) -> impl Future<Output = ()> + Send {
         async move {
             if self.rejoin_state() != RejoinState::Participates {
@@ -330,10 +332,10 @@ impl UntypedReplica {
         .boxed()
     }
 
-    /// Starts an election to replace a leader whose node is unreachable. As in a transfer of the leadership, the voters
-    /// grant their votes even if they have just received a heartbeat. So call this only if the leader's node is
-    /// unreachable from the nodes of a majority of the members. An unnecessary call replaces a working leader, but
-    /// loses no data.
+    /// Starts an election to replace a leader whose node is unreachable. Normally, voters refuse to vote if they have
+    /// just received a heartbeat. In this election they vote anyway, as they do in a transfer of the leadership. So
+    /// call this only if the leader's node is unreachable from the nodes of a majority of the members. An unnecessary
+    /// call replaces a working leader, but loses no data.
     pub fn succeed(&self) -> impl Future<Output = ()> + Send {
         async move {
             if self.rejoin_state() != RejoinState::Participates || self.leads() {
@@ -368,9 +370,9 @@ impl UntypedReplica {
         state.last.is_some() || state.snapshot.is_some()
     }
 
-    /// A group's *founder* is the replica that initializes it. This method makes the node promise to accept no founder
-    /// other than this replica, and stores the promise durably. Returns `false` if the node has already promised to
-    /// accept another replica, or if the promise cannot be stored.
+    /// A group's *founder* is the replica that initializes it. This method records durably that this node accepts only
+    /// this replica as the founder. The record is called a *promise*. Returns `false` if the node has already promised
+    /// to accept another replica, or if the promise cannot be stored.
     pub(crate) async fn promise_to_be_founder(&self) -> bool {
         let promised = self.inner.store.promise_founder(&self.inner.spec.group, self.inner.spec.replica).await;
         promised.unwrap_or_else(|error| {

@@ -104,8 +104,8 @@ pub(crate) enum RequestBody {
     Query(Bytes),
     /// An encoded query for any replica.
     QueryAny(Bytes),
-    /// An encoded query for any replica. The answer may be stale by at most `max`: the replica must prove that it has
-    /// applied every entry that was committed by the time `arrival of the query - max`.
+    /// An encoded query for any replica. The answer may be stale by at most `max`: if the query arrives at time `T`,
+    /// the replica must prove that it has applied every entry that was committed by `T - max`.
     QueryWithStaleness {
         max: std::time::Duration,
         query: Bytes,
@@ -139,9 +139,10 @@ pub(crate) enum RequestBody {
     /// Part of the *rollback check*, which detects whether the sender's data directory was restored from an older copy.
     /// A *start* identifies one boot of a node with that directory. Each member records the latest start that the
     /// sender has reported to it. The request reports the current start, and asks which start the receiver has
-    /// recorded. If the directory's history lacks the recorded start, the directory was restored. `after` is an earlier
-    /// start from that history. As in a compare-and-swap, the receiver replaces its recorded start with `start` only if
-    /// the recorded start equals `after`.
+    /// recorded. If the directory's history lacks the recorded start, the directory was restored.
+    ///
+    /// The receiver updates its record like a compare-and-swap: it records `start` only if its recorded start equals
+    /// `after`. The sender takes `after` from the directory's history of earlier starts.
     Restarted {
         node: u64,
         start: Start,
@@ -278,8 +279,9 @@ pub(crate) fn not_for_clients(what: &str) -> Bytes {
 /// The byte range of `to` in a request, after format, cluster, generation, incarnation and `from`.
 const TO_AT: std::ops::Range<usize> = 41..49;
 
-/// Whether a request is addressed to any replica of a group, as clients' requests are. Requests to a specific replica,
-/// such as heartbeats and votes, keep the group running. So they must never queue behind clients' requests.
+/// Whether a request is addressed to any replica of a group, as clients' requests are. All other requests name a
+/// specific replica, and include heartbeats and votes. The group cannot run without these, so they must never queue
+/// behind clients' requests.
 pub(crate) fn is_for_any_replica(request: &[u8]) -> bool {
     request.get(TO_AT).is_none_or(|to| to.iter().all(|&byte| byte == 0))
 }

@@ -9,8 +9,8 @@
 //! up to a multiple of [`GRID`], so that they fire together. As a result, the messages that many groups send to the
 //! same node, mostly heartbeats, are batched into a few packets.
 //!
-//! The rounding delays a heartbeat by at most one [`GRID`]. The alternative would be to batch heartbeats in a queue,
-//! but that queue would have to understand openraft's messages and create the answers to them.
+//! The rounding delays a heartbeat by at most one [`GRID`]. Heartbeats could also be batched in a queue. That would be
+//! more complex, because the queue would have to parse openraft's messages and create the answers to them.
 
 pub(crate) mod threads;
 mod job_queue;
@@ -150,22 +150,25 @@ pub(crate) fn random_range<T: SampleUniform>(range: impl SampleRange<T> + Clone)
     SCOPE.try_with(|scope| scope.inner.lock().random.random_range(within)).unwrap_or_else(|_| rand::random_range(range))
 }
 
-/// The granularity of the groups' timers: they fire only at multiples of this interval. Even so, the groups of a node
-/// do not all become busy at the same moment. `GRID` is much shorter than the heartbeat interval, and openraft staggers
-/// the heartbeats at random.
+/// The granularity of the groups' timers: they fire only at multiples of this interval. `GRID` is much shorter than the
+/// heartbeat interval, and openraft staggers the heartbeats at random. So only some of a node's groups send their
+/// heartbeats at the same moment.
 const GRID: Duration = Duration::from_millis(10);
 
-/// A wait up to this long is too short for a timer. On the grid, it would delay a group's commits by up to [`GRID`].
+/// Waits up to this long are done in a busy loop, without a timer. A timer's deadline would be rounded up, which would
+/// delay a group's commits by up to [`GRID`].
 const MAX_BUSY_WAIT: Duration = Duration::from_micros(1);
-/// The maximum number of times that a busy wait reads the clock. In virtual time, the clock would never advance.
+/// The maximum number of times that a busy wait reads the clock. The limit is needed in virtual time, where the clock
+/// stands still during a busy wait.
 const MAX_CLOCK_READS: usize = 200;
 
-/// Returns the time at which a timer should fire. If `deadline` is very near, waits for it, and returns a time in the
-/// past.
+/// Returns the time at which a timer should fire. If `deadline` is very near, this function waits for it in a busy
+/// loop. It then returns a time in the past, so that the timer fires immediately.
 fn timer_for(deadline: Instant) -> Instant {
     let now = <Instant as openraft::Instant>::now;
     let passes = || (0..MAX_CLOCK_READS).any(|_| now() >= deadline);
-    // The tests on real threads stop the clock, and must make progress without timers.
+    // The tests that look for races between threads stop the clock, so no timer would ever fire. In these tests, treat
+    // a very near deadline as passed.
     #[cfg(test)]
     let passes = || crate::sync::pauses::has_seed() || passes();
     if deadline <= now() + MAX_BUSY_WAIT && passes() { deadline - GRID } else { on_grid(deadline) }
@@ -211,7 +214,8 @@ impl AsyncRuntime for Runtime {
         Tokio::sleep(duration)
     }
 
-    /// openraft calls this method for its ticks, and to wait a microsecond between two reports of log writes.
+    /// openraft calls this method for two purposes: to wait for its next periodic tick, and to pause for a microsecond
+    /// between two reports of log writes.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let in_simulation = SCOPE.try_with(|_| ()).is_ok();
         Tokio::sleep_until(if in_simulation { deadline } else { timer_for(deadline) })

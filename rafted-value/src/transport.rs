@@ -14,8 +14,9 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// The timeouts of requests assume that each link has at least this speed.
 const MIN_BYTES_PER_SECOND: usize = 1 << 20;
 
-/// Returns the time to add to the timeout of a request of this size, in whole seconds. Without this time, a large
-/// request could time out on every attempt, and each retry would queue another copy behind the first one.
+/// Returns the time to add to the timeout of a request of this size, in whole seconds. Without the extra time, a large
+/// request could time out on every attempt. Each retry would then queue another copy of the request behind the copy
+/// that is still being sent.
 pub(crate) fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs((bytes / MIN_BYTES_PER_SECOND) as u64)
 }

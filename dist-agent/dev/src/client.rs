@@ -63,8 +63,8 @@ const MAX_IDLE_CONNECTIONS: usize = 2_048;
 /// of the maximum length.
 const MAX_ANSWER_BYTES: u64 = 64 << 20;
 
-/// A request can tell the nodes how long to remember its idempotency key. If only one call uses the key, the client
-/// asks for the call's timeout plus this margin.
+/// A request can tell the nodes how long to remember its idempotency key. For a key that no later call will reuse, the
+/// client asks them to remember it for the call's timeout plus this margin.
 const KEPT_AFTER_CALL: Duration = Duration::from_secs(300);
 
 /// The maximum number of entries in `Client::defects`.
@@ -211,9 +211,9 @@ impl<'a> Request<'a> {
             head = head.header("Idempotency-Key", key);
             if !is_reusable {
                 head = head.header("Idempotency-Keep-Ms", (deadline + KEPT_AFTER_CALL).as_millis().to_string());
-                // If the receiving agent refuses the command, the call ends, and the caller assumes that the command
-                // has not run. But an earlier attempt may still be on its way. Make the agent remember the refusal, so
-                // that it refuses that attempt, too.
+                // Ask the receiving agent to remember a refusal of this command. After a refusal, the caller assumes
+                // that the command has not run. An earlier attempt may still be on its way, so the agent must refuse
+                // that attempt, too.
                 head = head.header("Idempotency-Refusals", "keep");
             }
         }
@@ -316,8 +316,8 @@ impl Client {
         }
     }
 
-    /// Sends the request only to `node`, even if that node is marked as down. The request is not retried, with one
-    /// exception: a write with an idempotency key is retried if its outcome is unknown.
+    /// Sends the request only to `node`, even if that node is marked as down. The request is retried only if it is a
+    /// write with an idempotency key, and its outcome is unknown.
     pub fn send_to(&self, node: &str, request: &Request<'_>) -> Result<Response, Problem> {
         let found = self.targets().into_iter().find(|target| target.name == node);
         let target: Vec<_> = found.iter().map(|target| Target::new(node, target.base.clone(), true)).collect();
@@ -477,9 +477,9 @@ impl Client {
         self.read(base, response)
     }
 
-    /// Sets the timeouts of one attempt. The timeouts for resolving and connecting are shorter than the overall
-    /// timeout, so that they expire first. If one of these two expires, the request was certainly not sent. If the
-    /// overall timeout expires, the client cannot tell whether the request was sent.
+    /// Sets the timeouts of one attempt. Resolving the address and connecting each have their own timeout, which is
+    /// shorter than the overall timeout. If resolving or connecting times out, the request was certainly not sent. If
+    /// the overall timeout expires, the client cannot tell whether the request was sent.
     fn with_timeouts<B: ureq::AsSendBody>(&self, message: http::Request<B>, timeout: Duration) -> http::Request<B> {
         let before = Some(node_timeout(timeout));
         let message = self.agent.configure_request(message).timeout_global(Some(timeout));

@@ -58,8 +58,8 @@ pub struct Console<'a> {
     load: LoadGenerator<'a>,
     /// The implementation of `judge`, which only `cargo xtask cluster` provides.
     judge: Option<Judge>,
-    /// The console's input. Dropping it restores the terminal's settings, which must happen after the nodes have
-    /// stopped. To delay the drop until then, the console stores the input here after it has read the last line.
+    /// The console's input. Dropping the input restores the terminal's settings, so it must not be dropped until the
+    /// nodes have stopped. This field keeps the input alive after the console has read the last line.
     lines: Option<Lines>,
 }
 
@@ -404,8 +404,8 @@ impl<'a> Console<'a> {
         Ok(View::new(&nodes, &groups, &shards))
     }
 
-    /// Returns a `Ctl`, which runs the command-line client `ctl` from the same executable as the nodes. The client
-    /// sends its requests to the running nodes.
+    /// Returns a `Ctl`, which runs the command-line client. That client is the subcommand `ctl` of the nodes'
+    /// executable. It sends its requests to the running nodes.
     fn ctl(&mut self) -> Ctl {
         let running = self.running();
         let http = self.nodes.http().into_iter().filter(|(name, _)| running.contains(name));
@@ -559,8 +559,8 @@ pub fn wait_for(done: &AtomicU64, count: u64, ended: &AtomicBool) -> Result<()> 
     Ok(())
 }
 
-/// Whether standard input is a pipe or a socket. If so, the end of the input means that the other side has closed it,
-/// for instance because an ssh connection ended. A file or `/dev/null` just runs out of data.
+/// Whether standard input is a pipe or a socket. Such input ends when the other side closes it, for instance because an
+/// ssh connection ended. In contrast, the end of a file or of `/dev/null` means only that there is no more data.
 #[cfg(unix)]
 fn is_input_pipe_or_socket() -> bool {
     use std::os::{fd::AsFd, unix::fs::FileTypeExt};

@@ -5,8 +5,8 @@
 //! known. Each command adds 1 to a counter, and the reply is the counter's new value. So the reply shows exactly how
 //! many commands have run: the value is too small if a command was lost, and too large if a command ran twice.
 //!
-//! *Unnumbered* commands have no idempotency key, and are not retried after an unknown outcome. Such a command may then
-//! have run once or not at all, and the check accepts both.
+//! *Unnumbered* commands have no idempotency key, and are not retried after an unknown outcome. After an unknown
+//! outcome, the command may have run once or not at all, and the client accepts both results.
 
 use std::{
     fmt,
@@ -166,8 +166,8 @@ impl Tally {
                 Err(problem) => problem,
             };
             let is_final = match problem.kind {
-                // Retry a request whose outcome is unknown, unless the status is 409. With that status, the node has
-                // rejected the idempotency key as too old, and would reject it again.
+                // Retry a request whose outcome is unknown. The exception is status 409: the node has rejected the
+                // idempotency key as too old, and would reject it again.
                 Kind::Unknown if problem.status != Some(409) => {
                     self.counts.unknown.fetch_add(1, Ordering::Relaxed);
                     false
@@ -212,8 +212,8 @@ impl UnnumberedCounter {
     /// range.
     fn answered(&mut self, reply: u64) -> Result<(), String> {
         let (least, most) = (self.last_value + 1, self.last_value + 1 + self.unresolved);
-        // `reply - least` is the number of `unresolved` commands that have run. The other unresolved commands may still
-        // run later.
+        // The counter is at `least` if only this command has run since the last reply. Each increment beyond `least`
+        // comes from an unresolved command. The remaining unresolved commands may still run later.
         let ran = reply.saturating_sub(least).min(self.unresolved);
         (self.last_value, self.unresolved) = (reply, self.unresolved - ran);
         if (least..=most).contains(&reply) { Ok(()) } else { Err(format!("{reply} is not within {least}..={most}")) }

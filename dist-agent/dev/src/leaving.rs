@@ -103,8 +103,9 @@ fn leave(client: &Client, node: &str, witness: &str, mode: LeaveMode, mut report
                         Ok(_) => asked = true,
                         // The next poll will show whether the request took effect.
                         Err(problem) if problem.kind == Kind::Unknown => {}
-                        // Return an error if a drain is refused. But retry a refused removal, because the cluster may
-                        // briefly consider a dead node to be still in use.
+                        // Return an error if a drain is refused. A refused removal is retried instead, because the
+                        // refusal may be temporary: for a short time, the cluster may still treat a dead node as
+                        // running.
                         Err(problem) if mode == LeaveMode::Drained && problem.kind == Kind::Refused => {
                             return Err(problem.into());
                         }

@@ -2,9 +2,9 @@
 //! earlier lines with the arrow keys.
 //!
 //! A blocking read cannot be interrupted, so reads run on their own thread, which ends with the process. The line
-//! editor keeps the terminal in raw mode during a read. To keep that time short, the thread reads from a terminal only
-//! when the console requests a line. So while a command runs, the terminal has its original settings, and Ctrl-C raises
-//! a signal.
+//! editor keeps the terminal in raw mode during a read. To limit the time in raw mode, the thread reads from a terminal
+//! only when the console requests a line. So while a command runs, the terminal has its original settings, and Ctrl-C
+//! raises a signal.
 //!
 //! A signal may end the console while the terminal is in raw mode. So the console restores the original settings as
 //! soon as it stops reading lines. But the editor's thread may switch the terminal to raw mode again just afterwards.
@@ -104,7 +104,8 @@ impl Lines {
 
     fn ask(&self) {
         match &self.terminal {
-            // Sending fails if the reader thread has ended. `next` reports that when it waits for the line.
+            // Sending fails if the reader thread has ended. Ignore the error here: `next` notices the ended thread
+            // while it waits for the line.
             Some(terminal) => drop(terminal.ask.send(())),
             None if io::stdin().is_terminal() => {
                 print!("{PROMPT}");

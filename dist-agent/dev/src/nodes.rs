@@ -108,8 +108,8 @@ impl Nodes {
         Ok(name)
     }
 
-    /// Cleans up after a node that has left the cluster. Stops its process, and keeps its log file. Deletes its data,
-    /// which is now useless: the cluster would reject a node that started from that data.
+    /// Cleans up after a node that has left the cluster. Stops the node's process and deletes its data, but keeps its
+    /// log file. The data is now useless, because the cluster would reject a node that started with it.
     pub fn clean_up_removed(&mut self, name: &str, client: &Client) -> Result<()> {
         let index = self.index(name)?;
         client.remove(name);
@@ -125,8 +125,8 @@ impl Nodes {
         }
     }
 
-    /// Updates each node's `rejoin` arguments, so that they list the addresses of the current nodes as seeds. A node
-    /// that loses its data needs these addresses to find the cluster again.
+    /// Puts the addresses of the current nodes into each node's `rejoin` arguments. A node that has lost its data
+    /// contacts these addresses, its *seeds*, to find the cluster again.
     fn set_seeds(&mut self) {
         let seeds: Vec<SocketAddr> = self.nodes.iter().map(|node| node.addresses.advertised()).collect();
         for node in &mut self.nodes {

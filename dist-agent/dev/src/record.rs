@@ -1,8 +1,9 @@
 //! Records which writes were acknowledged, and uses this record to check the results of reads.
 //!
-//! A read may return the key's last *acknowledged* value, or the value of a *possible* write. A write is possible from
-//! the moment it is sent. When the write is answered, its value replaces the key's acknowledged value. If the outcome
-//! stays unknown, the write remains possible forever, because it may take effect at any later time.
+//! A read may return the key's last *acknowledged* value, or the value of a *possible* write. A possible write is one
+//! that was sent, and whose outcome is not known yet. When the write is acknowledged, its value replaces the key's
+//! acknowledged value. If the outcome stays unknown, the write remains possible forever, because it may take effect at
+//! any later time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -54,8 +54,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum number of answered requests in each step.
 const MIN_REQUESTS_PER_STEP: u64 = 200;
-/// The minimum number of passes through the user's script in each step. It is an average over the clients that repeat
-/// the script.
+/// In each step, the clients that repeat the user's script must run it at least this many times per client, on average.
 const MIN_ROUNDS_PER_STEP: u64 = 2;
 
 /// The maximum time that a step waits to reach `MIN_REQUESTS_PER_STEP` and `MIN_ROUNDS_PER_STEP`.
@@ -161,8 +160,8 @@ pub fn run(console: &mut Console<'_>, plan: &Plan, new: &Path) -> Result<()> {
 }
 
 impl Rehearsal<'_> {
-    /// Runs all steps. Returns the modules (agent types) of the new program. Leaves out `counter`, because the built-in
-    /// clients test it.
+    /// Runs all steps. Returns the modules (agent types) of the new program that the built-in clients do not test.
+    /// These are all modules except `counter`.
     fn run(&mut self, names: &[String]) -> Result<Vec<String>> {
         let [first, others @ ..] = names else { bail!("there are no nodes") };
         let mut modules = Vec::new();
@@ -216,8 +215,9 @@ impl Rehearsal<'_> {
             let restored = self.nodes.start_with(&which, before, self.client);
             return restored.with_context(|| format!("{name} does not serve with either program")).map(|()| false);
         }
-        // A timeout here is not an anomaly. A group's preferred node may be running the old program. If that program
-        // cannot read some of the group's data, the node cannot become the leader.
+        // Wait until each group is led by its preferred node. A timeout is not an anomaly, because a preferred node may
+        // be unable to lead. That happens if the node runs the old program, and that program cannot read some of the
+        // group's data.
         let settled = placement::settle(self.client, &self.nodes.names(), 0, SETTLE_TIMEOUT);
         signals::check()?;
         self.await_traffic_and_check_health(name)?;

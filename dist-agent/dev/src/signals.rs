@@ -19,9 +19,9 @@ pub fn install() -> std::io::Result<()> {
         for signal in signals.forever() {
             match signal {
                 SIGINT => interrupt(),
-                // Do not count a SIGHUP after an earlier SIGHUP or SIGTERM. On the first signal, the console stops the
-                // nodes gracefully, but on a second one it kills them. When a terminal is closed, both the shell and
-                // the kernel send SIGHUP, and these two must count as one signal.
+                // Do not count a SIGHUP after an earlier SIGHUP or SIGTERM. When a terminal is closed, both the shell
+                // and the kernel send SIGHUP. If both were counted, the second would make the console kill the nodes
+                // instead of stopping them gracefully.
                 SIGHUP if OTHERS.load(Ordering::SeqCst) > 0 => {}
                 _ => drop(OTHERS.fetch_add(1, Ordering::SeqCst)),
             }

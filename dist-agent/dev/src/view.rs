@@ -34,14 +34,14 @@ pub struct Shard {
     /// The hash range that the shard is sending or receiving.
     pub moving: Option<RangeInclusive<u32>>,
     pub keys: u64,
-    /// A running total of the shard's load. An ordinary command adds 1 to it. The total includes all commands so far,
-    /// but only the queries that the current leader has answered. The value is `None` while the shard has no leader.
+    /// A running total of the work that commands and queries have caused on the shard. An ordinary command adds 1. All
+    /// commands so far are counted. Queries are counted only if the current leader has answered them. The value is
+    /// `None` while the shard has no leader.
     pub load: Option<u64>,
     pub phase: String,
 }
 
-/// How many replicas one node has, how many groups and shards it leads, and how many keys and agents are in these
-/// shards.
+/// The counts for one node: its replicas, the groups and shards that it leads, and the keys and agents in those shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
     pub replicas: u64,

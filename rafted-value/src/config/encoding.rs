@@ -5,8 +5,9 @@
 //! max command bytes u64 | max queued commands u64 | snapshot after entries u64
 //! ```
 //!
-//! The version of this encoding is stored beside the settings. In the log, it is in the version field that every
-//! command has. (An ordinary command uses that field for the version of the replicated value's type.)
+//! The version of this encoding is stored beside the settings. In the log, a change of the settings is a special
+//! command, and every command has a version field. A change of the settings stores the version of this encoding in that
+//! field. An ordinary command stores the version of the replicated value's type there.
 
 use bytes::Bytes;
 

@@ -23,8 +23,9 @@ use crate::status::{Member, ReplicaId, Status};
 /// because the group may have to wait until the replica has received the missing entries.
 pub const MAX_CATCH_UP_LAG: u64 = 1_000;
 
-/// Limits the lag in commands, as [`MAX_CATCH_UP_LAG`] does in entries. The limit is twice the default number of
-/// commands that may be in flight, so that a healthy follower of a busy group stays below it.
+/// Like [`MAX_CATCH_UP_LAG`], but counts commands instead of entries. One entry may hold many commands. The limit is
+/// twice the default number of commands that may be in flight, so that a healthy follower of a busy group stays below
+/// it.
 const MAX_CATCH_UP_COMMANDS: u64 = 32_768;
 
 /// A requested change, which the group's leader carries out.
@@ -167,7 +168,8 @@ pub fn is_close(status: &Status, id: ReplicaId) -> bool {
     id == status.replica || (is_known && lag(status, id) <= MAX_CATCH_UP_LAG)
 }
 
-/// Like [`is_close`], but also estimates the number of missing commands.
+/// Like [`is_close`], but also requires that the replica is missing at most `MAX_CATCH_UP_COMMANDS` commands. That
+/// number is estimated from `commands_per_entry`.
 pub(crate) fn is_close_in_commands(status: &Status, id: ReplicaId, commands_per_entry: u64) -> bool {
     is_close(status, id) && lag(status, id).saturating_mul(commands_per_entry) <= MAX_CATCH_UP_COMMANDS
 }

@@ -11,22 +11,23 @@
 //!
 //! If the directory is missing that start or some of those entries, it was rolled back. But a single report cannot
 //! prove that the directory is intact, because the reporting member may have outdated knowledge. So the replica waits
-//! for reports from a majority of the voters. If the replica is a voter, it counts towards that majority. It then
-//! participates, unless a report shows a rollback. Waiting for these reports costs nothing, because the group can do
-//! nothing without a majority.
+//! for reports from a majority of the voters. If the replica is a voter, it counts towards that majority. Once it has
+//! these reports, the replica participates, unless one of them shows a rollback. Waiting for these reports costs
+//! nothing, because the group can do nothing without a majority.
 //!
 //! A rollback is not detected in these cases:
 //!
 //! - The copy is missing a start, but all members that remember that start are down.
 //! - The copy is missing only votes: the node cast them after the copy was made, without a restart in between.
 //! - The copy is from a time when the group had no other member.
-//! - The group has since removed all members that the copy lists. These members were down, and never learned of their
-//!   removal. They now restart together with this replica, and answer it before any current member has contacted them.
+//! - Only former members report. This can happen if the group has since removed all members that the copy lists, while
+//!   these members were down. They do not know that they were removed. If they restart together with this replica, they
+//!   may answer it before any current member has contacted them.
 //!
 //! Suppose that the replica is missing entries that it has acknowledged to the leader of term T. This proves a rollback
 //! only if the replica's latest vote is of term T or earlier. With a later vote, the entries may be missing for a valid
-//! reason: the leader of a later term may have removed them. Before a leader can do so, the replica always stores a
-//! vote for that leader.
+//! reason: the leader of a later term may have removed them. The replica always stores a vote for a leader before it
+//! lets that leader remove entries.
 
 use std::collections::BTreeSet;
 
@@ -109,8 +110,8 @@ pub(crate) fn decide(stored: &StoredState, initial_peers: &InitialPeers, reports
     let known = reported.chain(&stored.members).filter(|members| members.position.is_some());
     let newest = known.clone().max_by_key(|members| members.position);
     // The newest membership may be uncommitted, and a failed leader may have sent it only to this replica. In that
-    // case, the group still uses the previous membership. So it is also enough if a majority of the newest *committed*
-    // membership has reported.
+    // case, the group still uses the previous membership. So the replica needs reports from a majority of either
+    // membership: the newest one, or the newest *committed* one.
     let committed = known.filter(|members| members.committed).max_by_key(|members| members.position);
     let is_enough = match newest {
         Some(newest) => {

@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The group continues with the newest of the survivors' logs. Logs are compared by the term and index of their last
-//! entry. That log has every entry that any survivor knows to be committed (the Raft paper, section 5.4). Entries that
-//! existed only on lost replicas are lost. All entries in the newest log become committed, even those that no survivor
-//! knew to be committed.
+//! entry. The newest log has every entry that any survivor knows to be committed (the Raft paper, section 5.4). Entries
+//! that existed only on lost replicas are lost. All entries in the newest log become committed, even those that no
+//! survivor knew to be committed.
 //!
 //! Each recovery increments the group's *incarnation* number. The number distinguishes the recovered group from the
 //! group before the recovery. If a replica of the old incarnation comes back, it is quarantined: the replicas of the
@@ -72,7 +72,8 @@ pub struct RecoveryPlan {
     /// The number of entries that the recovery will commit although no survivor knew them to be committed. The senders
     /// of these entries' commands got an unknown outcome, or are still waiting for an answer.
     pub uncertain_entries: u64,
-    /// Whether acknowledged commands may be lost, because the lost voters may have formed a majority on their own.
+    /// Whether acknowledged commands may be lost. This is the case if the lost voters were a majority, because they may
+    /// have committed commands that no survivor has.
     pub may_lose_acknowledged: bool,
     /// The survivors' states when they reported. Recovery is refused on a replica whose state has changed since.
     pub found: BTreeMap<ReplicaId, SurvivorState>,

@@ -59,8 +59,9 @@ impl LogStore {
             Some(found) => found,
             None => {
                 let (wal, replica) = (self.wal.clone(), self.replica);
-                // A read error stops openraft's core. So mark the node's whole write-ahead log as failed. The node then
-                // reports the cause instead of continuing with a dead replica.
+                // If the read fails, mark the node's whole write-ahead log as failed, so that the node reports the
+                // cause. Otherwise the error would stop only this replica's openraft core, and the node would continue
+                // with a dead replica.
                 let read = self.threads.run(move || wal.read(replica, start..end, max_bytes)).await?;
                 read.inspect_err(|error| self.wal.fail(&format!("the log cannot be read: {error}")))?
             }

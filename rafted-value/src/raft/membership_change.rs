@@ -29,7 +29,8 @@ pub(crate) async fn change(
     expected: Option<LogPosition>,
     decided_at: u64,
 ) -> Result<(), MembersError> {
-    // The precondition below repeats this check at the moment when openraft makes the change.
+    // The membership may still change after this check. So openraft repeats the check when it makes the change (see
+    // `Precondition` below).
     if status.members.position != expected {
         return Err(MembersError::Changed { expected, found: status.members.position });
     }
@@ -46,8 +47,8 @@ pub(crate) async fn change(
         let metrics = raft.metrics();
         let now = *WatchReceiver::borrow_watched(&metrics).membership_config.log_id();
         match members_error(error, expected) {
-            // The joint configuration was appended, but not the final one. This leader or a later leader may still
-            // complete the change, so report an unknown outcome.
+            // The leadership was lost halfway through the change: the log has the joint configuration, but not the
+            // final one. This replica or a later leader may still complete the change, so report an unknown outcome.
             error @ MembersError::NotLeader { .. } if now.map(position) != expected => {
                 MembersError::Unknown(format!("the change was interrupted halfway: {error}"))
             }
@@ -56,9 +57,9 @@ pub(crate) async fn change(
     })
 }
 
-/// Adds a step to the change. This step stores `decided_at` in the record of a member that stays in the group, so the
-/// highest decision index is not lost when members leave. Fails if a change with a higher decision index has already
-/// been made.
+/// Extends the change, so that it also stores `decided_at` in the record of a member that stays in the group. In this
+/// way, the highest decision index is not lost when other members leave. Fails if a change with a higher decision index
+/// has already been made.
 fn with_decided_at(
     members: &Members,
     change: ChangeMembers<u64, Member>,

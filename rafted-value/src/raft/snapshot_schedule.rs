@@ -19,7 +19,8 @@
 //! new entries.
 //!
 //! A snapshot is also due when the number of entries since the last snapshot reaches a limit in the group's settings.
-//! This bounds the work of a restart. So an entry with several commands counts as one entry per command.
+//! This limit bounds the work of a restart. That work depends on the number of commands, so an entry with several
+//! commands counts once for each of them.
 //!
 //! After a restart, the entries since the last snapshot are applied again, and so they are counted again.
 //!
@@ -30,8 +31,8 @@
 /// The overhead in bytes that is added to the size of each entry's command. It accounts for the entry's header in the
 /// log, its position in the in-memory index, and the work to apply it.
 pub(crate) const ENTRY_BYTES: u64 = 64;
-/// The minimum distance between two snapshots, however small the state is. It is also the minimum of `kept_bytes`,
-/// which says how many bytes of entries are kept in the log after a snapshot.
+/// The minimum distance between two snapshots, however small the state is. It is also the lower limit of `kept_bytes`,
+/// the total size of the entries that stay in the log after a snapshot.
 pub(crate) const MIN_DISTANCE_BYTES: u64 = 1 << 20;
 /// After a snapshot, about `snapshot size / KEPT_SHARE` bytes of entries stay in the log for members that lag behind.
 /// Sending all of these entries to a member is still much cheaper than sending the snapshot.
@@ -145,7 +146,8 @@ impl Backlog {
     /// Records a new snapshot of `bytes` bytes that ends at `index`. `covered` is the amount that had been applied when
     /// the state was copied for the snapshot. Returns the index up to which the log may be purged.
     pub(crate) fn snapshotted(&mut self, covered: Amount, index: u64, bytes: u64, max_entries: u64) -> Option<u64> {
-        // The limit counts commands, so keep fewer entries if an average entry holds several commands.
+        // Despite its name, `max_entries` counts commands. So keep fewer entries if an average entry holds several
+        // commands.
         let (commands, indexes) = (covered.since(self.covered).entries, index.saturating_sub(self.snapshot_index));
         let commands_per_entry = commands.checked_div(indexes).unwrap_or(1).max(1);
         let by_entries = index.checked_sub(max_entries / KEPT_ENTRIES_SHARE / commands_per_entry);
@@ -166,9 +168,9 @@ impl Backlog {
     fn reset_after_snapshot(&mut self, index: u64, bytes: u64) {
         self.copied_bytes = 0;
         (self.snapshot_index, self.snapshot_bytes) = (index, bytes);
-        // `kept_bytes` is how many bytes of entries must stay in the log after a snapshot. If that is at least the
-        // distance, all entries between this snapshot and the next one must stay. So set the mark now. The next
-        // snapshot then purges only the entries up to this snapshot.
+        // `kept_bytes` is how many bytes of entries must stay in the log after a snapshot. If `kept_bytes` is at least
+        // the distance, all entries between this snapshot and the next one must stay. In that case, put the mark at
+        // this snapshot's index, so that the next snapshot purges nothing beyond it.
         self.mark = (self.distance_bytes() <= self.kept_bytes()).then_some(index);
     }
 
@@ -349,7 +351,8 @@ mod tests {
                 assert!(index - log_start <= MANY + MANY / 5 + 512, "seed {seed}");
             }
             // Let `n` be the size of the entries since the previous snapshot. Even with jitter, `n` is at least 3/4 of
-            // that snapshot's size. So the next snapshot has at most `4/3 * n` bytes, plus what these entries added.
+            // that snapshot's size. So the previous snapshot has at most `4/3 * n` bytes. The entries add at most `n`
+            // bytes to the state, so the next snapshot has at most `(4/3 + 1) * n` bytes.
             let is_bounded = snapshots as f64 <= written as f64 * (4.0 / 3.0 + 1.0);
             assert!(is_bounded, "seed {seed}: {snapshots} bytes of snapshots for {written} of commands");
         }

@@ -55,7 +55,8 @@ use crate::value::erased_value::{AnyValue, ValueFactory, discard};
 use crate::value::hook::{HookQueue, ReadValue};
 use crate::value::{Context, LogTime};
 
-/// This alias is not in `raft_types.rs`, because it names [`Machine`], which uses the types of that file.
+/// openraft's handle to a running replica. This alias is not in `raft_types.rs` with the other aliases, because that
+/// file would then depend on [`Machine`], which depends on that file.
 pub(crate) type Raft = openraft::Raft<Types, Machine>;
 
 pub(crate) type Snapshot = openraft::storage::Snapshot<
@@ -93,13 +94,14 @@ pub(crate) struct Shared {
     /// Whether the log must be kept in case the program is downgraded ([`Context::keep_log`]). If set, the value has
     /// content that an older program cannot read from a snapshot, but can rebuild from the log.
     needs_log: AtomicBool,
-    /// Whether an attempt to write a snapshot in the format of an older program has failed. That format is used while a
-    /// downgrade is possible. The value's type supports that format, but the current value could not be written in it.
+    /// While a downgrade is possible, snapshots are written in the older program's format. This flag is set if such a
+    /// write has failed: the value's type supports the format, but the current content of the value does not fit into
+    /// it.
     outgrew_older_form: AtomicBool,
     /// The last applied index + 1; 0 before the first entry is applied.
     applied: watch::Sender<u64>,
-    /// Notified when this program cannot answer a query. Another member may run a different release of the program,
-    /// which may be able to answer it.
+    /// Notified when this program cannot answer a query. The leadership should then move, because another member may
+    /// run a different release of the program that can answer the query.
     needs_other_leader: Notify,
     /// The queue that passes applied commands to the *hook*, if there is one. The hook is user code that the leader
     /// calls after each command.
@@ -455,9 +457,8 @@ impl RaftStateMachine<Types> for Machine {
         }
     }
 
-    /// Unless `force` is set, creates a builder only if this replica has a permit (`snapshot_permit.rs`). Permits limit
-    /// the number of concurrent builds on a node, because a builder copies the value, which may double the value's
-    /// memory use.
+    /// Creates a builder if this replica has a permit (`snapshot_permit.rs`), or if `force` is set. A builder copies
+    /// the value, which may double the value's memory use. So permits limit the number of concurrent builds on a node.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let build_permit = self.shared.build_requests.take();
         // Do not start a build when the disk is full, because an error during a build stops openraft's core.
@@ -472,9 +473,9 @@ impl RaftStateMachine<Types> for Machine {
         }
         let mut builder = self.get_snapshot_builder().await;
         builder.build_permit = build_permit;
-        // `written_version` returns `None` if the log must be kept for a downgrade. Call it again, because commands may
-        // have run while this function waited for the copy of the value. They may have added content that an older
-        // program cannot read from a snapshot.
+        // Check a second time whether the log must be kept for a downgrade (`written_version` then returns `None`).
+        // Commands may have run while this function waited for the copy of the value. They may have added content that
+        // an older program cannot read from a snapshot.
         if !force && self.written_version().await.is_none() {
             builder.frozen = None;
         }
@@ -486,8 +487,8 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let shared = self.shared.clone();
-        // Copy the value on an apply thread, so that no network thread blocks. This is a full copy and may be slow,
-        // unless the value's clones share their data, as in a persistent data structure.
+        // Copy the value on an apply thread, so that no network thread blocks. Copying may be slow. It is fast only if
+        // the value's clones share their data, as in a persistent data structure.
         let version = self.written_version().await.unwrap_or(shared.factory.version());
         let frozen = self.threads.run(move || shared.freeze(version)).await;
         if let Err(error) = &frozen {

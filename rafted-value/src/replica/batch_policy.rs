@@ -14,9 +14,9 @@
 
 use std::time::Duration;
 
-/// The maximum time that a command waits until the previous batch is applied. An earlier proposal would gain little,
-/// because a follower gets one request at a time, and batches are applied one after another. And on a busy node, where
-/// rounds are slow, smaller batches would only add load.
+/// The maximum time that a command waits for the previous batch to be applied. Proposing the command earlier would gain
+/// little. It would still queue behind that batch, because a follower gets one request at a time, and batches are
+/// applied one after another. And on a busy node, where rounds are slow, smaller batches would only add load.
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);
 /// The number of waiting commands at which a batch is proposed even if another batch is in flight.
 const FULL_BATCH_COMMANDS: usize = 64;

@@ -15,8 +15,8 @@
 //! may have to wait for the next round.
 //!
 //! If the latest proof is older than `max / 2`, the query also starts a round, but does not wait for it. So queries
-//! that arrive frequently never wait for the leader. And if the leader is lost just after a query, the member can
-//! answer such queries for at least `max / 2`.
+//! that arrive frequently never wait for the leader. The early renewal also helps if the leader is lost just after a
+//! query. The member's proof then stays recent enough for at least `max / 2`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,13 +60,13 @@ impl Proof {
 pub(crate) struct Freshness {
     /// The latest proof. Its `asked_at` never decreases.
     proof: watch::Sender<Option<Proof>>,
-    /// The latest proof whose entries are known to be applied. Queries use it until the entries of a newer proof are
-    /// applied, too. Those entries may never arrive, for instance if the leader fails.
+    /// The latest proof whose entries are known to be applied. Queries keep using it while a newer proof waits for its
+    /// entries. This matters because the newer proof's entries may never arrive, for instance if the leader fails.
     usable: Mutex<Option<Proof>>,
     /// Whether a query has asked for a new proof without waiting for it.
     is_renewal_wanted: AtomicBool,
-    /// Each query needs a proof whose `asked_at` is at least a certain time. This field is the maximum of those times
-    /// over all queries. A proof for this time satisfies all waiting queries.
+    /// The latest time for which any query has needed a proof. A proof whose `asked_at` is this time or later satisfies
+    /// all waiting queries.
     demand: watch::Sender<Duration>,
     room: Semaphore,
 }

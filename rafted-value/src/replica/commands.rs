@@ -20,8 +20,8 @@ use crate::value::UpgradeError;
 
 impl UntypedReplica {
     /// The maximum size of an encoded command that the group may accept, not counting the command's header. This is the
-    /// larger of two limits: the current one, and the one with which this replica was started. The group may have
-    /// switched back to the latter limit, in an entry that this replica has not applied yet.
+    /// larger of two limits: the current limit, and the limit with which this replica was started. The starting limit
+    /// counts because the group may have switched back to it, in an entry that this replica has not applied yet.
     pub(crate) fn max_command_bytes(&self) -> usize {
         self.inner.shared.config().max_command_bytes().max(self.inner.spec.config.max_command_bytes())
     }
@@ -91,11 +91,11 @@ impl UntypedReplica {
         Ok(replied)
     }
 
-    /// Checks a command that was encoded in this program's version of the value.
+    /// Checks a command whose version (its encoding) is the one that this program writes.
     fn check_own_version(&self, command: &Command) -> Result<(), ProposeError> {
         let factory = self.inner.shared.factory();
-        // Skip the check if the value has a `Decider`, which decodes each command anyway before the command is appended
-        // to the log.
+        // Skip the check if the value has a `Decider` (user code that computes a command's result on the leader). The
+        // `Decider` decodes each command anyway before the command is appended to the log.
         if factory.decides() {
             return Ok(());
         }

@@ -66,8 +66,8 @@ pub(crate) struct Undecided {
     pub(crate) later: Vec<Proposal>,
     /// The commands that wait because user code in the decider is slow and still running.
     pub(crate) busy: Vec<Proposal>,
-    /// Whether to transfer the leadership. Set if this replica's program cannot decide one of the commands, because
-    /// another member's program may be able to.
+    /// Set if this replica's program cannot decide one of the commands. The leadership is then transferred, because
+    /// another member's program may be able to decide the command.
     pub(crate) hands_over: bool,
 }
 
@@ -140,9 +140,10 @@ impl Decisions {
                 Some(Decision::Unchanged) => batch.push(proposal),
                 Some(Decision::Decided(payload)) => {
                     let room = self.bytes.clone().try_acquire_many_owned(size(&payload)).ok();
-                    // Postpone the command if its decision would exceed the limit on the bytes in flight. But propose
-                    // it anyway if it is first in its batch and all earlier rounds have ended. Postponed commands also
-                    // count towards the limit, so without this exception they could block each other forever.
+                    // Postpone the command if its decision would exceed the limit on the bytes in flight. There is one
+                    // exception: once all earlier rounds have ended, the first command of a batch is always proposed.
+                    // The exception is needed because postponed commands also count towards the limit, and could
+                    // otherwise block each other forever.
                     if room.is_none() && !(have_all_rounds_ended && batch.is_empty()) {
                         proposal.rejected_in = Some(self.round);
                         undecided.later.push(proposal);
@@ -169,8 +170,9 @@ impl Decisions {
         undecided
     }
 
-    /// Returns the commands that the decider must see. Skips settings changes. A command whose version differs from
-    /// this program's is included only if the group is known to accept this program's version.
+    /// Returns the commands that the decider must see. Skips settings changes. The decider writes its decisions in this
+    /// program's version. So until the group is known to accept that version, commands of other versions are skipped,
+    /// too.
     fn commands(&mut self, batch: &mut [Proposal], term: u64) -> Vec<Numbered> {
         let factory = self.shared.factory();
         let version = factory.version();

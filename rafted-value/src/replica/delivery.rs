@@ -53,8 +53,9 @@ pub(super) fn into_entries(
     (entries, Sent { proposals, counts })
 }
 
-/// Waits for the result of each entry, and answers the callers of its commands. If the value has rejected a result that
-/// the leader computed in advance, the command is sent to `again` instead. `round` is the number of this batch.
+/// Waits for the result of each entry, and answers the callers of its commands. The leader may have computed a
+/// command's result in advance, and the value may have rejected that result as outdated. Such a command gets no answer
+/// yet: it is sent to the channel `again` for another attempt. `round` is the number of this batch.
 pub(super) async fn deliver(
     shared: &Shared,
     mut results: impl Stream<Item = Result<WriteResult<Types>, Fatal<Types>>> + Unpin,

@@ -35,8 +35,8 @@ pub(crate) fn connect(raft: &Raft, shared: &Shared) {
 }
 
 /// Queues a hook call whenever openraft reports a change of the leadership or the membership. Runs until the replica
-/// stops. The state machine may notice an election before this task does, when it applies the first entry of the new
-/// term.
+/// stops. This task is not always the first to notice an election. The state machine notices it too, when it applies
+/// the first entry of the new term.
 pub(crate) async fn observe(raft: Raft, shared: Arc<Shared>) {
     let Some(queue) = shared.hooks().cloned() else { return };
     let mut metrics = raft.server_metrics();
@@ -72,9 +72,8 @@ fn queue_member_changes(
     now: &BTreeMap<ReplicaId, Member>,
     queue: &HookQueue,
 ) {
-    // Report only the changes that this leader has made. A new leader must first apply all entries of earlier terms.
-    // Changes that it sees during that time were made by earlier leaders. Also skip the initial members of a group,
-    // because no leader added them.
+    // Report only the changes that this leader has made. So skip the changes that a new leader sees while it is still
+    // applying the entries of earlier terms. Also skip the initial members of a group, because no leader added them.
     if queue.leading_term() != term || before.is_empty() {
         return;
     }

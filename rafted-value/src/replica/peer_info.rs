@@ -29,10 +29,10 @@
 //! A separate task polls the members. One poll of all members is called a *round*. A member that does not answer delays
 //! only the commands whose version is not in use yet (`version_gate.rs`).
 //!
-//! The members are asked before a command is proposed, because a member with an older program would be stuck at the
-//! first entry that it cannot read. If the leader refuses a command, the sender encodes it again in an older format, if
-//! there is one ([`Value::downgrade_command`](crate::Value::downgrade_command)). So a group stays available while its
-//! members run different program versions.
+//! The leader must ask the members before it proposes a command. Otherwise a member with an older program would be
+//! stuck at the first entry that it cannot read. If the leader refuses a command, the sender encodes it again in an
+//! older format, if there is one ([`Value::downgrade_command`](crate::Value::downgrade_command)). So a group stays
+//! available while its members run different program versions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,10 +55,10 @@ use crate::value::version_parts::VersionParts;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Once a majority has reported its time, how long to wait for the remaining members before the median is computed.
 const GRACE: Duration = Duration::from_millis(20);
-/// A command's version is accepted only on the basis of answers that are younger than this.
+/// How long the members' answers may be used to accept a command's version.
 const MAX_AGE_OF_VERSIONS: Duration = Duration::from_secs(1);
-/// A command's version is refused only on the basis of answers that are younger than this. If the answers are older
-/// than `MAX_AGE_OF_VERSIONS`, the refusal also starts a new round in the background.
+/// How long the members' answers may be used to refuse a command's version. If the answers are older than
+/// `MAX_AGE_OF_VERSIONS`, the refusal also starts a new round in the background.
 const MAX_AGE_OF_REFUSALS: Duration = Duration::from_secs(10);
 /// How long the reported times may be used.
 const MAX_AGE_OF_CLOCKS: Duration = Duration::from_secs(10);
@@ -67,9 +67,8 @@ const MAX_AGE_OF_CLOCKS: Duration = Duration::from_secs(10);
 const REFRESH_CLOCKS_AFTER: Duration = Duration::from_secs(5);
 /// The initial and the maximum backoff between a starting node's attempts to learn the time.
 const JOIN_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// How long a starting node tries to learn the time from the other members. It needs answers from a majority of the
-/// group, and the node itself does not count towards that majority. After this timeout, the node continues with its own
-/// time.
+/// How long a starting node tries to learn the time from the other members. The other members that answer must form a
+/// majority of the group on their own. After this timeout, the node continues with its own time.
 const JOIN_WITHIN: Duration = Duration::from_secs(60);
 
 /// The answer of a member.
@@ -79,8 +78,8 @@ struct PeerAnswer {
     /// version, and that the member's node allows commands to be written in it. After an upgrade, a node allows a newer
     /// version only once the upgrade is finalized (`forms.rs`).
     newest: u32,
-    /// The member's wall time, in milliseconds, minus this node's monotonic time at the same moment. It may be
-    /// negative.
+    /// The offset of the member's wall clock from this node's monotonic clock, in milliseconds. Add the current
+    /// monotonic time to get the member's current wall time. The offset may be negative.
     wall_at_zero: i64,
 }
 
@@ -237,9 +236,8 @@ impl PeerPoller {
     }
 
     /// Asks all members once. If a caller has requested this round (`is_wanted`), the answers are stored. Otherwise
-    /// they are used only to learn the time, and are then discarded. No command is waiting for them, and the members
-    /// may be upgraded before the next command arrives. Stored answers could then cause that command to be refused
-    /// needlessly.
+    /// they are used only to learn the time, and are then discarded. Storing them could do harm: if the members were
+    /// upgraded before the next command arrived, the outdated answers could cause that command to be refused.
     async fn ask(&self, is_wanted: bool) {
         let asked_at = self.shared.monotonic();
         let members = self.peers.others();
@@ -320,9 +318,9 @@ fn check_answers(
         others.iter().map(|(_, reported)| reported.map(|reported| reported.newest)).collect();
     let by_all = everyone.and_then(|newest| newest.into_iter().reduce(|one, other| parts.older(one, other)));
     let readable = by_all.into_iter().chain(in_use).reduce(|one, other| parts.newer(one, other));
-    // The error tells the command's sender which version to use instead. That version must not be newer than the
-    // command's version, because the sender may not know any newer one. A version may have two parts (see
-    // `VersionParts`), and each part is capped separately.
+    // The error suggests a version that the command's sender can use instead. Cap the suggestion at the command's
+    // version, because the sender may not know any newer one. A version may have two parts (see `VersionParts`), and
+    // each part is capped separately.
     let readable = readable.map(|readable| parts.older(readable, version));
     Err(NotHappened::VersionNotReadable { group: group.to_owned(), version, readable, lagging })
 }

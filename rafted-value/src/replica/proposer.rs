@@ -1,5 +1,5 @@
-//! Collects commands, and passes them to openraft in batches. In a measurement with many groups, a command cost 30
-//! times as much without batching.
+//! Collects commands, and passes them to openraft in batches. In a measurement with many groups, batching cut the cost
+//! of a command by a factor of 30.
 //!
 //! A value may have a *decider*: user code on the leader that *decides* commands, that is, computes their results
 //! before they are proposed (`decisions.rs`). Each batch then first passes through the decider. One such pass is a
@@ -42,8 +42,9 @@ const FIRST_BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// The maximum backoff before retrying commands that wait for slow code in the decider.
 const LONGEST_BUSY_PAUSE: Duration = Duration::from_millis(80);
 
-/// If this fraction of the leader's lease has elapsed, the leader renews the lease before it writes. Normally,
-/// heartbeats renew the lease earlier. But an idle group may *hibernate*, and then sends no heartbeats.
+/// openraft accepts writes only while the leader has a *lease*, which answers from a majority renew. If this fraction
+/// of the lease has elapsed, the leader renews the lease before it writes. Normally, heartbeats renew the lease
+/// earlier. But an idle group may *hibernate*, and then sends no heartbeats.
 const LEASE_RENEWAL_FRACTION: f64 = 0.75;
 /// The initial backoff between two leadership transfers. A leader transfers the leadership if it cannot decide a
 /// command, in the hope that another replica runs a program that can. The backoff doubles with each transfer, because
@@ -161,7 +162,8 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
             }
         }
         if !is_open {
-            // The replica is stopping. Refuse the postponed commands, because they may have to wait for slow code.
+            // The replica is stopping. Refuse the postponed commands. Otherwise the shutdown might have to wait for
+            // slow code in the decider.
             for proposal in later.drain(..).chain(busy.drain(..)) {
                 proposal.reply.refuse(NotHappened::stopped(shared.group(), "the replica was stopped"));
             }
@@ -328,8 +330,8 @@ fn divert_unreadable(
         return;
     }
     // The *version in use* is the newest version of any applied command. Read it only after checking that the leader
-    // has applied an entry of its own term. Without such an entry, the leader may still have to apply commands from
-    // earlier terms, and one of them may have a newer version.
+    // has applied an entry of its own term. Until then, the version in use may be outdated: the leader may still have
+    // to apply commands from earlier terms, and one of them may have a newer version.
     let is_up_to_date = has_applied_own_term(raft) == Some(true);
     let in_use = shared.version_in_use();
     let term = raft.metrics().borrow_watched().current_term;

@@ -36,8 +36,8 @@ const MAX_BYTES_IN_FLIGHT: usize = 64 << 20;
 
 /// The maximum number of watches at one replica. Further watches are refused.
 const MAX_WATCHES: usize = 4_096;
-/// How often a watch checks whether its replica still leads. Polling is needed, because no event reports that a leader
-/// has lost contact with its majority.
+/// How often a watch checks whether its replica still leads. The watch must poll, because there is no notification when
+/// a leader loses contact with the majority.
 const LEADERSHIP_CHECK: Duration = Duration::from_secs(1);
 /// A watch pauses for `CHECK_PAUSE * (1 + watches / WATCHES_PER_PAUSE)` between two runs of its query, no matter how
 /// fast entries arrive. `watches` is the current number of watches at the replica.
@@ -170,8 +170,8 @@ impl UntypedReplica {
     /// that index. Queries share a read index, and reuse it while it is recent enough. If it is older than
     /// `max / 2`, a query also renews it in the background.
     ///
-    /// Time is measured on this node's monotonic clock. Except on Linux, that clock may stop while the machine is
-    /// suspended.
+    /// Time is measured on this node's monotonic clock. On systems other than Linux, that clock may stop while the
+    /// machine is suspended. After a suspension, an answer may therefore be older than `max`.
     pub fn read_with_staleness(
         &self,
         query: Bytes,

@@ -160,9 +160,9 @@ fn answer_queries(shared: &Shared, reads: Vec<Read>) {
     }
 }
 
-/// Waits until the entry at the read index `index` is applied. For a new leader, that is the first entry of its term,
-/// which it may never commit. So this gives up and returns `false` if this replica no longer leads, or if all reads of
-/// the round are cancelled.
+/// Waits until the entry at the read index `index` is applied. A new leader's read index is the first entry of its
+/// term, and the leader may never manage to commit that entry. So the wait also ends if this replica no longer leads,
+/// or if all reads of the round are cancelled. The result is then `false`.
 async fn wait_until_applied(raft: &Raft, shared: &Shared, index: u64, round: &[Read]) -> bool {
     let mut applied = shared.applied_count();
     loop {

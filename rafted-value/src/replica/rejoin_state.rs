@@ -53,8 +53,8 @@ impl Participation {
 
 impl UntypedReplica {
     pub(crate) fn rejoin_state(&self) -> RejoinState {
-        // A rollback affects all groups in the directory, and any of them may have detected it. So check the store's
-        // flag first.
+        // A rollback affects all groups in the directory, and another group may have detected it. So first check the
+        // flag that all these groups share in the store.
         if *self.inner.store.rolled_back().borrow() {
             RejoinState::RolledBack
         } else {

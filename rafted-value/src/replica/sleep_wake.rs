@@ -13,7 +13,9 @@
 //!      '-------- entries, a snapshot, a vote, a transfer, `wake` (its leader's node is gone)
 //! ```
 //!
-//! A heartbeat wakes no replica. So a query, which needs a round of heartbeats, leaves the group asleep. While a
+//! A heartbeat wakes no replica. So a query, which needs a round of heartbeats, leaves the group asleep.
+//!
+//! Before a replica starts an election, it asks the others in a *pre-vote* whether they would vote for it. While a
 //! sleeping member considers its leader's node alive, it refuses pre-votes, as if it had just received a heartbeat. A
 //! sleeping leader also refuses a pre-vote, but the request wakes it. The leader's heartbeats then stop the sender of
 //! the pre-vote from starting an election. After waking, the leader keeps refusing pre-votes for one election timeout,
@@ -79,9 +81,9 @@ impl UntypedReplica {
     }
 
     /// Returns the state that this leader sends to the other members before the group sleeps. Returns `None` if the
-    /// last command arrived less than `unused_for_at_least` ago, or if there was other activity within the last second.
-    /// Also returns `None` if a command or membership change is in flight, if this replica does not lead, or if it
-    /// already sleeps.
+    /// group is not idle. It is idle if no command has arrived for `unused_for_at_least`, there was no other activity
+    /// in the last second, and no command or membership change is in flight. Also returns `None` if this replica does
+    /// not lead, or if it already sleeps.
     ///
     /// `unused_for_at_least` applies only to commands, so a group soon sleeps again if it woke only for a membership
     /// change or an election. Only commands that this replica has received count, not those that earlier leaders
@@ -175,7 +177,7 @@ impl UntypedReplica {
         self.is_asleep() && self.inner.sleeper.is_leader_gone() && !self.leads()
     }
 
-    /// Makes a newly started replica sleep until its first activity, unless it is the leader. This lets a node with
+    /// Makes a newly started replica sleep until its first activity. A leader stays awake. This lets a node with
     /// thousands of replicas wake them one after another, instead of running all their elections at once.
     pub fn doze(&self) {
         if !self.leads() {
@@ -236,9 +238,9 @@ impl UntypedReplica {
         vote_answer(self.inner.raft.vote(request).await)
     }
 
-    /// Answers a pre-vote, which asks whether the sender would get this replica's vote. Suppose that this replica
-    /// sleeps and its leader is gone. If the replica refuses the pre-vote, it wakes. It may have refused because it has
-    /// entries that the sender is missing, and in that case it must start an election itself.
+    /// Answers a pre-vote, which asks whether the sender would get this replica's vote. If this replica sleeps and its
+    /// leader is gone, refusing the pre-vote wakes it. The reason is that the replica may have entries that the sender
+    /// is missing. In that case, this replica must start an election itself.
     pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Answer {
         let answer = vote_answer(self.inner.raft.pre_vote(request).await);
         if self.misses_leader() && !matches!(answer, Answer::Vote { granted: true, .. }) {

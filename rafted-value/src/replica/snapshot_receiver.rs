@@ -108,8 +108,8 @@ impl SnapshotReceiver {
         if own > vote {
             return Some(Answer::Snapshot { vote: own });
         }
-        // Check for a full disk first: without free space, `confirm_when_durable` cannot make the applied entries
-        // durable.
+        // Check for a full disk first. The next check may call `confirm_when_durable`, which needs free space to make
+        // the applied entries durable.
         if self.snapshots.is_full() {
             return Some(Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() }));
         }

@@ -9,8 +9,8 @@
 //! All groups of a node share one log, which consists of segments. A replica *pins* the oldest segment while it has
 //! entries there. To free that segment, the log copies those entries to its end. The log copies them again when their
 //! new segment has become the oldest one. The snapshot schedule counts copied bytes like newly written bytes, so each
-//! copy brings the next snapshot closer. Once the copies have cost as much as a snapshot would, the replica takes a
-//! snapshot and purges the entries. A write to the log never waits for a snapshot.
+//! copy brings the next snapshot closer. Once the log has copied about as many bytes as a snapshot would write, the
+//! replica takes a snapshot and purges the entries. A write to the log never waits for a snapshot.
 //!
 //! A leader cannot purge entries while it is trying to send them to a member. If the member is unreachable, the purge
 //! must wait until the attempt has failed. That can take long, because each attempt waits for a backoff first. The
@@ -103,9 +103,9 @@ impl Snapshotter {
             () = self.shared.build_requests().wanted() => {
                 let asked = self.shared.build_requests().take_request();
                 if asked {
-                    // Wait for the first applied entry, because an empty group cannot have a snapshot. The wait also
-                    // helps a caller that requests a snapshot right after the reply to the first command. At that
-                    // moment, the count of applied entries may still be zero.
+                    // Wait for the first applied entry, because an empty group cannot have a snapshot. Even right after
+                    // the reply to the first command, the count of applied entries may still be zero. Waiting ensures
+                    // that a snapshot requested at that moment is taken.
                     self.shared.applied_count().wait_for(|&count| count > 0).await.map_err(|_| ReplicaEnded)?;
                 }
                 if asked || self.shared.is_snapshot_due() {
@@ -120,7 +120,8 @@ impl Snapshotter {
     }
 
     /// Unpins the oldest segment of the log. Entries that a snapshot covers are purged immediately. The log keeps
-    /// copying the other entries. Once these copies have cost as much as a snapshot, this takes a snapshot.
+    /// copying the other entries. Once it has copied about as many bytes as a snapshot would write, this method takes a
+    /// snapshot.
     async fn unpin(&self, pin: Pinned) -> Result<(), ReplicaEnded> {
         if self.snapshotted().is_none_or(|index| index < pin.last) {
             self.shared.add_copied(pin.bytes);
@@ -148,9 +149,11 @@ impl Snapshotter {
         read(&openraft::async_runtime::watch::WatchReceiver::borrow_watched(&self.raft.metrics()))
     }
 
-    /// Builds a snapshot, and returns whether one was taken. After a failed build, this pauses before it returns,
-    /// except in the following case. After an upgrade, snapshots use the older program's format as long as a downgrade
-    /// is possible. If a build fails because the value cannot be written in that format, this returns immediately.
+    /// Builds a snapshot, and returns whether one was taken. After a failed build, this method normally pauses before
+    /// it returns.
+    ///
+    /// One kind of failure needs no pause. While a downgrade is possible, snapshots use the older program's format, and
+    /// the value may not fit into that format. The next attempt will not use that format, so it can follow immediately.
     async fn build(&self) -> Result<bool, ReplicaEnded> {
         let mut offer = self.shared.build_requests().offer(self.throttle.build_permit().await);
         let built = loop {

@@ -211,8 +211,8 @@ impl UntypedReplica {
             }
             let successor = match plan::successor(&status, name) {
                 Ok(successor) => successor,
-                // Retry, because a joining member soon becomes a voter. The member may even learn of its promotion a
-                // moment before the leader's status shows the promotion.
+                // Retry, because a joining member soon becomes a voter. The member may even be a voter already: it can
+                // learn of its promotion a moment before the leader's status shows it.
                 Err(MembershipError::NotVoter { .. }) if Instant::now() < grace_end => {
                     tokio::time::sleep(PAUSE).await;
                     continue;

@@ -54,8 +54,8 @@ impl UntypedReplica {
         let snapshots = store.snapshots_of(replica);
         let (machine, logged) = read_stored(store, &spec, shared.clone(), snapshots.clone()).await?;
         store.time().advance_to(shared.log_time());
-        // The last settings in the log may not be committed yet. Using them is safe, because openraft takes only its
-        // timing parameters from them.
+        // The last settings in the log may not be committed yet. They are safe to use anyway, because openraft reads
+        // only the heartbeat interval and the election timeouts from them.
         let core_config = logged.unwrap_or_else(|| GroupConfig::clone(&shared.config()));
         let sender = SenderIdentity::new(spec.cluster, &spec.group, replica, spec.incarnation);
         let asleep = Arc::new(AtomicBool::new(false));

@@ -220,9 +220,9 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::TransferLeader { .. }
         | RequestBody::Snapshot { .. }
         | RequestBody::SnapshotOffer { .. } => true,
-        // The tests use `counts` for a restarted replica that is still checking whether its directory was restored from
-        // an older copy. Some of the following requests need a leader, and such a replica never leads. Its answers to
-        // the remaining ones do not count towards a majority.
+        // The tests send requests to a restarted replica that is still checking whether its directory was restored from
+        // an older copy. Its answers to the requests below never count. Some of these requests only a leader can serve,
+        // and the replica does not lead during the check. The other requests play no part in forming a majority.
         RequestBody::Command(_)
         | RequestBody::Query(_)
         | RequestBody::QueryAny(_)
@@ -266,7 +266,8 @@ async fn a_waiting_replica_starts_no_election() {
     store.close().await;
     drop((founder, store));
     let (store, replica) = replica_as(RejoinState::Waiting, dir.path()).await;
-    // The replica is the only voter, so it would win immediately.
+    // The replica is the only voter, so it would win an election immediately. The term shows whether it has started
+    // one.
     let term = async || replica.inner.raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.unwrap();
     let before = term().await;
     replica.elect().await;

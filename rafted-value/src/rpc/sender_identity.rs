@@ -9,7 +9,7 @@ use crate::rpc::{ClusterTag, Envelope, Request, RequestBody};
 use crate::status::ReplicaId;
 use crate::sync::AtomicU64;
 
-/// The identity of a replica in its requests. Clones share the incarnation.
+/// The identity of a replica in its requests. A change of the field `incarnation` is visible in all clones.
 #[derive(Debug, Clone)]
 pub(crate) struct SenderIdentity {
     cluster: ClusterTag,

@@ -1,5 +1,5 @@
-//! Hands the short jobs of many groups to a thread together, such as applying a few commands. Waking a thread often
-//! costs more than such a job.
+//! Runs the short jobs of many groups in batches, so that one wake-up of a thread serves many jobs. A typical job
+//! applies a few commands. Waking a thread often costs more than such a job.
 //!
 //! ```text
 //!   first job --> wait until the runtime's other ready tasks have run --> wake a thread, which empties the queue
@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 
 use crate::sync::Mutex;
 
-/// How long a job waits for the jobs before it, until it gets another thread.
+/// If a job is still queued after this time, one more thread is woken for it.
 const MAX_WAIT: Duration = Duration::from_millis(2);
 
 #[derive(Clone)]
@@ -45,7 +45,8 @@ struct State {
     wakes: u64,
 }
 
-/// Wakes threads for the queued jobs when it is dropped. So they run even if the task that holds this is cancelled.
+/// A guard that wakes threads for the queued jobs when it is dropped. So the jobs run even if the task that holds the
+/// guard is cancelled.
 struct PendingWake<'a>(&'a JobQueue);
 
 impl Drop for PendingWake<'_> {
@@ -75,7 +76,8 @@ impl JobQueue {
         }
         drop(wake);
         let mut result = pin!(async { result.await.map_err(|_| io::Error::other("the job panicked")) });
-        // A new thread may first take an earlier job that is slow, too. So repeat this until the job has started.
+        // Wake one more thread after each `MAX_WAIT`, until this job has started. One thread may not be enough, because
+        // it may take an earlier job that is slow.
         let mut thread = None;
         loop {
             if let Ok(result) = tokio::time::timeout(MAX_WAIT, &mut result).await {
@@ -90,8 +92,8 @@ impl JobQueue {
         }
     }
 
-    /// Queues a job, and returns how many jobs were queued before it. Also returns the duty to wake the threads, unless
-    /// another task already has it.
+    /// Queues a job, and returns how many jobs were queued before it. If no other task is about to wake the threads,
+    /// also returns a guard that wakes them when it is dropped.
     fn push(&self, job: Box<dyn FnOnce() + Send>) -> (u64, Option<PendingWake<'_>>) {
         let mut state = self.state.lock();
         let number = state.started + state.jobs.len() as u64;

@@ -19,7 +19,8 @@ pub(crate) enum Threads {
     /// No threads: work runs as tasks of the simulated node.
     #[cfg(any(test, feature = "test-store"))]
     Simulated {
-        /// Whether there is always a free thread. If not, some jobs are delayed as if they waited for a thread.
+        /// If `true`, jobs start without delay. If `false`, some jobs are delayed, as if they had to wait for a free
+        /// thread.
         are_free: bool,
     },
 }
@@ -60,8 +61,8 @@ impl Threads {
         self.spawn(work).await.map_err(io::Error::other)
     }
 
-    /// Like [`Threads::run`], for frequent work that is usually short. The work may share a thread with that of other
-    /// groups (`job_queue.rs`).
+    /// Like [`Threads::run`], for frequent work that is usually short. One thread may run this work and other groups'
+    /// work in the same batch (`job_queue.rs`).
     pub(crate) async fn run_short<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -45,8 +45,9 @@ impl Drop for Waiting<'_> {
 }
 
 impl<T> Channel<T> {
-    /// Wakes the waiting receivers. Call this after a change of `version` or `senders`. A receiver counts itself as
-    /// waiting before it reads these two fields. So either it sees the change, or this method sees the receiver.
+    /// Wakes the waiting receivers. Call this after a change of `version` or `senders`. No wake-up is lost, because a
+    /// receiver increments `waiting` before it reads these two fields. So either the receiver sees the change, or this
+    /// method sees that the receiver is waiting.
     fn wake(&self) {
         if self.waiting.load(SeqCst) > 0 {
             self.changed.notify_waiters();

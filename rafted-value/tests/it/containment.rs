@@ -48,7 +48,8 @@ impl Clone for Misbehaving {
 
 impl Drop for Misbehaving {
     fn drop(&mut self) {
-        // Panic only if `count` is at least `MARKED`, because other tests in this process drop values at any time.
+        // A test asks for this panic by creating a value whose `count` is `MARKED`. All other values must not panic,
+        // because other tests in this process drop their values at any time.
         assert!(self.count < MARKED || std::thread::panicking(), "asked to panic in drop");
     }
 }
@@ -324,7 +325,8 @@ async fn a_command_without_an_id_that_takes_long_has_all_of_its_callers_time() {
     let cluster = Cluster::durable_as(&THREE, GroupConfig::default(), ValueFactory::of::<Misbehaving>(None)).await;
     let leader = cluster.wait_leader().await;
     for at in THREE {
-        // The command runs longer than the timeout that the first attempt of a retryable command would get.
+        // The command takes 1.3 s. If it had an id, the client would retry it after 1 s. It has no id, so the client
+        // must keep waiting for the first attempt.
         let command = encode_command::<Misbehaving>(&Command::Block(1_300), None, 0).unwrap();
         let outcome = cluster.client(at).command(GROUP, command, TIMEOUT).await;
         assert!(outcome.is_ok(), "sent from {at} to the leader {leader}: {outcome:?}");

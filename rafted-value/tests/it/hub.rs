@@ -21,7 +21,8 @@ pub struct Hub {
     cut: Arc<Mutex<BTreeSet<(String, String)>>>,
     /// The links that drop every request without an error.
     silent: Arc<Mutex<BTreeSet<(String, String)>>>,
-    /// Redirects requests: maps a node and the replica id in a request to the id of the replica that gets the request.
+    /// Redirects requests. Each key is a node and the replica id to which a request is addressed. The value is the id
+    /// of the replica that gets the request instead.
     aliases: Arc<Mutex<BTreeMap<(String, u64), u64>>>,
     /// The number of requests that were answered with "not hosted here", by sender and receiver.
     strangers: Arc<Mutex<BTreeMap<(String, String), u64>>>,

@@ -43,8 +43,8 @@ async fn entries_of_an_isolated_leader_are_truncated_from_its_log() {
     };
     let cut_off: Vec<_> = (100..105).map(|n| tokio::spawn(propose(n))).collect();
     eventually("the old leader logs the commands", || replica.status().last_log_index == Some(before + 5)).await;
-    // Commit fewer entries than the old leader has written. Then some of its entries are overwritten, and the others
-    // are only truncated.
+    // The new leader commits fewer entries than the old leader has written. So the old leader must overwrite some of
+    // its entries, and remove the others without a replacement.
     cluster.add(others[0], 2).await.unwrap();
     cluster.add(others[1], 3).await.unwrap();
     cluster.hub.heal();

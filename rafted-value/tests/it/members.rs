@@ -33,7 +33,7 @@ async fn a_node_starts_alone_and_others_join_through_any_member() {
         site.add(name, 2).await;
         assert_eq!(site.all(name).await[0], 1);
     }
-    // n2 and n3 keep working without n1, although they learned each other's addresses from it.
+    // n2 and n3 learned each other's addresses from n1. They must keep working after n1 has stopped.
     site.stop("n1").await;
     site.add("n2", 3).await;
     assert_eq!(site.all("n3").await, [1, 2, 2, 2, 3]);

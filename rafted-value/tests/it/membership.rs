@@ -20,7 +20,8 @@ async fn a_group_of_one_never_steps_down() {
     let cluster = Cluster::memory(&["n1"]).await;
     cluster.add("n1", 0).await.unwrap();
     let before = cluster.nodes["n1"].replica.status();
-    // Run for 2 s. In a larger group, a leader that gets no answers would count as isolated much sooner.
+    // The only member never gets answers from other members. In a larger group, such a leader would count as isolated
+    // in much less than 2 s, so 2 s are enough for this test.
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
         cluster.add("n1", 1).await.unwrap();
@@ -138,8 +139,9 @@ async fn a_step_decided_before_one_that_was_taken_is_refused_by_every_later_lead
     let first = cluster.wait_leader().await;
     let leading = cluster.nodes[&first].replica.clone();
     let position = || leading.status().members.position;
-    // Each membership change has a *decision index*, `decided_at`, and the group must remember the highest one. Add a
-    // learner and remove it again, so that only initial members are left to store that index.
+    // Each membership change has a *decision index*, `decided_at`, and the group must remember the highest one. The
+    // group stores that index in a member's record. Add a learner and remove it again: the index must then be in the
+    // record of an initial member.
     let learner = Member { decided_at: 10, ..cluster.member("n4") };
     leading.add_learner(id(&cluster, "n4"), learner, position()).await.unwrap();
     leading.remove_learner(id(&cluster, "n4"), position(), 20).await.unwrap();

@@ -118,8 +118,8 @@ async fn a_copy_is_refused_even_after_many_starts_without_reachable_members() {
     site.stop("n3").await;
     put_back(&site, "n3");
     for _ in 0..3 {
-        // Each opening increments the copy's boot number, until it exceeds the boot number that the other members
-        // remember.
+        // The directory counts its starts. Open the copy several times, so that its count exceeds the count that the
+        // other members remember. The rollback must still be detected.
         let store = site.store("n3").await;
         store.close().await;
     }
@@ -223,7 +223,8 @@ async fn a_node_that_restarts_before_it_is_added_is_added() {
 }
 
 /// The group had no other member when the copy was taken, so the copy's log names no member that could detect the
-/// rollback. Only members that are named in the node's settings, or that contact the node, can report its later starts.
+/// rollback. The node can learn of the rollback only from members that its settings name, or from members that contact
+/// it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_from_when_it_was_alone_is_refused() {
     let mut site = Site::durable();

@@ -102,8 +102,8 @@ async fn a_sleeping_groups_members_are_changed_at_the_first_attempt() {
     let members = leader.status().members;
     let member = members.replicas.values().next().unwrap().clone();
     let learner = Member { name: "n4".into(), node: 4, decided_at: 1, ..member };
-    // The first attempt must succeed, because a refused change is retried only after a pause. With thousands of groups,
-    // a group was asleep again by the time of the retry.
+    // The first attempt must succeed. A refused change is retried only after a pause, and by then the group may be
+    // asleep again. That has happened with thousands of groups.
     leader.add_learner(ReplicaId::new(4).unwrap(), learner, members.position).await.unwrap();
     assert!(!leader.is_asleep());
     cluster.shutdown().await;

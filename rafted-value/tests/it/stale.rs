@@ -1,6 +1,6 @@
 //! Tests that no read is stale during partitions and restarts. In each round of a test, the old leader is cut off from
-//! the other members, but still gets queries. Meanwhile, a voter restarts and helps to elect a new leader, although it
-//! may just have confirmed the old leader's leadership.
+//! the other members, but still gets queries. Meanwhile, a voter restarts and helps to elect a new leader. Just before
+//! its restart, that voter may have acknowledged a heartbeat of the old leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

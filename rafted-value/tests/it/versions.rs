@@ -153,7 +153,8 @@ later!(
     }
 );
 
-// This version multiplies the number by 10 if the command was written in version 2. Older commands behave as before.
+// For a command that was written in version 2, this version adds ten times the command's number. For an older command,
+// it adds the number itself.
 later!(
     Tenfold,
     fn command_in(&mut self, context: &Context<'_>, OldCommand::Add(n): OldCommand) -> u64 {
@@ -261,8 +262,8 @@ async fn a_group_is_upgraded_node_by_node_under_commands_and_not_downgraded() {
         let names = cluster.nodes[name].replica.read_local(|value: &New, _| value.names.clone());
         assert_eq!(names.unwrap(), ["x"]);
     }
-    // The old program must refuse to start, report why, and leave the data intact. It finds the new version in the log
-    // in the first iteration, and in a snapshot in the second.
+    // The old program must refuse to start, report why, and leave the data intact. In the first iteration, the old
+    // program finds the new version in the log. In the second, it finds that version in a snapshot.
     for by in ["log", "snapshot"] {
         if by == "snapshot" {
             // Wait for a snapshot that covers all applied entries. The latest snapshot may already do so.

@@ -33,9 +33,8 @@ pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum request timeout that a node accepts.
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Each request carries a timeout for the node. That timeout is the client's own timeout minus a margin, so that the
-/// node's answer arrives before the client stops waiting. This constant is the upper limit of the margin. The margin is
-/// `min(timeout / 10, MAX_TIMEOUT_MARGIN)`.
+/// Each request tells the node how long it may take. The node gets slightly less time than the client waits, so that
+/// the node's answer arrives in time. The difference is a tenth of the client's timeout, but at most this constant.
 const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// The client starts a retry only if more than this time is left before the call's deadline.
@@ -105,9 +104,9 @@ pub struct Problem {
     pub status: Option<u16>,
     /// How long to wait before a retry, if the node specified a time.
     pub retry_after: Option<Duration>,
-    /// Whether the request failed only because its idempotency key was too old. A key has the form `CLIENT:SERIAL`.
-    /// `SERIAL` is a sequence number. A key is *overtaken*, and thus too old, once many other requests with the same
-    /// `CLIENT` have used higher numbers. A retry with a new key can succeed.
+    /// Whether the request failed only because its idempotency key was too old. A key has the form `CLIENT:SERIAL`,
+    /// where `SERIAL` is a sequence number. The key becomes too old when it is *overtaken*: many other requests with
+    /// the same `CLIENT` have used higher numbers. A retry with a new key can succeed.
     pub is_overtaken: bool,
     /// The last problem with each node that was asked.
     pub by_node: Vec<Problem>,
@@ -170,8 +169,9 @@ pub struct Call<'a> {
     round_pause: Duration,
     /// How many nodes were asked in this round.
     asked: usize,
-    /// The pause after this round. Each failed attempt suggests a pause: the `retry_after` in the node's response, or
-    /// `round_pause` if there is none. This field is the shortest of these pauses so far.
+    /// How long to pause after this round: the shortest pause that any failed attempt of the round has asked for. An
+    /// attempt asks for the `retry_after` in the node's response. If the response has none, the attempt asks for the
+    /// normal backoff, `round_pause`.
     shortest_pause: Duration,
     /// The last problem with each node.
     by_node: Vec<Option<Problem>>,
@@ -271,8 +271,8 @@ impl<'a> Call<'a> {
         Step::End(Err(match problem.kind {
             _ if is_unknown => Problem {
                 kind: Kind::Unknown,
-                // Keep the code `http_STATUS` of a 2xx response that did not come from a node. It is more informative
-                // than `unknown_outcome`.
+                // If a 2xx response did not come from a node, the problem has a code such as `http_200`. Keep that
+                // code, because it is more informative than `unknown_outcome`.
                 code: if problem.is_foreign_success() { problem.code.clone() } else { "unknown_outcome".to_owned() },
                 message: format!("the last answer was {}: {}", problem.code, problem.message),
                 is_overtaken: problem.is_overtaken && !self.may_have_happened,
@@ -326,7 +326,7 @@ fn classify(node: &str, outcome: Outcome, proof: Proof) -> Classified {
 
 /// Describes a response that indicates a bug in the node, or returns `None` for any other response. A node answers
 /// `serial_too_old` if the sequence number in an idempotency key is far below the highest number that the client has
-/// used. This counts as a bug, because the client is assumed to use increasing numbers.
+/// used. This client uses increasing numbers, so it should never get that answer. The answer therefore counts as a bug.
 pub fn defect(node: &str, answer: &Response) -> Option<String> {
     let error = || Some(read_error(node, answer)).filter(|error| DEFECTS.contains(&(answer.status, &*error.code)));
     // Check the status first, to avoid parsing the body of every response.

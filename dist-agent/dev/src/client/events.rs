@@ -31,8 +31,9 @@ impl Event {
     }
 
     /// Whether this event has the same content as `last`. A client can *watch* an agent by subscribing to a query. Each
-    /// event of a watch contains the answer to that query, and the version of the agent's state. For such events, only
-    /// the `answer` field is compared, because each write raises the version even if the answer stays the same.
+    /// event of a watch contains the answer to that query, and the version of the agent's state. Each write to the
+    /// agent raises that version, even if the answer stays the same. So for the events of a watch, only the `answer`
+    /// field is compared.
     pub(super) fn has_same_content(&self, last: &Event) -> bool {
         self.data == last.data || answer(&self.data).is_some_and(|own| answer(&last.data) == Some(own))
     }

@@ -8,8 +8,9 @@
 //! ```
 //!
 //! Sending a commit index alone costs an extra round trip to each follower, which doubles the number of messages per
-//! entry. Without the short wait, that round trip would begin at the moment when the leader answers the client.
-//! Requests to a follower are sent one at a time, so the client's next entries would have to wait for that round trip.
+//! entry. The extra round trip also delays the client's next command. Without the short wait, the round trip would
+//! begin just when the leader answers the client. Requests to a follower are sent one at a time, so the next command
+//! could be sent only after the round trip has ended.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use crate::raft_types::Types;
 /// The minimum time that a commit index waits for the next entries. If the members are near each other, this is long
 /// enough for a single client to receive its reply and send its next command.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// The wait delays the moment when followers learn of a commit, and so delays reads from followers. This limits it.
+/// The maximum time that a commit index waits for the next entries. During the wait, the followers do not know of the
+/// commit, so reads from followers are delayed.
 const MAX_WAIT: Duration = Duration::from_millis(50);
 
 /// Returns how long a commit index waits, if the last request with entries took `round_trip`. A long round trip means
@@ -32,7 +34,7 @@ fn wait_after(round_trip: Duration) -> Duration {
 }
 
 /// Forwards the requests of one stream. Skips a request without entries if the next request follows soon. The caller
-/// must take a request only after it has got the answer to the previous one.
+/// must wait for the answer to one request before it takes the next request from the returned stream.
 pub(super) fn with_next_entries(
     requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 ) -> impl Stream<Item = AppendEntriesRequest<Types>> {

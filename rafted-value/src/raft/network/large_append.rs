@@ -21,11 +21,12 @@ pub(super) const MAX_ORDINARY_BYTES: usize = 2 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 impl RaftClient {
-    /// Sends the encoded `request` as a body that follows `head`, which is the same request without entries.
+    /// First sends `head`, which is a copy of the request without its entries. Then sends the whole encoded `request`
+    /// as the body.
     ///
     /// Returns `None` if the caller must send an ordinary request instead. That is necessary if the other node runs an
-    /// older program, or if snapshots use up its limit of concurrent transfers. A request that arrives twice does no
-    /// harm.
+    /// older program, or if that node is busy with its maximum number of snapshot transfers. The request may then
+    /// arrive twice, which does no harm.
     pub(super) async fn send_as_body(&self, head: Append, request: Bytes, timeout: Duration) -> Option<Bytes> {
         let (head, body) = (self.request(RequestBody::Append(head)), Box::new(Chunks(request)));
         let answer = self.network.transport.call_with_body(&self.node, head, body, timeout).await.ok()?;

@@ -69,9 +69,9 @@ impl Shared {
     /// Replays `entries`, the next part of the log, while the replica starts. Stops after the last entry that is known
     /// to be committed.
     ///
-    /// The entries are applied in small batches. After the next snapshot, the log is purged up to an index that
-    /// `snapshot_schedule.rs` chooses. That index is always the end of a batch, so with large batches, far more entries
-    /// than intended could be purged.
+    /// The entries are applied in small batches, so that the next snapshot does not purge too much of the log.
+    /// `snapshot_schedule.rs` chooses the index up to which the log is purged, and it can choose only the end of a
+    /// batch. With large batches, that index could be far later than intended.
     pub(crate) fn replay(&self, entries: Vec<LogEntry>, committed: Option<LogPosition>) -> io::Result<()> {
         let is_next = entries.first().is_some_and(|first| first.index == *self.applied.borrow());
         let committed = committed.filter(|_| is_next).map(|position| position.index);
