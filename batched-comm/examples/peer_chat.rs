@@ -32,7 +32,8 @@ impl Message for Line {
 const MAILBOX: &str = "chat";
 /// The capacity of the mailbox, and the number of lines that may wait to be sent.
 const MAX_WAITING: usize = 1000;
-/// How long to wait for connections to the addresses on the command line before the first line is sent.
+/// At the start, the program connects to the addresses on the command line. It waits at most this long for the
+/// connections, and then begins to send lines.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an answer from an address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

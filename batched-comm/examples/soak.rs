@@ -31,7 +31,8 @@ const CALLERS: usize = 128;
 const BODY: [u8; 200] = [7; 200];
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_EVERY: Duration = Duration::from_secs(2);
-/// How long the link stays cut. This exceeds the 1.2 s of silence after which a peer counts as dead.
+/// How long the link stays cut. By default, a peer counts as dead after 1.2 s of silence, so the cut ends the
+/// connection.
 const CUT: Duration = Duration::from_millis(1600);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// Limits the growth of memory. The peak in the last third of the run must be at most
@@ -319,7 +320,7 @@ impl Soak {
         let [answered, wrong] = [&counts.answered, &counts.wrong].map(|count| count.load(Ordering::Relaxed));
         let most = |from: u32| {
             let (from, to) = (duration * from / 3, duration * (from + 1) / 3);
-            // The last third has no upper bound, because the run may take longer than requested.
+            // The last third of the run includes all later samples, because the run may take longer than requested.
             let to = if from * 3 >= duration * 2 { Duration::MAX } else { to };
             self.memory.iter().filter(|(at, _)| (from..to).contains(at)).map(|(_, bytes)| *bytes).max()
         };

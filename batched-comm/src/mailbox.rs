@@ -30,7 +30,7 @@ pub use reply::ReplyHandle;
 pub const MAX_MAILBOX_CAPACITY: usize = 1 << 20;
 
 /// The number of queued bytes at which a mailbox is full, regardless of its capacity in messages. Each message counts
-/// as the length of its body plus 256 bytes.
+/// as the length of its body, plus 256 bytes of overhead.
 pub const MAX_MAILBOX_BYTES: usize = 64 * 1024 * 1024;
 
 /// A named receiver of messages. Dropping the mailbox frees its name for reuse. Any calls in its queue then fail as if
@@ -57,10 +57,12 @@ impl Mailbox {
     }
 
     /// Waits until a message is available, and then appends up to `limit` queued messages to `buffer`. Messages that
-    /// arrive while `buffer` is being filled stay in the queue. So even with a very large `limit`, the mailbox's
-    /// capacity bounds the number of appended messages. Returns the number of appended messages. It is zero if `limit`
-    /// is zero, and also once the endpoint is shut down and the mailbox is empty. This method is cancel safe: no
-    /// message is lost if the future is dropped.
+    /// arrive while `buffer` is being filled stay in the queue. So this method never appends more messages than the
+    /// mailbox can hold, however large `limit` is.
+    ///
+    /// Returns the number of appended messages. That number is zero if `limit` is zero. It is also zero once the
+    /// endpoint is shut down and the mailbox is empty. This method is cancel safe: no message is lost if the future is
+    /// dropped.
     pub async fn recv_many(&mut self, buffer: &mut Vec<Incoming>, limit: usize) -> usize {
         if limit == 0 {
             return 0;
@@ -71,9 +73,10 @@ impl Mailbox {
         let mut count = 1;
         while count < limit {
             let next = match self.next_taken() {
-                // `self.taken` is a local buffer that is refilled from the shared queue. So far, this call has only
-                // used the messages that an earlier call left in that buffer. The queue may hold more, so refill the
-                // buffer, but only once. With unlimited refills, fast senders could keep this loop running forever.
+                // The receiver moves messages from the shared queue into its own buffer, `self.taken`. That buffer is
+                // now empty. It held only messages that an earlier call had left there, so newer ones may be waiting in
+                // the queue. Refill the buffer, but only once. With unlimited refills, fast senders could keep this
+                // loop running forever.
                 None if may_refill => {
                     may_refill = false;
                     self.try_recv()
@@ -299,8 +302,8 @@ impl Registry {
 }
 
 impl Mailboxes<'_> {
-    /// Puts a message into its mailbox. `arrived` creates the message, and is only called if there is room. Returns the
-    /// reason if the message was refused.
+    /// Puts a message into its mailbox. The closure `arrived` creates the message, and is only called if there is room.
+    /// Returns the reason if the message was refused.
     pub(crate) fn deliver(
         &self,
         mailbox: &str,

@@ -44,7 +44,7 @@ impl NodeName {
         self.0.split(CLIENT_SEPARATOR).next().unwrap_or_default()
     }
 
-    /// The name `NAME~INSTANCE` of a client whose certificate contains this name.
+    /// Builds a client's name, `NAME~INSTANCE`. `NAME` is taken from `self`, the name in the client's certificate.
     pub(crate) fn of_client(&self, instance: u64) -> NodeName {
         NodeName(format!("{}{CLIENT_SEPARATOR}{instance:016x}", self.certified()).into())
     }

@@ -20,10 +20,10 @@
 //! sockets, the task always runs on the user's runtime, because the simulation uses that runtime's clock.
 //!
 //! *Bulk transfers*, which send large amounts of data, use separate connections. The driver of such a connection
-//! encrypts or decrypts hundreds of kilobytes at a time. In a shared task, an ordinary call could have to wait for this
-//! work at each step of the diagram above. So these drivers run in a second network task. But the purpose of a
-//! connection is known only after its driver has started. So every driver starts in the first task, and the drivers of
-//! bulk connections move later.
+//! encrypts or decrypts hundreds of kilobytes at a time. If that driver ran in the same task as the lanes, it could
+//! delay an ordinary call at each step of the diagram above. So the drivers of bulk connections run in a second network
+//! task. They cannot start there, because the purpose of a connection is known only after its driver has started. Every
+//! driver starts in the first task, and moves if its connection turns out to be for bulk transfers.
 
 use std::any::Any;
 use std::cell::Cell;

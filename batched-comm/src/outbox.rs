@@ -7,8 +7,8 @@
 //! `max_wait` is above zero. Messages that are written together form a *batch*. Even without waiting, batches grow
 //! under load, because more messages arrive during each write.
 //!
-//! Messages are accepted only while there is a lane, and are never carried over to the next lane. So if a lane ends,
-//! the messages left in the buffer have certainly not been sent.
+//! The queue accepts messages only while there is a lane. It never carries a message over to the next lane. So if a
+//! lane ends, the messages left in the buffer have certainly not been sent.
 //!
 //! Senders that find no room wait in a [`WaitQueue`]. That queue prevents a busy sender from starving the others.
 
@@ -86,9 +86,9 @@ pub(crate) enum MessageClass {
     Message,
     /// An answer to a call that arrived over `lane`. Answers have a limit of their own.
     Answer { lane: u64 },
-    /// The refusal of a call that arrived over `lane`. This class has its own limit, so its messages are accepted even
-    /// if there is no room for answers. When this node joins a cluster, its announcement to the peer uses this class,
-    /// too.
+    /// The refusal of a call that arrived over `lane`. This class has its own limit, so a refusal is accepted even if
+    /// there is no room for answers. One other message uses this class: the one in which this node tells the peer that
+    /// it has joined a cluster.
     Refusal { lane: u64 },
 }
 
@@ -113,8 +113,8 @@ pub(crate) enum Next {
 
 /// The reason why a message was refused.
 pub(crate) enum PushError {
-    /// There is no lane that can carry the message. For an ordinary message, a lane that is closing does not count. For
-    /// an answer, only the lane over which its call arrived counts.
+    /// There is no lane that can carry the message. An ordinary message needs a lane that is open and has not begun to
+    /// close. An answer needs the lane over which its call arrived.
     NoLane,
     /// The limit is reached. There may be room later.
     Full,
@@ -303,8 +303,9 @@ impl Outbox {
     }
 
     /// Keeps a stalled sender from blocking the others. A sender that has repeatedly found no room gets priority over
-    /// the other senders. If its future is no longer polled, it would block them forever, so this method takes its
-    /// priority away. Call this method regularly while there is a lane. Returns the amount of data in the buffer.
+    /// the other senders. If that sender's future is no longer polled, the other senders would wait forever. So this
+    /// method takes the priority away from such a sender. Call this method regularly while there is a lane. Returns the
+    /// amount of data in the buffer.
     pub(crate) fn maintain(&self) -> Backlog {
         let mut state = self.state.lock();
         let queued_bytes = state.batcher.queued_bytes();

@@ -205,8 +205,8 @@ pub(crate) struct Offer {
 }
 
 /// Prevents the endpoint from evicting a peer. The endpoint may *evict* (remove) a peer that has no connection and no
-/// address. Each incoming connection holds a guard while it waits to be accepted. A connection for bulk transfers keeps
-/// its guard until it is closed. So does a connection from a *client* (an endpoint that only dials).
+/// address. Each incoming connection holds a guard while it waits to be accepted. Two kinds of connections keep their
+/// guard until they are closed: those for bulk transfers, and those from a *client* (an endpoint that only dials).
 pub(crate) struct PeerGuard(#[expect(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 /// The state of one peer. It is shared between the peer's driver and the tasks that send to the peer.
@@ -442,7 +442,8 @@ impl Peer {
                 Err(PushError::NoLane) => false,
             };
             drop(pending);
-            // Box these rare waits, so that they do not enlarge the future of every call.
+            // A call rarely has to wait here. Box the futures that wait, so that they do not enlarge the future of
+            // every call.
             if full {
                 let ticket = ticket.get_or_insert_with(|| self.outbox.join_wait_queue(MessageClass::Message));
                 let room = Box::pin(timeout_at(deadline.into(), ticket.wait_for_room())).await;
@@ -519,7 +520,8 @@ impl Future for PendingCall<'_> {
         let polled = self.peer.calls.lock().poll(self.id, context.waker());
         polled.map(|answer| {
             self.answered = true;
-            // Only this future removes the entry, so there is always an answer here.
+            // `answer` would be `None` only if the call's entry were missing from the table. That cannot happen,
+            // because only this future removes the entry.
             answer.unwrap_or(Answer::Lost)
         })
     }

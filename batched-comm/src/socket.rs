@@ -5,9 +5,9 @@
 //! a stream for large data. But a node that is shut down must release its address even if such handles still exist.
 //!
 //! quinn stops reading from a socket at the first receive error that it sees, and the node could then receive nothing
-//! more. The inner socket is the one that quinn provides for tokio. As of quinn 0.11.12, that socket already ignores
-//! nearly all receive errors. If an error still gets through, this wrapper hides it from quinn and retries after a
-//! pause.
+//! more. The wrapped (*inner*) socket is quinn's own socket type for tokio. As of quinn 0.11.12, that socket already
+//! ignores nearly all receive errors. If an error still gets through, this wrapper hides it from quinn and retries
+//! after a pause.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -121,7 +121,7 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // Ask the inner socket, because this number can decrease while the socket is in use.
+        // Ask the inner socket each time, because its maximum number of segments can decrease while it is in use.
         self.open().map_or(self.max_transmit_segments, |socket| socket.max_transmit_segments())
     }
 
@@ -134,7 +134,8 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 }
 
-/// Waits until the socket is writable. The poller holds the inner socket only while it waits.
+/// Waits until the socket is writable. The poller keeps a reference to the inner socket only during a wait, so an idle
+/// poller does not keep a closed socket alive.
 #[derive(Debug)]
 struct Poller {
     socket: Arc<ClosableSocket>,

@@ -42,7 +42,7 @@ pub const BYTES_RECEIVED: &str = "batched_comm_bytes_received_total";
 pub const MESSAGES_DROPPED: &str = "batched_comm_messages_dropped_total";
 /// Metric: reconnects. Every connection to a peer counts, except the first.
 pub const RECONNECTS: &str = "batched_comm_reconnects_total";
-/// Metric: attempts of this node to connect, with the label `outcome`: `ok` or `failed`.
+/// Metric: this node's attempts to connect. The label `outcome` is `ok` or `failed`.
 pub const DIALS: &str = "batched_comm_dials_total";
 /// Metric, a gauge: bytes that wait to be handed to QUIC.
 pub const QUEUED_BYTES: &str = "batched_comm_queued_bytes";

@@ -72,8 +72,8 @@ use state::NetState;
 const PORTS: Range<u16> = 10_000..32_768;
 
 /// Returns unused addresses on loopback, for tests with real sockets. The operating system never assigns these ports as
-/// ephemeral ports. So it does not give a stopped node's port to another socket, and the restarted node can bind its
-/// old address again.
+/// ephemeral ports. So while a node is stopped, no other socket gets its port by chance. After a restart, the node can
+/// bind its old address again.
 ///
 /// # Panics
 /// If no socket can be opened at all, for example because of too many open files.
@@ -219,8 +219,9 @@ impl TestNet {
     ///
     /// Both nodes receive a *stateless reset*, the QUIC packet with which a restarted peer reports that it does not
     /// know a connection. The node that dialled accepts the reset immediately, and dials again. The node that was
-    /// dialled ignores the reset, because it has no token with which to verify it. It keeps the old connection until
-    /// the new connection arrives, or until the old one has been silent for too long.
+    /// dialled ignores the reset. A node needs a token from the other side to verify a reset, and only the dialling
+    /// node has got such a token. So the dialled node keeps the old connection until the new connection arrives, or
+    /// until the old one has been silent for too long.
     pub fn drop_connections(&self, a: SocketAddr, b: SocketAddr) {
         let now = clock::now();
         let mut state = self.state();

@@ -1,5 +1,6 @@
 //! Tests the send queue and the mailboxes on real threads that pause at random (`tests/threads`). No timer fires, so a
-//! lost wake-up makes a test hang. Later messages would hide a lost wake-up, too, so each test has many short rounds.
+//! lost wake-up makes a test hang. But a later message would wake the waiting task, and so hide the lost wake-up. That
+//! is why each test has many short rounds instead of one long one.
 
 use std::sync::Arc;
 
@@ -58,7 +59,8 @@ async fn send_queue_round() {
     // The first two senders answer calls.
     let pending = |sender| (sender < 2).then(|| PendingReply::new(outbox.clone(), LANE));
     let senders = join_all((0..SENDERS).map(|sender| on_thread(send(outbox.clone(), sender, pending(sender)))));
-    // Each sender's first message is certain to be accepted, so this wait ends.
+    // Wait until a random number of messages are written, fewer than one per sender. This wait always ends, because the
+    // queue is certain to accept each sender's first message.
     let early = random(SENDERS) as usize;
     counted.wait_for(|written| *written >= early).await.unwrap();
     let (accepted, unsent) = match random(3) {
@@ -89,7 +91,8 @@ async fn send(outbox: Arc<Outbox>, sender: u64, pending: Option<PendingReply>) -
     let class = if pending.is_some() { MessageClass::Answer { lane: LANE } } else { MessageClass::Message };
     let mut accepted = Vec::new();
     for id in ids_of(sender) {
-        // Use the header of a call for all messages, because `Batches::calls` then returns their ids.
+        // Mark every message as a call (a request that needs an answer). The test reads the ids back with
+        // `Batches::calls`, which lists only calls.
         let head = Head { kind: Kind::Call, mailbox: "in", type_number: 1, call: id };
         let body = vec![0; MAX_QUEUED_BYTES >> random(2)];
         let encode = bytes_encoder(&body);
@@ -123,7 +126,8 @@ async fn write(outbox: Arc<Outbox>, count: watch::Sender<usize>) -> Vec<u64> {
 fn a_mailbox_loses_no_message_and_no_wake_up() {
     run_seeds(SEEDS, Timers::Stopped, |_| {
         Box::pin(async {
-            // The rounds are shorter than those of the send queue, because the senders never wait.
+            // Run more rounds than in the test of the send queue. A round is faster here, because senders never wait
+            // for room in a mailbox.
             for _ in 0..3 * ROUNDS {
                 mailbox_round().await;
             }

@@ -11,9 +11,9 @@
 //! that it expected.
 //!
 //! Files are written atomically (if the file system supports hard links), and no key is ever replaced. So any number of
-//! processes can start in an empty directory at the same time: they end up with one CA. Two processes may both create a
-//! certificate for the CA. This is harmless, because the two certificates are interchangeable: both have the same key,
-//! and the same CA name, which is derived from that key.
+//! processes can start in an empty directory at the same time. They all end up with the same CA key. Two processes may
+//! both create a certificate for the CA. This is harmless, because the two certificates are interchangeable: both have
+//! the same key, and the same CA name, which is derived from that key.
 
 mod rotation;
 mod over_tcp;

@@ -10,8 +10,8 @@
 //! waiters are ordered by the time at which they became overdue, and only the first [`WINDOW`] of them may take room.
 //!
 //! An overdue waiter whose future is no longer polled would block all other senders. So after an overdue waiter is
-//! woken, its future must be polled soon. Otherwise, the waiter stops being overdue. The waiter becomes overdue again
-//! if it is polled later and finds no room.
+//! woken, its future must be polled soon. Otherwise, the waiter stops being overdue. If its future is polled later and
+//! finds no room, the waiter gets the overdue status back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Waker;
@@ -118,7 +118,7 @@ impl WaitQueue {
         self.waiters.values_mut().filter_map(|waiter| waiter.waker.take()).collect()
     }
 
-    /// Call this after a waiter has left. Returns the wakers of the waiters that may take room next.
+    /// Call this after a waiter has left. Returns the wakers of the waiters whose turn it is to take the free room.
     pub(crate) fn take_next_wakers(&mut self) -> Vec<Waker> {
         if self.waiters.is_empty() {
             return Vec::new();

@@ -101,8 +101,9 @@ impl<S: Clone + PartialEq> Watches<S> {
         Watch { receiver }
     }
 
-    /// Sets the state of a peer; `None` means that the node is no longer a peer. The update may be outdated, so this
-    /// method first calls `is_current` under the lock. If that returns `false`, the update is ignored.
+    /// Sets the state of a peer; `None` means that the node is no longer a peer. The caller's update may be outdated by
+    /// the time this method gets the lock. So the method first calls the closure `is_current`, while it holds the lock.
+    /// If that returns `false`, the update is ignored.
     pub(crate) fn set(&self, peer: &NodeName, state: Option<S>, is_current: impl FnOnce() -> bool) {
         let mut watched = self.watched.lock();
         let Some(watched) = watched.as_mut().filter(|_| is_current()) else { return };

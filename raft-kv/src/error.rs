@@ -1,8 +1,8 @@
 //! The errors of keyspaces. Each error shows whether the request may have run.
 //!
 //! To make retries safe, a caller can identify a request either by a *client name* and a serial number (*serial*), or
-//! by a *request name*. Each key remembers the identifiers of its requests for a while, so that the same request does
-//! not run twice.
+//! by a *request name*. For each key, the keyspace remembers for a while which identifiers it has seen, so that the
+//! same request does not run twice.
 
 use std::time::Duration;
 
@@ -100,8 +100,8 @@ pub enum KvError {
     /// The keyspace's policy, which controls its shards and replicas, has a setting that is not allowed.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// The policy does not allow the keyspace's current number of shards. That number cannot change, because the
-    /// keyspace's value type does not let keys move between shards.
+    /// The new policy requires a different number of shards, but this keyspace's number of shards is fixed. Its value
+    /// type does not let keys move between shards.
     #[error(
         "{keyspace} is fixed at {shards} shards, because its value type does not let keys move between shards; \
          use a policy that allows {shards} shards, or create another keyspace"
@@ -139,8 +139,8 @@ pub enum KvError {
         /// The version of the key; `None` if it had no value.
         version: Option<u64>,
     },
-    /// This attempt did not run the command: the request's serial number is so old that the key no longer remembers
-    /// whether that number was used.
+    /// The request's serial number is so old that the key no longer remembers whether that number was used. This
+    /// attempt did not run the command, but an earlier attempt may have.
     #[error(
         "serial {serial} of {client} is too old: a key remembers only a client's {WINDOW} highest serials, and only \
          for {hours} h; use a new serial",

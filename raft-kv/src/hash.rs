@@ -1,10 +1,10 @@
 //! The stable 32-bit hash that assigns a key to a shard, and ranges of such hashes.
 //!
 //! The hash is computed in three steps: FNV-1a with 64 bits (Fowler, Noll and Vo), then the finalizer of MurmurHash3
-//! (`fmix64`, Appleby), then truncation to the upper 32 bits. With FNV alone, short keys that differ in their last byte
-//! would get hashes that are close together. The finalizer spreads these hashes over the whole range. The hash decides
-//! which shard holds a key, so it is a part of the stored format. The tests below compare the hash with values that
-//! must never change.
+//! (`fmix64`, Appleby), then truncation to the upper 32 bits. With FNV alone, short keys that differ only in their last
+//! byte would get hashes that are close together. The finalizer spreads these hashes over the whole range. The hash
+//! decides which shard holds a key, so it is a part of the stored format. The tests below compare the hash with values
+//! that must never change.
 
 use std::fmt;
 

@@ -54,10 +54,10 @@ pub trait KeyedValue: Wire + Clone {
     /// Answers a query. For a key without a value, the keyspace answers that the key was not found.
     fn query(&self, key: &str, query: Self::Query) -> Self::Answer;
 
-    /// Returns the newest [`KeyedValue::VERSION`] in which commands may be written while the cluster version is
-    /// `forms`. The *cluster version* is a number that all nodes share. It selects which data formats the nodes may
-    /// write. This is the counterpart of [`Value::version_in`] for keyed values. Only types inside dist-agent's own
-    /// crates should override the default.
+    /// Returns the newest [`KeyedValue::VERSION`] in which commands may be written. The argument `forms` is the
+    /// *cluster version*: a number that all nodes share, and that selects which data formats the nodes may write. This
+    /// is the counterpart of [`Value::version_in`] for keyed values. Only types inside dist-agent's own crates should
+    /// override the default.
     ///
     /// [`Value::version_in`]: rafted_value::Value::version_in
     fn version_in(forms: u32) -> u32 {
@@ -69,8 +69,8 @@ pub trait KeyedValue: Wire + Clone {
     /// is used to read logs, snapshots and messages of that version.
     ///
     /// The default implementation supports no older format, so a node refuses to start with data that an older version
-    /// has written. Once no node has data in an older format, you can remove that format from the program. When you
-    /// remove it, also raise [`KeyedValue::VERSION`].
+    /// has written. Once no node has data in an older format, you can remove that format from the program. Raise
+    /// [`KeyedValue::VERSION`] in the same release in which you remove the format.
     ///
     /// ```
     /// use raft_kv::{KeyedValue, OlderForm, OlderForms, Outcome};
@@ -152,9 +152,10 @@ pub trait KeyedValue: Wire + Clone {
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
 
-    /// Decides a command, which means computing its result in advance. Returns a *decided command*, which contains the
-    /// result. The decided command goes into the log in place of the original command. Only the leader calls this
-    /// function, and only before the command is in the log. So the function need not be pure.
+    /// Computes the result of a command before the command is appended to the log. This is called *deciding* the
+    /// command. The function returns a *decided command*: a new command that contains the result. The log stores the
+    /// decided command in place of the original one. Only the leader calls this function, and only before the command
+    /// is in the log. So the function need not be pure.
     ///
     /// Another command may change the value before the decided command runs. So the decided command must identify the
     /// value on which the decision is based. [`KeyedValue::command_in`] must compare that value with the current one.
@@ -164,9 +165,9 @@ pub trait KeyedValue: Wire + Clone {
         Decided::Unchanged
     }
 
-    /// Computes the result of a due timeout in advance, as [`KeyedValue::decide`] does for a command. The result is a
-    /// decided command, which [`KeyedValue::command_in`] runs. If the value has changed since the decision,
-    /// `command_in` must return [`Outcome::refuse`]. The timeout is then decided again later.
+    /// Computes the result of a due timeout in advance, as [`KeyedValue::decide`] does for a command. Returns a decided
+    /// command that contains this result. [`KeyedValue::command_in`] later runs that command. If the value has changed
+    /// since the decision, `command_in` must return [`Outcome::refuse`]. The timeout is then decided again later.
     fn decide_timeout(deciding: &Deciding<'_, Self>, key: &str) -> Decided<Self> {
         let _ = (deciding, key);
         Decided::Unchanged
@@ -187,9 +188,9 @@ pub trait KeyedValue: Wire + Clone {
         self.query(key, query)
     }
 
-    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses it to limit the time for
-    /// reading one page, because commands wait meanwhile. The default always returns zero, so only the size of a page
-    /// is limited.
+    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses this clock to limit how
+    /// long a shard reads one page of keys, because the shard's commands wait during the read. The default
+    /// implementation always returns zero. Pages then have a size limit, but no time limit.
     #[doc(hidden)]
     fn scan_clock(context: &Context<'_>) -> Duration {
         let _ = context;
@@ -208,9 +209,9 @@ pub trait KeyedValue: Wire + Clone {
         None
     }
 
-    /// Handles a timeout. It runs within about a second after log time has reached the value's deadline. The value that
-    /// it returns must have a later deadline, or no deadline. If the value does not change, its deadline stays in the
-    /// past, so this function runs again each second.
+    /// Handles a timeout. It runs within about a second after log time has reached the value's deadline. The new value
+    /// that this function returns must have a later deadline, or no deadline. If the value does not change, its
+    /// deadline stays in the past, so this function runs again each second.
     ///
     /// A shard runs its due timeouts in batches of up to 1,000 keys, the earliest deadlines first. A key stays due if
     /// its timeout panics or does not change the deadline. If 1,000 keys of one shard stay due, they fill every batch,
@@ -254,8 +255,8 @@ pub struct Deciding<'a, V> {
     /// that call is ignored, and the call may still be running. If this is set, return a decision quickly, without
     /// running the slow code again.
     pub is_overdue: bool,
-    /// Set this to `true` if this program does not have the code for the command. Another replica is then asked to lead
-    /// the shard.
+    /// An output of `decide`. Set the cell to `true` if this node's program does not have the code that the command
+    /// needs. Another replica is then asked to lead the shard.
     pub hands_over: &'a Cell<bool>,
 }
 
@@ -275,7 +276,8 @@ pub enum Basis<'a, V> {
     Known {
         /// The value; `None` if the key has none.
         value: Option<&'a V>,
-        /// Whether the prediction is certain: only a change of leader could change the value before the command runs.
+        /// Whether the prediction is settled: the key will have exactly this value when the command runs, unless the
+        /// leader changes first.
         is_settled: bool,
     },
     /// The leader cannot predict the value, because the result of an earlier command on the key is not known yet.

@@ -12,15 +12,16 @@
 //!
 //! While a keyspace serves, its shards are split and merged as its policy requires (`split_merge_plan.rs`). Each split
 //! or merge is a *move* of a hash range from a source shard to a target shard (`move_state.rs`). Nodes and clients
-//! route requests by the *table of shards*. This table lists the hash range of each shard, and is updated by the same
-//! command that records a range's new owner. After a move, a shard must wait for the policy's *cool-down* time before
-//! it is split or merged again.
+//! route requests by the *table of shards*. This table lists the hash range of each shard. When a move gives a range a
+//! new owner, one command both records that step and updates the table. After a move, a shard must wait for the
+//! policy's *cool-down* time before it is split or merged again.
 //!
 //! The *driver*, which is the node that leads this group, carries out the actions (*effects*) that the workflows
 //! require.
 //!
-//! The id of a keyspace is the log index of the command that created it. So ids are never reused, and neither are the
-//! group names of shards, which contain the id. When a keyspace is deleted, its name is free immediately.
+//! The id of a keyspace is the log index of the command that created it. So ids are never reused. The name of a shard's
+//! Raft group contains the keyspace's id, so group names are never reused either. When a keyspace is deleted, its name
+//! is free immediately.
 
 pub(crate) mod shard_load;
 pub(crate) mod node_demand;
@@ -74,14 +75,15 @@ rafted_value::messages! {
         pub moves: BTreeMap<u64, Move>,
         /// Whether its shards are never split or merged.
         pub is_fixed: bool,
-        /// No move begins before this *log time* (a time on the group's replicated clock), in milliseconds. This
-        /// backoff is set when a move is aborted, because an immediate retry would be aborted for the same reason.
+        /// The earliest time at which the next move may begin, in milliseconds of *log time* (the group's replicated
+        /// clock). Aborting a move sets this time, because an immediate retry would be aborted for the same reason.
         pub rests_until: u64,
         /// For each shard, the log time of its last move, in milliseconds. A [`Table`] leaves this field out.
         pub since: BTreeMap<u64, u64>,
-        /// For each shard, its leader's last report of size and load, and the log time of that report. The highest bit
-        /// of the time is a flag. The flag is set if the shard is far over a size or load limit of the policy. Such a
-        /// shard may be split even during its cool-down. A [`Table`] leaves the reports out.
+        /// For each shard, the last report of size and load that its leader has sent, and the log time of that report.
+        /// The highest bit of the time is used as a flag (`ENDS_COOL_DOWN`). It is set if the shard is far over the
+        /// policy's limit on size or load. Such a shard may be split even during its cool-down. A [`Table`] leaves the
+        /// reports out.
         pub reports: BTreeMap<u64, (Report, u64)>,
         /// Whether it is being created, serves or is being deleted.
         pub state: KeyspaceState,
@@ -167,8 +169,8 @@ rafted_value::messages! {
         NotFound,
         /// There are [`MAX_KEYSPACES`] keyspaces already.
         TooMany,
-        /// The policy does not allow the keyspace's current number of shards. That number cannot change, because the
-        /// keyspace's value type does not let keys move between shards.
+        /// The new policy requires a different number of shards, but this keyspace's number of shards is fixed. Its
+        /// value type does not let keys move between shards.
         Fixed {
             /// The number of shards.
             shards: u32,
@@ -267,8 +269,9 @@ impl Value for Keyspaces {
         has_same_format(version).then(|| encode(command).ok().map(|bytes| bytes.to_vec())).flatten()
     }
 
-    /// Writes the same bytes for every `version` from `FIRST_RELEASE_VERSION` on. An older program can read these bytes
-    /// as long as no command of a newer version has run.
+    /// Writes a snapshot for a program with the given `version`. All versions from `FIRST_RELEASE_VERSION` on share one
+    /// format, so the bytes are the same for each of them. An older program can read these bytes as long as no command
+    /// of a newer version has run.
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
         let is_written = (FIRST_RELEASE_VERSION..=Self::VERSION).contains(&version);
         if is_written {
@@ -324,7 +327,7 @@ impl Keyspaces {
     }
 
     /// Whether the shard was removed, alone or with its keyspace. Such a shard normally has no Raft group. But a
-    /// driver's delayed request may have created the group after the shard's removal.
+    /// driver's request to create the group may have been delayed, and may have arrived after the shard was removed.
     pub fn is_forgotten(&self, shard: ShardId) -> bool {
         let Some(keyspace) = self.by_id.get(&shard.keyspace) else { return shard.keyspace <= self.last_id };
         shard.shard < keyspace.next_shard && !keyspace.every_shard().contains(&shard.shard)
@@ -417,10 +420,10 @@ impl Keyspaces {
             && let Some(step) = range_move.abort()
         {
             range_move.step = step;
-            // Check the last reports on the source shard and on the target shard. Drop a report if it says that its
-            // shard is too large. Such a report has started this move, and would start the same move again. If the
-            // shard stays too large, its leader sends a new report. Keep reports on small shards, because leaders do
-            // not repeat those.
+            // If the last report on the source or target shard says that the shard is too large, drop that report. It
+            // has started the aborted move, and would start the same move again. If the shard stays too large, its
+            // leader sends a new report. Keep a report that says that a shard is small, because leaders do not repeat
+            // such reports.
             let (shards, policy) = ([range_move.source, range_move.target], &keyspace.policy);
             keyspace.reports.retain(|shard, (report, _)| !(shards.contains(shard) && report.is_large(policy)));
             keyspace.rests_until = context.log_time().saturating_add(BACKOFF_AFTER_ABORT).as_millis();
@@ -611,14 +614,16 @@ const FIRST_VERSION_OF_THIS_FORMAT: u32 = 3;
 /// version for as long as the upgrade can be rolled back.
 const FIRST_RELEASE_VERSION: u32 = 4;
 
-/// A fake shard number. It marks a [`KeyspacesCommand::Report`] that was written in version 4 or older.
-/// `upgrade_command` appends an entry with this number to the command's reports. A command with this marker must not
-/// end a shard's cool-down early. The older program never does that, and the command must have the same result in both
-/// programs.
+/// A fake shard number that marks a [`KeyspacesCommand::Report`] as written in version 4 or older. `upgrade_command`
+/// appends an entry with this number to the command's reports.
+///
+/// In those versions, a report never ends a shard's cool-down early. A command must have the same result in the older
+/// program and in this one. So this program does not end a cool-down for a marked command either.
 const OLDER_VERSION_MARKER: u64 = u64::MAX;
 
 /// If a shard's size or load exceeds `FAR_OVER_LIMIT * the policy's limit`, the shard is split even during its
-/// cool-down. The split will not be undone soon, because the halves are too large to be merged.
+/// cool-down. The cool-down keeps a shard from alternating between splits and merges. It is not needed here, because
+/// the halves are too large to be merged again.
 const FAR_OVER_LIMIT: f64 = 2.0;
 
 /// A flag in the timestamp of a report, set if the report ends the shard's cool-down. Real log times never reach this

@@ -39,7 +39,7 @@ use crate::types::registry::KeyedTypes;
 /// The keyspaces of a cluster, as one of its nodes serves them.
 ///
 /// Clones are handles of the same keyspaces. The background tasks end with [`Kv::shutdown`], or when the last clone is
-/// dropped. Existing [`Keyspace`] handles keep working after that.
+/// dropped. Existing [`Keyspace`] handles keep working even after the tasks have ended.
 #[derive(Clone)]
 pub struct Kv {
     fleet: Fleet,
@@ -134,8 +134,9 @@ impl Kv {
         Self { fleet, types, dispatcher, wakeup, value_tick, tasks: Arc::new(Mutex::new(tasks)) }
     }
 
-    /// Makes the node check once per `tick` whether any value's timeout is due. Crates built on raft-kv call this if
-    /// their values count time in ticks of this length. By default, timeouts run within a second after their deadlines.
+    /// Makes the node check once per `tick` whether any value's timeout is due. Crates built on raft-kv call this
+    /// method if their values measure time in fixed steps. They pass the length of one step as `tick`. By default,
+    /// timeouts run within a second after their deadlines.
     #[doc(hidden)]
     pub fn follow_ticks(&self, tick: Duration) {
         self.value_tick.send_replace(tick);
@@ -237,9 +238,9 @@ impl Kv {
         self.shards_after(name, None, MAX_SHARDS).await
     }
 
-    /// Lists up to `limit` shards whose hash ranges end above the hash `after`. To page through all shards, take the
-    /// `upper` hash of each page's last shard, and pass it as `after` to the next call. No shard is missed, even if
-    /// shards are split or merged between two pages.
+    /// Lists up to `limit` shards. A shard is listed only if its last hash, `upper`, is greater than `after`. To page
+    /// through all shards, take the `upper` hash of each page's last shard, and pass it as `after` to the next call. No
+    /// shard is missed, even if shards are split or merged between two pages.
     pub async fn shards_after(
         &self,
         name: &str,

@@ -5,9 +5,9 @@
 //!
 //! A policy *follows the cluster* if its number of shards scales with the load and the number of nodes
 //! (`Policy::by_load`). No flag marks such a policy. Instead, its load limit has the special value [`CORE_LIMIT`],
-//! which is too high to be useful in any other policy. Because it needs no flag, such a policy is stored in the same
-//! format as any other. Older versions of this crate do not recognize the special value. They create the keyspace with
-//! the minimum number of shards, and split shards by size alone.
+//! which no other policy would use: no shard can run that many commands per second. So a policy that follows the
+//! cluster is stored in the same format as any other policy. Older versions of this crate do not recognize the special
+//! value. They create the keyspace with the minimum number of shards, and split shards by size alone.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -36,9 +36,9 @@ rafted_value::messages! {
         merge_ratio: f64,
         cool_down_ms: u64,
         replicas: u32,
-        /// Holds `load - 1`, where `load` is the load that a shard counts for each query to a missing key. The
-        /// subtraction wraps, so a load of 0 is stored as `u32::MAX`. Policies that were written by older versions of
-        /// this crate have a 0 here, which stands for a load of 1.
+        /// Holds `load - 1`, where `load` is the load that a shard counts for each query to a missing key. Older
+        /// versions of this crate always wrote a 0 in this place. Because of the offset, that 0 is read as the default
+        /// load of 1. The subtraction wraps, so a load of 0 is stored as `u32::MAX`.
         missing_query_load_less_one: u32,
     }
 }
@@ -64,8 +64,8 @@ pub struct PolicyError {
 }
 
 /// The load limit per second of a policy that [follows the cluster](Policy::by_load). Such a policy measures load as
-/// CPU time in microseconds, so the limit is 70 % of one core. The other 30 % are left for bursts. An older version of
-/// this crate interprets the limit as 700,000 commands per second, which no group can reach.
+/// CPU time in microseconds. 700,000 microseconds per second are 70 % of one core. The other 30 % are left for bursts.
+/// An older version of this crate interprets the limit as 700,000 commands per second, which no group can reach.
 pub(crate) const CORE_LIMIT: u64 = 700_000;
 
 /// The maximum number of shards in a keyspace. Each shard is a group on several nodes.
@@ -82,7 +82,7 @@ impl Default for Policy {
             max_bytes_per_shard: 256 << 20,
             // In commands and queries per second. This is about 50 % of the measured command throughput of one group.
             max_load_per_shard: 10_000,
-            // Below 0.5, so that merged shards do not split again immediately.
+            // A merged shard is below half of each limit, so it is not split again immediately.
             merge_ratio: 0.4,
             cool_down_ms: 60_000,
             // Tolerates the loss of one node.
@@ -113,8 +113,9 @@ impl Policy {
     /// three nodes. A cluster with more nodes than that gets at least one shard per node. The leaders are spread evenly
     /// over the nodes.
     ///
-    /// This kind of policy is identified by its [load limit](Policy::max_load_per_shard) of 700,000, so leave that
-    /// limit unchanged. You can change all other settings. The number of shards always stays [within the range that you
+    /// The returned policy has a [load limit](Policy::max_load_per_shard) of 700,000 microseconds of CPU time per
+    /// second. Leave that limit unchanged, because this exact value is what marks a policy as following the cluster.
+    /// You can change all other settings. The number of shards always stays [within the range that you
     /// set](PolicyBuilder::shards).
     ///
     /// ```

@@ -30,7 +30,7 @@ struct Routes {
     by_name: HashMap<String, Arc<Route>>,
 }
 
-/// A keyspace in the table.
+/// The *route* of a keyspace: its entry in the table.
 #[derive(Debug, Clone)]
 pub(crate) struct Route {
     /// The revision of the table that this route came from.
@@ -138,9 +138,9 @@ impl Route {
         }
     }
 
-    /// Returns a copy of this route in which `to.range` has moved from the owner of `hash` to the shard `to.shard`.
-    /// Returns `None` if such a move does not fit the ranges in this route. In that case, the route has missed more
-    /// than one split or merge.
+    /// Returns a copy of this route with one change: the range `to.range` is taken from the shard that owns `hash`, and
+    /// given to the shard `to.shard`. Returns `None` if such a move does not fit the ranges in this route. In that
+    /// case, the route has missed more than one split or merge.
     fn redirected(&self, hash: KeyHash, to: Destination) -> Option<Self> {
         let owner = self.shard(hash)?;
         let (lower, upper) = (owner.range.lower().max(to.range.lower()), owner.range.upper().min(to.range.upper()));
@@ -249,8 +249,9 @@ mod tests {
         assert_eq!(owners(&routing.get("a").unwrap()), owners(&split), "the shared table should be updated too");
         let late = routing.redirect(&used, last.lower(), Destination { range: last, shard: 8 }).unwrap();
         assert_eq!(owners(&late), owners(&split), "a late answer of the old owner changes nothing");
-        // Shard 0 sends a redirect which says that shard 1 now owns all hashes. That would take several merges, but the
-        // redirect proves only that shard 0 has given up its own range. So the table adds only that range to shard 1.
+        // Shard 0 sends a redirect which says that shard 1 now owns all hashes. Shard 1 could only have got them all
+        // through several merges. But a redirect from shard 0 proves only that shard 0 has given up its own range. So
+        // the table gives shard 1 only that range, and leaves shard 7 as it is.
         let merged = routing.redirect(&split, lower.lower(), Destination { range: HashRange::ALL, shard: 1 }).unwrap();
         assert_eq!(owners(&merged), [(1, lower.join(third).unwrap()), (7, last)]);
     }

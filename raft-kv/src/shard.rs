@@ -108,7 +108,7 @@ pub struct Shard<K: KeyedValue> {
     /// The removed cells that this replica still has in memory.
     garbage: Vec<Cells<K>>,
     /// The number of removed cells that `Step::Sweep` has yet to free. This count is replicated, but `garbage` is not.
-    /// On a replica that started from a snapshot, `garbage` may hold fewer cells than this count.
+    /// So after a replica has started from a snapshot, `garbage` may hold fewer cells than this count.
     unswept: u64,
     /// The load of queries, which only this replica knows.
     queries: QueryLoads,
@@ -311,8 +311,8 @@ impl<K: KeyedValue> Shard<K> {
         self.load.saturating_add(self.queries.load())
     }
 
-    /// Updates two inputs of the load measurement: the load to count for a query on a missing key, and the time that
-    /// has passed since the last call. Only the leader calls this method.
+    /// Sets how much load a query on a missing key adds. Also advances the clock that makes old load decay. `passed` is
+    /// the time since the last call. Only the leader calls this method.
     pub(crate) fn update_load_inputs(&self, context: &Context<'_>, missing_query_load: u32, passed: Duration) {
         self.queries.update(missing_query_load, context.log_time(), passed);
     }
@@ -544,11 +544,11 @@ impl<K: KeyedValue> Shard<K> {
             KeyAction::Join(range) => {
                 if let Step::Own { frozen, .. } = step {
                     self.last_version = self.last_version.max(frozen.last_version);
-                    // Catch up with the source's log time. A request's id (see the sessions of `rafted-value`) has an
-                    // expiry time. After that time, a shard refuses retries of the request, and may delete its record
-                    // of the request. The source may have deleted such records already. If this shard's log time were
-                    // earlier, the requests would not have expired here yet. This shard would then accept their
-                    // retries, and run them a second time.
+                    // Advance this shard's log time to that of the source. Each request has an expiry time (see the
+                    // sessions of `rafted-value`). After that time, a shard refuses retries of the request, and may
+                    // delete its record of the request. So the source may already have deleted some records. With an
+                    // earlier log time, this shard would treat those requests as not expired yet. It has no records of
+                    // them, so it would run their retries a second time.
                     context.advance_log_time(LogTime::from_millis(frozen.log_time));
                 }
                 self.redirects.remove_overlapping(range);
@@ -602,18 +602,20 @@ impl<K: KeyedValue> Shard<K> {
         self.garbage.push(cells);
     }
 
-    /// Returns the next key version: `max(last_version + 1, log time in ms << VERSIONS_PER_MILLISECOND_BITS)`. Because
-    /// versions follow the log time, a version is never reused, even after the keyspace (the set of keys to which this
-    /// shard belongs) is recreated or restored.
+    /// Returns the next key version: `max(last_version + 1, log time in ms << VERSIONS_PER_MILLISECOND_BITS)`. Versions
+    /// thus grow with the log time. So a key never gets the same version twice, even if its keyspace is deleted and
+    /// created again, or is restored from a backup.
     fn next_version(&self, now: LogTime) -> u64 {
         self.last_version.saturating_add(1).max(now.as_millis() << VERSIONS_PER_MILLISECOND_BITS)
     }
 }
 
 /// The version of the shard's own format, as opposed to that of the user's values. Raise it when the stored format or
-/// the behaviour of the shard's commands changes. Version 5 lets a client set how long a key remembers its named
-/// requests. Version 6 adds *receipts*, which are compact records of requests without a serial number. It also lets
-/// `Tick` commands remove expired records of named requests, and adds checkpoints.
+/// the behaviour of the shard's commands changes.
+///
+/// Version 5 lets a client set how long a key remembers its named requests. Version 6 adds *checkpoints* (copies of the
+/// keys at one moment) and *receipts* (compact records of requests without a serial number). From version 6 on, `Tick`,
+/// the periodic command that runs timeouts, also removes expired records of named requests.
 const FORMAT: u32 = 6;
 
 /// The first `FORMAT` with receipts (`receipts.rs`).

@@ -19,9 +19,9 @@ use crate::message::Body;
 use crate::name::NodeName;
 use crate::sync::{AtomicBool, AtomicUsize, Mutex};
 
-/// The overhead of a message. Towards the mailbox's byte limit, each message counts as this many bytes plus the length
-/// of its body. This value is larger than the size of an [`Arrived`], because in the worst case a message also needs a
-/// chunk of its own.
+/// The overhead of a message. A mailbox limits the bytes in its queue. Each message counts as this many bytes plus the
+/// length of its body. This value is larger than the size of an [`Arrived`], because in the worst case a message also
+/// needs a chunk of its own.
 const MESSAGE_BYTES: usize = 256;
 /// The maximum number of messages in a chunk. A full chunk takes about 20 KiB, which is small enough to allocate
 /// quickly.
@@ -96,9 +96,9 @@ impl<'a> Run<'a> {
         self.from
     }
 
-    /// Adds a message to `gathered`, where it stays until `deliver` puts it into the queue. `arrived` creates the
-    /// message, and is only called if the queue has room according to the estimate in `room`. Returns the reason if the
-    /// message was refused.
+    /// Adds a message to `gathered`, where it stays until `deliver` puts it into the queue. The closure `arrived`
+    /// creates the message. It is called only if the estimate in `self.room` shows free space. Returns the reason if
+    /// the message was refused.
     pub(crate) fn push(
         &mut self,
         gathered: &mut GatheredMessages,
@@ -238,8 +238,8 @@ impl Queue {
         self.taken_bytes.store(bytes, Relaxed);
     }
 
-    /// Returns the free space that remains once the gathered messages are added. Returns an error if they would fill
-    /// the queue, or if the queue is closed.
+    /// Returns the free space that remains once the gathered messages are added. Returns an error if those messages
+    /// would fill the queue, or if the queue is closed.
     fn room(&self, gathered: &Messages) -> Result<Room, Refused> {
         let state = self.state.lock();
         if state.closed {

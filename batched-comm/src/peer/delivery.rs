@@ -25,9 +25,9 @@ const TURN_BYTES: usize = 1024 * 1024;
 /// After this many deliveries, the lane's reader finishes the current batch and then yields to other tasks. A message
 /// normally counts as one delivery; see `MAX_BATCH_DELIVERIES` for the exception.
 const TURN_DELIVERIES: usize = 16 * 1024;
-/// The maximum number of deliveries per batch; a batch with more is a protocol error. This many deliveries take about
-/// 10 ms. A message that is addressed to a list of `n` mailboxes counts as `1 + n` deliveries. Any other message counts
-/// as one.
+/// The maximum number of deliveries per batch. Making this many deliveries takes about 10 ms. A batch that needs more
+/// is a protocol error. A message that is addressed to a list of `n` mailboxes counts as `1 + n` deliveries. Any other
+/// message counts as one.
 const MAX_BATCH_DELIVERIES: usize = MAX_BATCH_MESSAGES as usize + MAX_JOINED_NAMES;
 /// The maximum number of answers that are passed to their callers together.
 const MAX_GATHERED_ANSWERS: usize = 1024;

@@ -180,7 +180,7 @@ impl Driver {
                     }
                     self.next_address = 0;
                     if dial.is_some() && !self.is_current_address(dialled) {
-                        // The peer no longer has the address that is being dialled.
+                        // The address that is being dialled has been removed from the peer's list of addresses.
                         dial = None;
                         self.advance(Event::Failed { retry_at: None });
                     }
@@ -412,8 +412,8 @@ impl Driver {
     }
 
     /// Updates the metrics' gauges, and maintains the send queue. A sender that has repeatedly found no room in that
-    /// queue gets priority. If its future is no longer polled, it would block the other senders, so this method takes
-    /// its priority away.
+    /// queue gets priority. If that sender's future is no longer polled, the other senders would wait forever. So this
+    /// method takes the priority away from such a sender.
     fn maintain_queues(&self) {
         let backlog = self.peer.outbox.maintain();
         self.peer.stats.set_gauges(backlog, self.peer.calls.lock().pending());
@@ -452,10 +452,9 @@ impl Driver {
         }
         let silence = now.saturating_duration_since(last_datagram.at);
         let config = &self.context.config;
-        // The peer must be declared dead within `dead_after` of its last datagram, but this check runs only once per
-        // interval. So add two intervals to the measured silence. The first is needed because the last datagram may
-        // have arrived one interval before a check noticed it. The second is needed because the next check is one
-        // interval away, and might come too late.
+        // The peer must be declared dead within `dead_after` of its last datagram. But this check runs only once per
+        // interval, which causes two delays. First, a check may notice a datagram up to one interval after its arrival.
+        // Second, the next check is one interval away. So add two intervals to the measured silence.
         if silence + self.watch_interval() * 2 > config.dead_after() {
             return Some(DownReason::Dead);
         }
@@ -483,9 +482,9 @@ impl Driver {
         self.fail_calls(&unsent);
         self.peer.stats.dropped(DropReason::NoConnection, unsent.messages);
         self.peer.stats.set_gauges(Backlog::default(), 0);
-        // Bulk transfers use separate connections. Normally, close those connections, too. If the peer has restarted,
-        // for example, it knows nothing of them. Keep them only if the same peer process has replaced the lane's
-        // connection with a new one.
+        // Bulk transfers (streams of large data) use separate connections. Keep those connections only if the same peer
+        // process has replaced the lane's connection with a new one. In every other case, close them. For example, a
+        // peer that has restarted no longer knows them.
         let is_same_process = matches!(end, End::Replaced(offer) if offer.link.peer.instance == instance);
         if !is_same_process {
             self.peer.bulk.close(instance, close);

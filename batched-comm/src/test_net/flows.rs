@@ -71,8 +71,8 @@ impl Flows {
     }
 
     /// Whether a QUIC packet of the type Initial is the first packet of its handshake. `rest` is the packet without its
-    /// first byte. The first packet's destination id is new, because the dialling node made it up. Later packets have a
-    /// destination id that already appeared in an earlier packet of the handshake.
+    /// first byte. The dialling node picks a random destination id for the first packet, so that id has not been seen
+    /// before. Later packets have a destination id that already appeared in an earlier packet of the handshake.
     fn begins_handshake(&mut self, rest: &[u8]) -> bool {
         let Some((_version, ids)) = rest.split_at_checked(4) else { return false };
         let Some((to, ids)) = take_id(ids) else { return false };

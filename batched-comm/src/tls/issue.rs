@@ -83,8 +83,8 @@ pub(super) struct NodeFiles {
 }
 
 impl NodeFiles {
-    /// Refuses the node name `ca`, whose files would be those of the CA. File systems may ignore case, so the
-    /// comparison does, too.
+    /// Refuses the node name `ca`, because the node's files would have the same names as the CA's files. `CA` and other
+    /// spellings are refused too, because some file systems ignore case.
     pub(super) fn new(dir: &Path, name: &NodeName) -> Result<NodeFiles, IdentityError> {
         if name.as_str().eq_ignore_ascii_case(CA) {
             return Err(IdentityError::Reserved { name: name.clone() });

@@ -84,8 +84,8 @@ pub async fn hellos_that_never_end_are_cut_off(scene: &mut Scene) {
     assert!(count_of("no hello was received within") > 0, "{reasons:?}");
     let expected =
         count_of("no hello was received within") + count_of("too many connections") + count_of("it is too short");
-    // Count the connections that got no reason. If the victim closes a connection during the TLS handshake, it has no
-    // key yet to encrypt the reason.
+    // Count the connections that ended without a reason from the victim. This happens if the victim closes a connection
+    // during the TLS handshake, because it has no key yet to encrypt the reason.
     let silent = count_of("closed by peer") - expected + count_of("timed out");
     assert!(expected > silent, "{reasons:?}");
     scene.wait_for_tasks(tasks + 1).await;
@@ -111,7 +111,8 @@ pub async fn clients_without_a_trusted_certificate_are_refused(scene: &mut Scene
 }
 
 /// Simulates spoofed source addresses: the victim's answers never reach the attackers. For each attempt, the victim
-/// either starts a handshake or sends a retry token that never comes back.
+/// either starts a handshake, or sends a token that the client must return to prove its address. The attackers never
+/// return the token.
 pub async fn initial_packets_from_spoofed_addresses(scene: &mut Scene) {
     stall(scene, 2_000, Answers::None).await;
 }

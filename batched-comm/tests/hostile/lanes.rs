@@ -133,8 +133,9 @@ pub async fn streams_beyond_the_limit_wait(scene: &mut Scene) {
 }
 
 pub async fn a_peer_that_never_reads_is_held_up(scene: &mut Scene) {
-    // An upper bound on the bytes that the victim can send before it must wait. It covers the receive window of one
-    // stream, the send queue, a second full queue that is being written, and QUIC's send buffer.
+    // An upper bound on the bytes that the victim can send before it must wait. These bytes can be in four places: the
+    // stranger's receive window for one stream, the victim's send queue, an earlier content of that queue that is still
+    // being written, and QUIC's send buffer.
     const MOST: u64 = (8 * MIB) as u64;
     let stranger = scene.stranger("mallory");
     let mut mallory = stranger.connect_with_hello(scene.victim.address, "mallory", LANE, 1).await;
@@ -246,7 +247,7 @@ pub async fn bulk_that_nobody_reads_is_held_up(scene: &mut Scene) {
     let mut kept = Vec::new();
     for instance in 0..3 {
         let mut mallory = stranger.connect_with_hello(scene.victim.address, "mallory", BULK, instance).await;
-        // Reset the hello's stream. Until then, it counts towards the limit on open streams.
+        // Reset the stream that carried the hello. Otherwise that stream would count towards the limit on open streams.
         mallory.send.reset(0u32.into()).unwrap();
         let mut streams = Vec::new();
         // Open all allowed streams, and write more to each than fits into its window.

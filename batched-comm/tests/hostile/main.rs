@@ -38,17 +38,18 @@ const MIB: usize = 1024 * KIB;
 /// How much the victim's memory may grow even without an attack. This covers allocator arenas, thread stacks, pages
 /// that are touched for the first time, and QUIC's state for the friendly node.
 const SLACK: usize = 12 * MIB;
-/// The memory that one connection may use, from its first packet until three seconds after it closes. This covers the
-/// state of QUIC and TLS, packets, and two tasks. The measured value is about 40 KiB.
+/// The memory that one connection may use, from its first packet until three seconds after it closes (QUIC keeps its
+/// state that long). This covers the state of QUIC and TLS, packets, and two tasks. The measured value is about 40 KiB.
 const HANDSHAKE_BYTES: usize = 48 * KIB;
-/// The limit on open connections that belong to no peer. It equals `MAX_NON_PEER_CONNECTIONS` in endpoint/accept.rs.
+/// The number of open connections that the victim allows in addition to those that it reserves for its peers. It equals
+/// `MAX_NON_PEER_CONNECTIONS` in endpoint/accept.rs.
 const MAX_NON_PEER_CONNECTIONS: usize = 1024;
 /// The maximum sizes of a message and of a batch with its header. A receive buffer grows to the size of a batch only as
 /// the bytes arrive.
 const MAX_MESSAGE_BYTES: usize = batched_comm::MAX_MESSAGE_BYTES;
 const MAX_BATCH_BYTES: usize = batched_comm::MAX_BATCH_BYTES + MAX_MESSAGE_BYTES;
-/// The peak memory for receiving one batch. It covers the receive buffer, the previous buffer of half the size that
-/// still exists during reallocation, and a copy of one message body.
+/// The peak memory for receiving one batch. It covers the receive buffer and a copy of one message body. It also covers
+/// the previous receive buffer, which has half the size and still exists while the buffer grows.
 const RECEIVED_BYTES: usize = MAX_BATCH_BYTES + MAX_BATCH_BYTES / 2 + MAX_MESSAGE_BYTES;
 
 /// Settings with long timeouts. A debug build under attack is slow, and these tests do not check how soon a silent peer
@@ -189,9 +190,10 @@ fn main() {
         lanes::a_lane_that_ends_within_a_batch_is_an_error up to SLACK,
         lanes::a_message_that_never_ends_is_held_once up to RECEIVED_BYTES + SLACK,
         lanes::streams_beyond_the_limit_wait up to MIB + SLACK,
-        // The send queue holds 2 MiB of messages and answers, and 2 MiB of refusals (65,536 of 32 bytes each). The
-        // queue counts twice, because a second full queue can be in a pending write. QUIC buffers another 2 MiB. Note
-        // that buffers double their capacity when they grow.
+        // The send queue holds 2 MiB of messages and answers. It also holds 2 MiB of refusals, the replies to calls
+        // that get no answer (65,536 of 32 bytes each). Count the queue twice: it can fill up again while its earlier
+        // content is still being written. QUIC buffers another 2 MiB. Note that buffers double their capacity when they
+        // grow.
         lanes::a_peer_that_never_reads_is_held_up up to 2 * (2 * MIB + 2 * MIB) + 2 * MIB + SLACK,
         // This limit covers `MAX_MAILBOX_BYTES` of messages in the mailbox, and the receive buffers of one connection.
         lanes::an_unread_mailbox_has_bounded_memory up to 64 * MIB + RECEIVED_BYTES + SLACK,

@@ -36,8 +36,8 @@ impl Stranger {
         client.transport_config(Arc::new(transport));
         let socket = std::net::UdpSocket::bind(LOOPBACK).unwrap();
         // Enlarge the receive buffer, because the victim may close a hundred connections at the same time. If the
-        // buffer overflows, a packet with a close reason is lost, and a later stateless reset does not repeat the
-        // reason.
+        // buffer overflows, a packet with the reason for closing is lost. The client then gets only a stateless reset,
+        // the QUIC packet for "unknown connection", which carries no reason.
         socket2::SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES).unwrap();
         let runtime = quinn::default_runtime().unwrap();
         let mut quic = quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime).unwrap();

@@ -41,8 +41,8 @@ fn long_note(number: u64) -> Note {
 
 #[tokio::test]
 async fn compression_is_set_while_messages_flow_and_makes_the_bytes_fewer() {
-    // Run everything on one thread. Otherwise, the mailbox would contain many messages from before a change of
-    // settings.
+    // Run everything on one thread. With a separate network thread, messages would pile up in the mailbox. After a
+    // change of settings, the test would then receive many messages that were sent with the old settings.
     let as_task = EndpointConfig::new().with_network_thread(false);
     let ca = ca();
     let (a, b) = (bind_with(&ca, "a", as_task.clone()).await, bind_with(&ca, "b", as_task).await);
@@ -100,8 +100,9 @@ async fn compression_is_set_while_messages_flow_and_makes_the_bytes_fewer() {
 
 #[tokio::test]
 async fn small_large_and_incompressible_messages_pass_through_compression() {
-    // Without optimization, compressing the largest message can block the network thread for longer than the default
-    // `dead_after` on a busy machine. The peer would then close the connection.
+    // Allow a long silence before a peer counts as dead (`dead_after`). In a debug build on a busy machine, compressing
+    // the largest message can block the network thread for longer than the default allows. The peer would then close
+    // the connection.
     let config = || EndpointConfig::builder().dead_after(DEADLINE).build().unwrap();
     for compression in COMPRESSIONS {
         let ca = ca();

@@ -148,8 +148,8 @@ async fn a_missing_listener_and_a_full_backlog_are_reported() {
         assert!(matches!(error, BulkError::UnknownMailbox { .. }), "{error}");
         let _listener = b.bulk_listener("one", 1).unwrap();
         let _first = a.open_bulk(&at(b, "one"), b"x").await.unwrap();
-        // Try twice, because the second transfer may overtake the first and take the only slot in the listener's
-        // backlog.
+        // The listener has room for one waiting transfer, so a second one must be refused. Try twice, because the first
+        // attempt may overtake the transfer above, and take that room itself.
         let mut errors = Vec::new();
         for _ in 0..2 {
             let attempt = tokio::time::timeout(Duration::from_millis(500), open("one")).await;

@@ -143,8 +143,8 @@ async fn an_unanswered_call_fails_and_does_not_block_the_shutdown() {
     assert!(mailbox.recv().await.is_none(), "a call must not be delivered if it can no longer be answered");
 }
 
-/// Checks that each call has one of three outcomes. It is answered, or it fails with an unknown outcome, or it fails as
-/// "not sent" and was never handled.
+/// Checks that each call has one of three outcomes. The call is answered, fails with an unknown outcome, or fails as
+/// "not sent". In the last case, no handler may have received the call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_in_flight_while_the_peer_shuts_down_are_answered_or_of_the_right_class() {
     let ca = ca();
@@ -222,8 +222,8 @@ async fn a_shutdown_while_the_peer_is_dead_ends_within_its_bound() {
     assert!(error.is_unknown(), "{error}");
 }
 
-/// Node "a" reads the end of the message stream from "b", which is shutting down. Then "b" disappears, and restarts on
-/// the same port.
+/// Node "b" shuts down and ends its stream of messages. Node "a" reads that stream to its end. Then "b" disappears, and
+/// restarts on the same port.
 #[tokio::test]
 async fn a_peer_that_is_restarted_during_its_end_is_met_again_at_once() {
     let ca = ca();

@@ -123,7 +123,8 @@ async fn a_restart_on_the_same_port_is_noticed_long_before_the_timeout() {
 }
 
 /// The peer stops without closing its connections, and does not dial after its restart. So the node can detect the
-/// restart only from the stateless reset of its old connection.
+/// restart in only one way: the peer answers a packet of the old connection with a stateless reset, the QUIC packet for
+/// "unknown connection".
 #[tokio::test]
 async fn a_restarted_peer_resets_the_connections_of_its_old_process() {
     let ca = ca();

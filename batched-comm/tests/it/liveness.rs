@@ -251,8 +251,9 @@ fn a_restarted_peer_is_noticed_within_50_ms_when_it_dials_and_at_the_next_ping_w
         connect(&a, &first).await;
         let mut events = a.events();
         let mut starts = vec![first];
-        // The case in which the peer does not dial must come first, because it needs a connection that "a" dialled.
-        // Only the node that dialled a connection accepts a stateless reset for it.
+        // First test a peer that does not dial after its restart. Node "a" then depends on a stateless reset, the QUIC
+        // packet for "unknown connection". Only the node that dialled a connection accepts such a reset. So this case
+        // needs the initial connection, which "a" has dialled.
         for (dials, within) in [(false, PING_INTERVAL + ms(100)), (true, ms(50))] {
             sleep(ms(1000 + 17 * seed)).await;
             net.crash(address(2));
@@ -285,7 +286,8 @@ async fn two_nodes_of_one_name_take_turns_and_not_too_often() {
     let count = || a.peers()[0].traffic.connections;
     let before = count();
     sleep(ms(30_000)).await;
-    // Each of the two nodes named "b" waits for 500 ms on average before it reconnects.
+    // The two nodes named "b" keep replacing each other's connection. Each waits for 500 ms on average before it
+    // reconnects.
     let per_second = (count() - before) / 30;
     assert!((1..=4).contains(&per_second), "{per_second} connections a second");
     let error_text = || a.peers()[0].last_error.clone().unwrap_or_default();

@@ -246,7 +246,7 @@ async fn start(world: &Arc<World>, node: usize, generation: u32) -> Node {
     let max_wait = MAX_WAITS[random.random_range(0..MAX_WAITS.len())];
     let compression = COMPRESSIONS[random.random_range(0..COMPRESSIONS.len())];
     let batching = Batching::default().with_max_wait(max_wait).unwrap();
-    // Zstd is refused if the feature is off.
+    // `with_compression` refuses zstd if the crate is built without support for it.
     let batching = batching.with_compression(compression).unwrap_or(batching);
     let config = EndpointConfig::new().with_max_queued_bytes(max_queued_bytes).unwrap().with_batching(batching);
     let identity = world.identities[node].clone();

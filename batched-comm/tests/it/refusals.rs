@@ -74,12 +74,12 @@ async fn two_fresh_nodes_keep_their_connection_when_they_join_one_cluster() {
     echo(b.mailbox("echo", 10).unwrap());
     a.set_cluster(cluster(1, 1));
     b.set_cluster(cluster(1, 1));
-    // Each node has announced its cluster before this call or its answer. So afterwards, each knows the other's
-    // cluster.
+    // Node "a" announces its cluster before it sends this call, and "b" does so before it answers. So after the call,
+    // each node knows the other's cluster.
     assert_eq!(a.call(&at(&b, "echo"), &note(1), DEADLINE).await.unwrap(), note(1));
     assert_eq!(a.peers()[0].traffic.connections, 1);
-    // A recovery increases the cluster's generation on one node at a time. While the generations differ, the nodes are
-    // disconnected.
+    // A cluster has a generation number. A disaster recovery increases that number, on one node at a time. While the
+    // generations differ, the nodes are disconnected.
     a.set_cluster(cluster(1, 2));
     eventually("the reason", || last_error(&b).contains("belongs to")).await;
     b.set_cluster(cluster(1, 2));

@@ -107,7 +107,8 @@ macro_rules! atomics {
                 Self(atomic::$name::new(value))
             }
 
-            /// May also pause afterwards, so that the caller acts on an outdated value.
+            /// Reads the value, and may pause both before and after the read. During the second pause, another thread
+            /// can change the value, so that the caller acts on an outdated one.
             #[track_caller]
             pub fn load(&self, order: Ordering) -> $value {
                 let value = self.deref().load(order);

@@ -1,7 +1,9 @@
-//! Decides when a thread pauses, and for how long. A thread pauses only after it has got a seed.
+//! Decides when a thread pauses, and for how long. Only threads that have a seed for their random numbers pause
+//! (`seed_this_thread`).
 //!
-//! At its `n`th visit to a place in the code, a thread pauses with a probability of `1 / (2 + sqrt(n))`. So rare steps,
-//! such as closing a queue, are paused often, and frequent steps do not make the test slow.
+//! At its `n`th visit to a place in the code, a thread pauses with a probability of `1 / (2 + sqrt(n))`. So a thread is
+//! likely to pause at a rare step, such as closing a queue. It pauses less and less at a frequent step, which keeps the
+//! test fast.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -9,9 +11,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::panic::Location;
 use std::time::Duration;
 
-/// The maximum of most pauses, in microseconds. That is long enough to wake another thread and let it run.
+/// The maximum length of a short pause, in microseconds. Most pauses are short. That is long enough to wake another
+/// thread and let it run.
 const MAX_SHORT_PAUSE_MICROS: u64 = 200;
-/// The maximum of the other pauses, in microseconds. That is long enough for a request to another task and its answer.
+/// The maximum length of a long pause, in microseconds. That is long enough for a request to another task and its
+/// answer.
 const MAX_LONG_PAUSE_MICROS: u64 = 3_000;
 /// On average, one in this many pauses is long.
 const PAUSES_PER_LONG_PAUSE: u64 = 32;

@@ -1,8 +1,8 @@
 //! Runs a test on real threads that pause at random, once for each seed.
 //!
-//! `THREAD_SEEDS=1000 cargo test -p batched-comm --lib thread_races` runs 1,000 seeds instead of the default few. They
-//! begin at `THREAD_FIRST_SEED`, or at 0. A seed determines the random numbers of each thread, but the operating system
-//! still schedules the threads. So a seed that has failed may pass the next time.
+//! `THREAD_SEEDS=1000 cargo test -p batched-comm --lib thread_races` runs 1,000 seeds. By default, only a few seeds
+//! run. The first seed is 0, unless you set `THREAD_FIRST_SEED`. A seed determines the random numbers of each thread,
+//! but the operating system still schedules the threads. So a seed that has failed may pass the next time.
 
 use std::future::poll_fn;
 use std::panic::resume_unwind;
@@ -51,7 +51,8 @@ pub(crate) fn run(seed: u64, timers: Timers, scenario: Scenario) -> Result<(), S
         Timers::Running => Builder::new_multi_thread(),
         Timers::Stopped => Builder::new_current_thread(),
     };
-    // tokio does not advance a paused clock while a blocking task runs, and the whole scenario is such a task.
+    // With `Timers::Stopped`, the clock is paused. tokio normally advances a paused clock when it is idle, but not
+    // while a blocking task runs. The whole scenario is a blocking task, so no timer fires.
     builder.start_paused(matches!(timers, Timers::Stopped)).worker_threads(WORKER_THREADS).enable_all();
     let threads = AtomicU64::new(0);
     builder.on_thread_start(move || seed_this_thread((seed, threads.fetch_add(1, Ordering::Relaxed))));
@@ -67,7 +68,8 @@ pub(crate) fn run(seed: u64, timers: Timers, scenario: Scenario) -> Result<(), S
     ended.recv_timeout(MAX_RUN_TIME).unwrap_or_else(|_| Err(format!("the run still hangs after {MAX_RUN_TIME:?}")))
 }
 
-/// Starts `future` on a thread of its own. The returned future gives its output, or continues its panic.
+/// Starts `future` on a thread of its own. Await the returned value to get the output of `future`. If `future` panics,
+/// the awaiting task panics, too.
 pub(crate) fn on_thread<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = T> + Send>> {

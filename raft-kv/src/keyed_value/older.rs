@@ -28,8 +28,8 @@ pub trait OlderForm<K: KeyedValue>: Wire + Clone {
     ///
     /// During an upgrade, the nodes must be able to roll back to the older program. If this constant is `true`, they
     /// write snapshots in the old format, which that program can read. If it is `false`, they write no snapshots, and
-    /// keep their whole log until the log reaches a size limit. With `false`, shards are also split and merged only
-    /// after the upgrade has been made irreversible.
+    /// keep their whole log until the log reaches a size limit. Splits and merges of shards then also have to wait
+    /// until the upgrade can no longer be rolled back.
     const IS_WRITTEN: bool = false;
 
     /// Converts a value back to this format. Implement this if you set [`OlderForm::IS_WRITTEN`]. If this returns

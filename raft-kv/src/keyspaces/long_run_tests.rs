@@ -33,7 +33,8 @@ const COOL_DOWN: Duration = Duration::from_secs(60);
 const CHANGES: [(u64, u64); 2] = [(700, 2_100), (110, 2_400)];
 const STEADY_FROM: u64 = 4_500;
 const END: u64 = 6_000;
-/// Before `STEADY_FROM`, each running move is aborted with a probability of `1 / ABORTED` per second.
+/// In each second, a running move (a split or merge) is aborted with a probability of `1 / ABORTED`. The aborts stop at
+/// the second `STEADY_FROM`, where the steady last phase of the simulation begins.
 const ABORTED: u32 = 60;
 
 struct World {

@@ -10,11 +10,12 @@
 //!
 //! The `keyspaces` group stores the current step of a move. The node that leads this group is called the *driver*. The
 //! driver carries out the step on the two shards, and retries until the group has recorded the step's result. The
-//! target owns the range as soon as it has carried out the step `Own`. Requests are routed by the *table of shards*,
-//! which names the new owner once the group has recorded the result of `Own`. If a move is aborted, the group first
-//! records the abort, and only then does the driver tell the target. So if the driver changes, the new driver continues
-//! with the abort. The abort comes too late if the target already owns the range. Only the target knows for certain
-//! whether this is the case.
+//! target owns the range as soon as it has carried out the step `Own`. Requests are routed by the *table of shards*.
+//! This table names the new owner a little later, once the group has recorded the result of `Own`.
+//!
+//! If a move is aborted, the group first records the abort, and only then does the driver tell the target. So if the
+//! driver changes, the new driver continues with the abort. The abort comes too late if the target already owns the
+//! range. Only the target knows for certain whether this is the case.
 
 use crate::hash::HashRange;
 use crate::shard::{Cursor, Frozen, Phase, ShardStats};
@@ -116,9 +117,8 @@ pub(crate) enum CopyAction {
     },
 }
 
-/// The `Copy` step ends when at most this many changed keys are left to copy. Keys are sent in batches called chunks,
-/// and this number of keys fills one or two chunks. The remaining keys are copied in the `Finish` step, during which no
-/// shard serves the range.
+/// The `Copy` step ends when at most this many changed keys are left to copy. That is few enough to send in one or two
+/// batches (chunks). The remaining keys are copied in the `Finish` step, during which no shard serves the range.
 pub(crate) const FREEZE_THRESHOLD: u64 = 256;
 /// The maximum number of copy rounds. After that, the source stops serving the range, even if many changed keys are
 /// left to copy. Without this limit, a range that changes faster than it can be copied would never move.
@@ -179,8 +179,8 @@ impl Move {
 }
 
 /// Returns the next copy action for the move with the number `workflow`, given the state of both shards. Returns `None`
-/// unless both shards are still taking part in this copy. `None` thus means that the step has ended already, or that
-/// another driver has advanced the move. The copy ends when at most `threshold` changed keys are left.
+/// if either shard is no longer taking part in this copy. That happens if the step has already ended, or if another
+/// driver has advanced the move. The copy ends when at most `threshold` changed keys are left.
 pub(crate) fn next_copy(workflow: u64, source: &ShardStats, target: &ShardStats, threshold: u64) -> Option<CopyAction> {
     let (round, is_frozen) = match &source.phase {
         Phase::Sending { transfer, round, .. } if transfer.workflow == workflow => (*round, false),

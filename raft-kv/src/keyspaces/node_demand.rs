@@ -9,12 +9,13 @@
 //!   more than needed           for each surplus shard, one pair of neighbours may be merged; the others stay
 //! ```
 //!
-//! The leader of each shard applies these rules to its own copy of the list of shards. The result for its shard is
-//! called the *demand*. The demand is that the shard must be split, that it must not be merged, or nothing at all. But
-//! leaders do not split or merge shards. The Raft group `keyspaces` decides on all splits and merges, based on the
+//! The leader of each shard applies these rules to its own copy of the list of shards. The result for the leader's own
+//! shard is called the *demand*. There are three possible demands: split the shard, do not merge it, or no demand.
+//!
+//! But leaders do not split or merge shards. The Raft group `keyspaces` decides on all splits and merges, based on the
 //! loads that the leaders report. So to prevent a merge or to cause a split, a leader reports a higher load than it has
-//! measured. This way, the group needs no extra state or rule for scaling with the cluster. So the scaling works even
-//! if the group's members run an older program.
+//! measured. This way, the group needs no extra state or rule for scaling with the cluster. The scaling therefore works
+//! even if the group's members run an older program that does not know this feature.
 
 use std::cmp::Reverse;
 

@@ -11,12 +11,12 @@
 //!     anything else:             once, if the last report was one of the two above, or showed a small shard
 //! ```
 //!
-//! Only a large shard that can be split is reported repeatedly. Any other shard causes no further writes to the
-//! `keyspaces` group while its state stays the same. This holds, for example, for a shard that cannot be split because
-//! its load comes from a single key. It also holds for a small shard that cannot be merged because its neighbours are
-//! large. A report on a small shard stays valid until the next report replaces it. A new leader does not know the
-//! previous leader's reports, so it reports the state of the shard once. It skips even that report if the policy fixes
-//! the number of shards.
+//! Only a large shard that can be split is reported repeatedly. Any other shard is reported again only when its state
+//! changes, which saves writes to the `keyspaces` group. One example is a large shard that cannot be split, because its
+//! load comes from a single key. Another is a small shard that cannot be merged, because its neighbours are large. A
+//! report on a small shard stays valid until the next report replaces it. A new leader does not know the previous
+//! leader's reports, so it reports the state of the shard once. The new leader skips this first report if the policy
+//! fixes the number of shards.
 
 use std::time::{Duration, Instant};
 
@@ -75,15 +75,15 @@ const FAST_RATE_WEIGHT: f64 = 0.25;
 const SLOW_RATE_WEIGHT: f64 = 0.02;
 /// The minimum number of samples before the rates are used.
 const MIN_SAMPLES: u32 = 5;
-/// The minimum interval between two reports on a shard that is too large. If the shard's `Size` has changed since the
-/// last report, the next report also waits for this interval.
+/// The minimum interval between two reports on a shard. It applies if the shard is too large, or if the shard's `Size`
+/// has changed since the last report.
 pub(crate) const LARGE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between two reports on a small shard. Also the backoff after a failed search for a hash to
 /// split at.
 const SMALL_REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// A change of `Report::usage_ratio` is reported only if it exceeds `merge_ratio * MIN_REPORTED_CHANGE`. Without this
-/// threshold, minor fluctuations would cause endless reports on a small shard, or on a shard that alternates between
-/// `Small` and `Right`.
+/// `Report::usage_ratio` says how close a shard is to the policy's limits. A change of this ratio is reported only if
+/// the change exceeds `policy.merge_ratio() * MIN_REPORTED_CHANGE`. Without this threshold, minor fluctuations would
+/// cause endless reports on a small shard, or on a shard that alternates between `Small` and `Right`.
 const MIN_REPORTED_CHANGE: f64 = 0.1;
 
 impl ShardLoad {
@@ -104,8 +104,8 @@ impl ShardLoad {
 
     /// Adds a sample, and returns the report to send, if any. The reported load is raised to at least `min_load`.
     ///
-    /// `split_at` searches for the hash at which to split the shard. Its argument is a report with the measured load,
-    /// which is not raised to `min_load`. The search may be slow, so `split_at` is called rarely.
+    /// `split_at` searches for the hash at which to split the shard. It gets a report with the load as it was measured,
+    /// even if that load is below `min_load`. The search may be slow, so `split_at` is called rarely.
     pub(crate) fn add_sample(
         &mut self,
         sample: Sample,
@@ -160,10 +160,11 @@ impl ShardLoad {
         };
         let passed = now.saturating_duration_since(at);
         let has_changed = (report.usage_ratio(policy) - usage).abs() > policy.merge_ratio() * MIN_REPORTED_CHANGE;
-        // A keyspace with its minimum number of shards allows no merges, so a small shard counts as `Right` here. But
-        // the numbers in the shard's report still show that it is small. If the shard then grows, that report is
-        // outdated. Once merges are allowed again, the `keyspaces` group could merge the shard because of the outdated
-        // report. So send a new report when the shard is no longer small.
+        // A change from `Right` to `Right` can still need a report. If a keyspace has its minimum number of shards, no
+        // merge is allowed, and so a small shard counts as `Right`. But the `keyspaces` group stores the reported
+        // numbers, which show a small shard. Suppose that the shard grows, and that merges are later allowed again. The
+        // group could then merge the shard because of the old numbers. So send a new report when the shard is no longer
+        // small.
         let is_small = |usage: f64| usage <= policy.merge_ratio();
         match (reported, size) {
             (Size::Right, Size::Right) => {

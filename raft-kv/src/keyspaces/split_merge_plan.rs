@@ -6,9 +6,9 @@
 //! neighbours are merged.
 //!
 //! If the number is within the bounds, a shard is split when its leader reports too much data or too much load. Two
-//! neighbours are merged if their combined size and load are well below every limit. After a move, a shard is not split
-//! or merged for its size or load until the policy's *cool-down* time has passed. Only a shard that is far over a limit
-//! is split sooner.
+//! neighbours are merged if their combined size and load are well below every limit. After a move, a shard must wait
+//! for the policy's *cool-down* time. Until then, its size and load cause no further split or merge. Only a shard that
+//! is far over a limit is split sooner.
 //!
 //! A shard takes part in one move at a time. The number of concurrent moves in a keyspace is limited, so that the nodes
 //! can still do their other work.
@@ -101,8 +101,8 @@ struct ShardCount {
 }
 
 impl ShardCount {
-    /// Counts the shards that the running moves will add and remove. An abort may come too late to stop a move. So an
-    /// aborted move still counts towards `highest` or `lowest`, but not towards `expected`.
+    /// Counts the shards that the running moves will add and remove. An aborted move is left out of `expected`. It
+    /// still counts towards `highest` or `lowest`, because the abort may come too late to stop the move.
     fn new(shards: usize, moves: &BTreeMap<u64, Move>) -> Self {
         let unfinished = |kind| moves.values().filter(move |one| one.kind == kind && !one.is_owned());
         let all = |kind| unfinished(kind).count() as i64;
@@ -217,10 +217,10 @@ pub(crate) fn plan_moves(
     planned
 }
 
-/// Returns the widest shard that can begin a move, and the middle of its range. A shard that is busy with a move may be
-/// even wider, and would then be the better one to split. So while any shard is busy, this function returns only a
-/// shard that is clearly too wide. Such a shard has more than 1.5 times an even share of the hashes. An even share is
-/// `2^32 / min_shards`.
+/// Returns the widest shard that can begin a move, and the middle of its range. Shards that are busy with a move are
+/// skipped. But a busy shard may be even wider, and it would then be better to wait and split that one. So while any
+/// shard is busy, this function returns a shard only if it is clearly too wide. That means that it has more than 1.5
+/// times an even share of the hashes. An even share is `2^32 / min_shards`.
 fn widest(rows: &[Row], min_shards: i64) -> Option<(usize, KeyHash)> {
     let free = rows.iter().enumerate().filter(|(_, row)| !row.is_busy && width(row.state.range) >= 2);
     // `rev` makes the first shard win a tie.
@@ -262,7 +262,7 @@ fn smallest_pair(rows: &[Row], policy: &Policy) -> Option<usize> {
     small.min_by_key(|(_, sum)| (sum.bytes, sum.keys, sum.load)).map(|(at, _)| at)
 }
 
-/// Returns the weight that decides which of two merging shards is the smaller one. The reported size in bytes counts
+/// Returns a value for comparing the sizes of two shards that are about to merge. The reported size in bytes counts
 /// first, and the number of hashes breaks a tie.
 fn weight(row: &Row) -> (u64, u64) {
     (row.state.report.map_or(0, |report| report.bytes), width(row.state.range))

@@ -12,9 +12,9 @@
 //!
 //! Shards are closed before their groups are removed. Each node routes requests by its own copy of the table of shards.
 //! If that copy is outdated, the node may still send requests to a closed shard. The shard refuses them, so the node
-//! learns that its table is outdated, and never gets a value from a deleted keyspace. A shard that does not answer the
-//! request to close may become reachable again later, and then serve requests. So such a shard counts as closed only
-//! when its Raft group is removed.
+//! learns that its table is outdated, and never gets a value from a deleted keyspace. If a shard does not answer the
+//! request to close, it may still be open. It could become reachable again later, and then serve requests. So such a
+//! shard counts as closed only when its Raft group is removed.
 //!
 //! Moves of hash ranges between shards are in `move_state.rs`.
 

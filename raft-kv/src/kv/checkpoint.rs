@@ -26,7 +26,8 @@ use crate::types::shard_groups::ShardGroups;
 
 /// The maximum number of shards that get a request at the same time.
 const MAX_SHARDS_AT_ONCE: usize = 1_024;
-/// The time limit for pausing all shards. The other half of [`MAX_PAUSE`] is left for resuming them.
+/// The time limit for pausing all shards. A shard stays paused for at most [`MAX_PAUSE`]. Pausing may use half of that
+/// time, and the other half is left for resuming the shards.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(MAX_PAUSE.as_millis() as u64 / 2);
 /// The maximum number of attempts to take a checkpoint.
 const MAX_ATTEMPTS: u32 = 5;
@@ -52,12 +53,12 @@ struct Shards {
 }
 
 impl Kv {
-    /// Takes a checkpoint of all keyspaces except those in `without`, and keeps it for the time `keep`. Taking it
-    /// delays users' commands until every shard has committed two log entries: one to pause, and one to resume. While
-    /// the checkpoint is kept, no split or merge can finish.
+    /// Takes a checkpoint of all keyspaces except those in `without`, and keeps it for the time `keep`. Taking a
+    /// checkpoint delays users' commands until every shard has committed two log entries: one to pause, and one to
+    /// resume. While the checkpoint is kept, no split or merge can finish.
     ///
-    /// Returns `None` if the shards could not be paused at the same time. Call this method only if all nodes support
-    /// version 3 of the cluster's data formats.
+    /// Returns `None` if the shards could not be paused at the same time. Checkpoints were added in version 3 of the
+    /// cluster's data formats, so call this method only if all nodes support that version.
     #[doc(hidden)]
     pub fn take_checkpoint(&self, without: Vec<String>, keep: Duration) -> Request<Option<Checkpoint>> {
         let kv = self.clone();
@@ -74,8 +75,8 @@ impl Kv {
                 let taken = tokio::spawn(async move { node.pause_and_resume(&before, keep).await }).await;
                 let rest = began.elapsed() * REST_FACTOR + MIN_REST;
                 if let Ok(Some(checkpoint)) = taken {
-                    // If a keyspace was created meanwhile, try again. It may have writes from before the pause, which
-                    // the checkpoint would miss.
+                    // If a keyspace was created meanwhile, try again. The new keyspace is not in the checkpoint, but
+                    // clients may have written to it before the pause.
                     if kv.serving_shards(&without, limit).await?.iter().all(|shards| known.contains(&shards.route.id)) {
                         return Ok(Some(checkpoint));
                     }

@@ -14,9 +14,9 @@ use crate::routing::fleet_groups::FleetGroups;
 
 /// A client of a cluster's keyspaces: a process that is not a node, such as a web server or a batch job.
 ///
-/// A client has the same [`Keyspace`] interface and the same guarantees as a node. But splits and merges of shards are
-/// announced only to nodes. A client learns of them from the replies to its own requests. So after a split or merge, a
-/// client's first request may need one more message than a node's request does.
+/// A client has the same [`Keyspace`] interface and the same guarantees as a node. But when shards are split or merged,
+/// only the nodes are notified. A client learns of the change when it sends a request to a shard that no longer owns
+/// the key. So after a split or merge, a client's first request may need one more message than a node's request does.
 ///
 /// Clones are handles of the same client. Call [`Client::shutdown`] to end it. It also ends when all its clones and all
 /// its [`Keyspace`] handles are dropped.

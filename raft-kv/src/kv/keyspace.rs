@@ -134,8 +134,9 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// Makes a key forget the requests that a client has numbered with [`CommandRequest::idempotency`]. Call this when
     /// the client will not send any of these requests again. If a delayed copy of a forgotten request arrived, the
-    /// request would run a second time. So set `after` to a time by which all such copies have arrived. If the shard's
-    /// log time (the clock of its Raft group) has not passed `after` yet, the call does nothing.
+    /// request would run a second time. So set `after` to a time by which all such copies have arrived. The shard
+    /// compares `after` with its log time, the clock of its Raft group. If `after` has not passed yet, the call does
+    /// nothing.
     pub fn forget_client(&self, key: &str, client: &str, after: LogTime) -> Request<()> {
         let (keyspace, key, client) = (self.clone(), key.to_owned(), client.to_owned());
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
@@ -150,10 +151,10 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
-    /// A key remembers a limited number of requests. Returns how long to wait until the key has room for the request
-    /// with this `client` and `serial`, assuming that no other request takes the room first. Returns `None` if the key
-    /// already remembers the request. Fails if the shard's leader runs a program that cannot read version 3 of the data
-    /// formats.
+    /// Returns how long to wait until a key has room to remember the request with this `client` and `serial`. A key
+    /// remembers only a limited number of requests, and gets room when old records expire. The result assumes that no
+    /// other request takes the room first. It is `None` if the key already remembers this request. Fails if the shard's
+    /// leader runs an older program, one without version 3 of the cluster's data formats.
     #[doc(hidden)]
     pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Option<Duration>> {
         let (keyspace, key) = (self.clone(), key.to_owned());
@@ -245,8 +246,9 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.route(&self.name, K::NAME, limit).await
     }
 
-    /// Queries all shards, and retries until the answers cover every hash once. `take` returns the hash range that an
-    /// answer covers, and the answer's content. It returns `None` if the answer is of an unexpected kind.
+    /// Queries all shards, and retries until the answers cover every hash once. The closure `take` gets one answer, and
+    /// returns the hash range that the answer covers, and its content. The closure returns `None` if the answer is of
+    /// an unexpected kind.
     async fn query_all_shards<T>(
         &self,
         limit: TimeLimit,
@@ -419,8 +421,9 @@ impl<K: KeyedValue> CommandRequest<K> {
     /// that a serial number is reused for a different request. The shard keeps the reply for 24 hours of log time, or
     /// for the time set with [`CommandRequest::keep_for`].
     ///
-    /// When a request is sent again, its error describes only the last attempt. If one attempt ends with
-    /// [`KvError::Unknown`], that attempt may have run, even if a later one ends with [`KvError::NotHappened`].
+    /// When a request is sent again, its error describes only the last attempt. Suppose that one attempt ends with
+    /// [`KvError::Unknown`], and a later one with [`KvError::NotHappened`]. The command may then still have run, in the
+    /// earlier attempt.
     pub fn idempotency(mut self, client: &str, serial: u64, fingerprint: u64) -> Self {
         self.run.once = Some(Once { client: client.to_owned(), serial, fingerprint });
         self
@@ -470,9 +473,10 @@ impl<K: KeyedValue> QueryRequest<K> {
         self
     }
 
-    /// Allows an answer that is up to `max_age` old. The answer reflects every command that was acknowledged at least
-    /// `max_age` before the request. Any replica of the key's shard may answer, and this node's replica is asked first.
-    /// So the answer may be older than the answer to an earlier query. The default is zero, which means linearizable.
+    /// Allows an answer that is up to `max_age` old. If a command was acknowledged at least `max_age` before this query
+    /// was sent, the answer includes that command's effect. Any replica of the key's shard may answer, and this node's
+    /// replica is asked first. So the answer may be older than the answer to an earlier query. The default is zero,
+    /// which means linearizable.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.max_age = max_age;
         self
@@ -521,7 +525,8 @@ fn keys_to_request(count: u32, range: HashRange) -> u32 {
 }
 
 /// Merges pages of several shards into one. If a shard has more keys than it returned, the merged page ends at the last
-/// key that this shard returned. Beyond that key, the merged page could miss keys of this shard.
+/// key that this shard returned. If the merged page went further, it could skip keys that this shard has not returned
+/// yet.
 fn merge(pages: Vec<Page>, limit: u32) -> Page {
     let mut more = pages.iter().any(|page| page.more);
     let end = pages.iter().filter(|page| page.more).filter_map(|page| page.keys.last()).min().cloned();

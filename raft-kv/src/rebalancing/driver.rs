@@ -11,8 +11,8 @@
 //!
 //! To delete a keyspace, the driver closes its shards, pauses for a moment, and then removes their groups. During the
 //! pause, a closed shard still replies that it owns no keys, so a process with an outdated routing table learns of the
-//! deletion. Without this pause, such a process could send a command to a group that is just being removed, and the
-//! command's outcome would be unknown.
+//! deletion. Without this pause, such a process could send a command to a group that is just being removed. The process
+//! would get no reply, and could not tell whether the command had run.
 //!
 //! The driver also regularly compares the existing groups with the keyspaces (a *sweep*). The driver of a former leader
 //! may still be running, and may create a group for a keyspace that is already deleted. The sweep removes such groups.
@@ -149,8 +149,8 @@ impl Driver<'_> {
         tracing::debug!(keyspace = name, ?effect, "workflow step started");
         let (command, mut is_done) = match self.effect(&task).await {
             Ok(ended) => (Some(KeyspacesCommand::Done { keyspace, effect, ended }), true),
-            // This is not a failure. The shard keeps a checkpoint (a copy of its keys) for a backup, and the move must
-            // wait until that backup ends.
+            // This refusal is not a failure. A backup is reading a checkpoint of the shard (a copy of its keys), and
+            // the move must wait until that backup ends.
             Err(EffectError::Refused(StepRefused::HasCheckpoint)) => (None, false),
             Err(error) => {
                 tracing::warn!(keyspace = name, ?effect, %error, "workflow step failed, will retry");

@@ -1,12 +1,13 @@
 //! Chooses the leader of each shard of a keyspace, so that all nodes lead about the same number of shards. This module
 //! does no I/O.
 //!
-//! A group's *assigned nodes* are the nodes that should have its replicas; a hash chooses and orders them. By default,
-//! the first assigned node leads the group. That spreads hundreds of groups evenly, but with only three shards, one
-//! node would often lead all three. So this module goes through the shards one by one. For each shard, it picks the
-//! first assigned node that still leads less than a fair share of the shards. If all assigned nodes have their share
-//! already, the module makes room on one of them by choosing other leaders for earlier shards. This is the method of
-//! augmenting paths (Kuhn, 1955).
+//! Each shard is a Raft group. The group's *assigned nodes* are the nodes that should have its replicas. They are
+//! chosen by hashing, which also puts them in an order. By default, the first assigned node leads the group. With
+//! hundreds of groups, this default spreads the leaders evenly. But with only three shards, one node would often lead
+//! all three. So this module goes through the shards one by one. For each shard, it picks the first assigned node that
+//! still leads less than a fair share of the shards. If all assigned nodes have their share already, the module makes
+//! room on one of them by choosing other leaders for earlier shards. This is the method of augmenting paths (Kuhn,
+//! 1955).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -57,7 +57,7 @@ struct ShardReport {
     at: std::time::Instant,
 }
 
-/// The pause between two passes over all shards. It also limits how long the reporter waits for a pass to finish.
+/// The pause between two passes over all shards. The reporter also waits at most this long for a pass to finish.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the reporter remembers a shard's load after the last sample of that shard.
 const LOAD_KEPT_FOR: Duration = Duration::from_secs(60);
@@ -176,8 +176,9 @@ impl LoadReporter {
             return None;
         }
         let load = loads.by_group.lock().remove(group);
-        // After a move, the `keyspaces` group may still have the shard's old range, and would then ignore the report.
-        // This node's routing table comes from that group. So report only if the table has the same range as the shard.
+        // Report only if this node's routing table has the same range as the shard. The table comes from the
+        // `keyspaces` group. If the ranges differ, that group may not have recorded the shard's last move yet, and
+        // would ignore the report.
         let sample = keyed.sample(&self.fleet, group, policy, passed.unwrap_or_default());
         let sample = sample.filter(|sample| sample.range == shard.range)?;
         let at = now();

@@ -130,9 +130,9 @@ impl Mover<'_> {
         Ok(())
     }
 
-    /// Aborts the move at the target, which from then on refuses the steps of this move. Creates the target first if it
-    /// is missing, so that it can record the abort. Without that record, a former leader's driver could create the
-    /// target later and continue the move.
+    /// Aborts the move at the target, which from then on refuses the steps of this move. If the target shard does not
+    /// exist yet, this method creates it first, so that the target can record the abort. Without that record, a former
+    /// leader's driver could create the target later and continue the move.
     async fn abandon(&self) -> Result<Ended, EffectError> {
         if self.range_move.kind == MoveKind::Split {
             self.add_target().await?;

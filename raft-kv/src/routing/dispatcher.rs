@@ -17,10 +17,11 @@
 //! time*, after which groups refuse the command. A group compares that time with its *log time*, the clock that its log
 //! entries carry.
 //!
-//! The attempts of a command have the same serial (except after a refused expiry time), so that the command runs only
-//! once, however many groups it reaches. Each attempt also has an attempt number, which increases. A shard that answers
-//! `moved` remembers the number of the refused attempt. If the key later moves back to this shard, the shard runs an
-//! attempt with a higher number. It still refuses a delayed duplicate of the refused attempt.
+//! All attempts to send a command have the same serial, so that the command runs only once, however many groups it
+//! reaches. There is one exception: if a group refuses the expiry time, the command has not run, and gets a new serial.
+//! Each attempt also has an attempt number, which increases. A shard that answers `moved` remembers the number of the
+//! refused attempt. If the key later moves back to this shard, the shard runs an attempt with a higher number. It still
+//! refuses a delayed duplicate of the refused attempt.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -123,9 +124,9 @@ pub(crate) enum Reading {
     /// Any replica may answer if its data is at most this old.
     ///
     /// This is safe during a split or merge. A shard's log records which keys the shard owns. The new owner accepts
-    /// commands only after the old owner has committed that it stops serving the keys. So if a replica is recent enough
-    /// and still owns a key, it has all commands on that key that are older than the maximum age. A replica that no
-    /// longer owns the key answers `Moved`.
+    /// commands only after the old owner has committed that it stops serving the keys. Suppose that a replica is recent
+    /// enough and still owns a key. Then any command that ran at a new owner must be younger than the maximum age, so
+    /// the answer may leave that command out. A replica that no longer owns the key answers `Moved`.
     MaxAge(Duration),
 }
 
@@ -166,8 +167,9 @@ const RETRIES_PER_REFRESH: u32 = 10;
 const MAX_REDIRECTS: u32 = 8;
 /// The timeout of an attempt at a shard that may no longer exist. There are two such cases. First, the target of a
 /// redirect may since have been merged into another shard. Second, this process may not know the shard's group, for
-/// example because the keyspace was deleted. A client (a process that is not a node) relies on the second case to
-/// notice a deletion. It gets no announcements of new tables, but it does learn that groups were removed.
+/// example because the keyspace was deleted. The second case matters most for a client (a process that is not a node).
+/// A client gets no announcements of new tables, but it does learn that groups were removed. So it soon ends the
+/// attempt and requests the table, which shows the deletion.
 const UNSURE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The minimum timeout for fetching the table. It matters when the deadline of the command or query is close or has
 /// passed.
@@ -176,12 +178,13 @@ const LAST_REFRESH_TIMEOUT: Duration = Duration::from_millis(20);
 /// out, and make the command's outcome unknown.
 pub(crate) const MIN_TIME_FOR_RETRY: Duration = Duration::from_millis(5);
 /// After a leader has refused a command, a retry starts only if
-/// `time left >= RETRY_TIME_FACTOR * duration of the refused attempt`. With less time, the retry might time out, and a
-/// command that is known not to have run would get an unknown outcome.
+/// `time left >= RETRY_TIME_FACTOR * duration of the refused attempt`. After the refusal, the caller can be told for
+/// certain that the command did not run. A retry with too little time might time out, and the outcome would then be
+/// unknown.
 const RETRY_TIME_FACTOR: u32 = 4;
-/// In the formula of `RETRY_TIME_FACTOR`, the duration of a refused attempt is capped at this value. An attempt that
-/// took longer was probably waiting for an election. The refusal shows that there is a leader now, so the retry will be
-/// faster.
+/// The duration of a refused attempt is capped at this value before it is multiplied by `RETRY_TIME_FACTOR`. An attempt
+/// that took longer was probably waiting for an election. The refusal shows that there is a leader now, so the retry
+/// will be faster.
 const MAX_REFUSAL_TIME: Duration = Duration::from_millis(100);
 
 impl Dispatcher {
@@ -223,8 +226,9 @@ impl Dispatcher {
                     Err(elsewhere) => moved = Some(elsewhere),
                 },
                 Err(CommandError::Failed(message)) => return Err(KvError::Failed(message)),
-                // The group refused the command's expiry time. The session has just learned the group's log time from
-                // the error, so retry with a new serial, whose expiry time is computed from that log time.
+                // The group refused the command's expiry time. The error contains the group's log time, and the session
+                // has just stored that time. So retry with a new serial, whose expiry time is computed from the stored
+                // time.
                 Err(error) if attempts.may_have_run.is_none() && open.is_mistimed(&error) => {
                     // A process can use only a limited number of serials at a time, so release this one first.
                     // Otherwise, requests could deadlock: each would hold one serial and wait for a second.
@@ -393,8 +397,8 @@ impl Dispatcher {
         Ok(route)
     }
 
-    /// Requests the table, or shares the answer to another task's request. Only a request that started after this call
-    /// began can be shared, because an earlier one may return an outdated table.
+    /// Requests the table, or shares the answer to another task's request. Another task's request is shared only if it
+    /// was sent during this call. An earlier request may return an outdated table.
     pub(crate) async fn refresh(&self, limit: TimeLimit) -> Result<(), QueryError> {
         let no_leader = || NotHappened::NoLeader { group: KEYSPACES_GROUP.to_owned(), waited: limit.timeout };
         let seen = self.refreshes.load(Ordering::Acquire);
@@ -532,7 +536,8 @@ impl<'a> Attempts<'a> {
         Ok(found)
     }
 
-    /// Returns `error` if it is certain that no attempt has run. Otherwise returns an unknown outcome.
+    /// If all attempts are known to have failed without running the command, returns `error`. Otherwise returns an
+    /// unknown outcome.
     fn refused(&self, error: KvError) -> KvError {
         self.may_have_run.clone().map_or(error, KvError::Unknown)
     }

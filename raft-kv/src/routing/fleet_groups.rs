@@ -1,4 +1,5 @@
-//! Implements the dispatcher's `Groups` trait for a real fleet, on a node or in a client.
+//! Implements the dispatcher's `Groups` trait for a real *fleet*: the Raft groups of a cluster. Both nodes and clients
+//! use this implementation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +10,9 @@ use rafted_value::{BoxFuture, Clock, GroupClient, LogTime, QueryError};
 use crate::routing::dispatcher::{CommandFuture, Groups, WaitForChange};
 
 /// Access to all groups of a fleet. The closure `forms` returns the version number of the newest data formats that the
-/// cluster allows this process to write. On a node, the closure also owns a `Fleet`. So the node keeps running as long
-/// as the user holds any handle that sends requests through this struct, such as a `Keyspace`.
+/// cluster allows this process to write. On a node, the closure also owns a `Fleet`, the handle that keeps the node
+/// running. Handles such as `Keyspace` send their requests through this struct. So the node keeps running as long as
+/// the user holds one of them.
 pub(crate) struct FleetGroups<F> {
     pub(crate) client: GroupClient,
     pub(crate) clock: Arc<dyn Clock>,

@@ -54,8 +54,8 @@ impl TimeLimit {
         attempt_timeout(self.left())
     }
 
-    /// Adds the time for transferring a command of `bytes` bytes to the timeout of an attempt. The extra time is
-    /// limited: it never raises the timeout above half of the request's remaining time.
+    /// Extends `attempt_timeout` by the time needed to transfer a command of `bytes` bytes. The timeout is extended to
+    /// at most half of the request's remaining time, and is never shortened.
     pub(crate) fn with_transfer_time(&self, attempt_timeout: Duration, bytes: usize) -> Duration {
         match rafted_value::command_transfer_time(bytes) {
             Duration::ZERO => attempt_timeout,

@@ -1,6 +1,6 @@
 //! The size and load of a shard, for monitoring. The *load* is the sum of the costs that commands and queries report.
-//! Each replica already keeps counters that show where to split the shard. The size and load are computed from those
-//! counters on request.
+//! Monitoring needs no counters of its own. It computes both values on request, from the counters that each replica
+//! keeps in order to choose where to split the shard.
 
 use rafted_value::LogTime;
 

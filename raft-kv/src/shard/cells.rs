@@ -1,10 +1,12 @@
 //! Stores the keys of a shard in *cells*. Each cell holds the keys whose hashes lie between its own first hash and the
 //! first hash of the next cell. When a hash range moves to another shard, it is added or removed as a sequence of whole
-//! cells, instead of key by key. Each cell's counters show where the shard is large or busy. A client can number its
-//! requests, so that each runs only once (`idempotency.rs`). For each key, the cell records which of these requests
-//! have run. The records are grouped by client, so the code calls them the key's *clients*. A request with a name but
-//! no number gets a compact record instead, called a *receipt* (`receipts.rs`). Both kinds of requests are called
-//! *named requests*.
+//! cells, instead of key by key. Each cell counts its size and load, which shows where the shard is large or busy.
+//!
+//! A caller can give a request an id, so that the request runs only once. Such a request is a *named request*. For each
+//! key, the cell records which named requests have run. There are two kinds of ids. The first is a client's name with a
+//! serial number (`idempotency.rs`). The records of these requests are grouped by client, so the code calls them the
+//! key's *clients*. The second kind is a name without a number. Such a request gets a compact record, called a
+//! *receipt* (`receipts.rs`).
 //!
 //! A cell that has grown too large is divided at its median hash, and an empty cell is removed. Both changes depend
 //! only on the commands in the log, so every replica has the same cells. Within a cell, keys are sorted by name, so a
@@ -112,8 +114,8 @@ impl<K: KeyedValue> Cells<K> {
         self.cell(hash)?.keys.get(key)
     }
 
-    /// Adds the load of a query to the cell of `hash`. Does nothing if no cell covers `hash`. The load is only used to
-    /// choose where to split the shard, and a range without a cell has no keys to split.
+    /// Adds the load of a query to the cell of `hash`. Does nothing if no cell covers `hash`. That load is not needed:
+    /// it would only help to choose where to split the shard, and a range without a cell has no keys.
     pub(crate) fn add_load(&self, hash: KeyHash, load: u32, now: LogTime) {
         if let Some(cell) = self.cell(hash) {
             cell.recent_load.add(hash, load, now);
@@ -125,8 +127,8 @@ impl<K: KeyedValue> Cells<K> {
         self.cell(hash).map_or(Verdict::Run, |cell| cell.requests.check(key, once, rules, now))
     }
 
-    /// Sets the next value of a key. This calls methods of the user's value type, which may panic. They are called
-    /// before anything changes.
+    /// Sets the next value of a key. This calls methods of the user's value type, which may panic. It calls them before
+    /// it changes anything, so a panic leaves the cells as they were.
     pub(crate) fn apply(&mut self, hash: KeyHash, key: &str, next: Next<K>, version: u64, load: (u32, LogTime)) {
         self.change(hash, |cell| {
             cell.keys.apply(key, next, version);
@@ -166,8 +168,8 @@ impl<K: KeyedValue> Cells<K> {
         self.cell(KeyHash::of(key))?.requests.receipts.find(key, name)
     }
 
-    /// Returns the pages of receipts in the range, in order. If `from` is given, begins with the page that covers this
-    /// position.
+    /// Returns the *pages* (small arrays) of receipts in the range, in order. If `from` is given, begins with the page
+    /// that covers this position.
     pub(crate) fn receipt_pages<'a>(
         &'a self,
         range: HashRange,
@@ -489,7 +491,8 @@ impl<K: KeyedValue> Cells<K> {
             self.mark_changed(lower);
         } else if entries > MAX_CELL_ENTRIES
             // A cell cannot be divided if all its keys have the same hash. Trying again at every change would waste
-            // time, so try only at 1,025 entries, at 1,089 entries, and so on in steps of 64.
+            // time, so try when the cell first exceeds `MAX_CELL_ENTRIES`, and then only every `DIVISION_CHECKED_EVERY`
+            // entries.
             && entries % DIVISION_CHECKED_EVERY == 1
             && let Some(at) = self.cells.get(&lower).and_then(|cell| cell.middle())
         {
@@ -553,9 +556,10 @@ impl<K: KeyedValue> Cell<K> {
     /// divided equally among the keys.
     fn weights(&self, measure: Measure, now: LogTime) -> Vec<Weight> {
         let hot = self.recent_load.hot(now).filter(|_| measure == Measure::Load);
-        // Each key's share is `remaining load / keys`, but integer division would round that to 0 if the load is small.
-        // So multiply all weights by the number of keys: each key gets `remaining load`, and the hot hash gets
-        // `its load * keys`.
+        // `remaining` is the cell's load without that of the hot hash. Each key gets an equal share of it. But the
+        // integer division `remaining / keys` would give 0 for a small load. Only the ratios of the weights matter, so
+        // multiply all weights by `keys` instead. Each key then gets `remaining`, and the hot hash gets
+        // `hot load * keys`.
         let each = self.recent_load.load(now).saturating_sub(hot.map_or(0, |(_, load)| load));
         let mut hot = hot.map(|(hash, load)| (hash, load.saturating_mul(self.keys.len())));
         let weight = |(key, record): (&Key, &Arc<Record<K>>)| {

@@ -34,8 +34,8 @@ impl<K: KeyedValue> Shard<K> {
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
         self.fill_page(&mut page, &asked.prefix, range, asked.since);
-        // The reader's query waits at the leader, and returns as soon as its answer changes. The current command index
-        // changes with every command. If `Unchanged` contained that index, every command would end the wait.
+        // Keep the current command index out of the answer `Unchanged`. The reader's query waits at the leader until
+        // its answer changes. The index changes with every command, so it would make every command end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
             return ShardAnswer::Unchanged;
         }

@@ -93,8 +93,8 @@ impl<K: KeyedValue> Checkpoints<K> {
         !self.garbage.is_empty() || self.kept.iter().any(|(lease, _)| lease.until < now.as_millis())
     }
 
-    /// Deletes the expired checkpoints, and frees some memory. The periodic `Tick` command frees more than other
-    /// commands do, because an idle shard gets only one such command per second.
+    /// Deletes the expired checkpoints, and frees some memory. Frees more memory if the current command is a `Tick`. An
+    /// idle shard gets only one `Tick` per second and no other commands, so each `Tick` has to do more of the work.
     pub(super) fn clean(&mut self, now: LogTime, is_tick: bool) {
         self.delete(|lease| lease.until < now.as_millis());
         let limit = if is_tick { SWEPT_AT_ONCE } else { 1 };
@@ -138,8 +138,8 @@ impl<K: KeyedValue> Shard<K> {
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
         let Some((_, Some(Copied { cells, range, at }))) = found else { return ShardAnswer::NotFound };
-        // This shard's range can have grown since the checkpoint: once a neighbouring shard's checkpoint has expired,
-        // that shard's keys can move here. This copy does not have those keys.
+        // This shard's range may have grown since the checkpoint. A neighbouring shard can move its keys here once its
+        // own part of the checkpoint has expired. This shard's copy does not have those keys.
         if *range != self.ownership.served() {
             return ShardAnswer::NotFound;
         }

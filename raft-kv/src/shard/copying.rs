@@ -1,11 +1,13 @@
 //! Copies keys from one shard to another: the source exports chunks, and the target installs them.
 //!
 //! A chunk holds complete keys, or a fragment of one large key. For each key, the chunk has the value and the
-//! *clients*, which are the key's idempotency records. If a key has no value or no clients, the chunk says so. The
-//! target then removes the value or the clients that it received earlier for that key. The source always exports a
-//! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next. A
-//! *receipt* is the idempotency record of a request without a serial number (`receipts.rs`). A key may have millions of
-//! receipts, so they are sent after the keys, in separate chunks.
+//! *clients*, which record the requests that have run on the key, so that retries are recognized. If a key has no
+//! value, the chunk says so, and the target removes any value that it received earlier for that key. The same holds for
+//! the clients. The source always exports a key's current state. The copy runs in *rounds*: a key that changes during
+//! one round is copied again in the next.
+//!
+//! A request with a name but no serial number is recorded separately, in a *receipt* (`receipts.rs`). A key may have
+//! millions of receipts, so they are sent after the keys, in separate chunks.
 //!
 //! The user's value type has a version. A chunk encodes its values in the version that the source uses for its
 //! snapshots. During an upgrade, the source keeps using the old version until it has run a command of the new version.
@@ -221,9 +223,10 @@ impl<K: KeyedValue> Shard<K> {
         if self.changed.keys.contains(key) {
             return Ok(ChunkContent { keys: Vec::new(), fragment: None, to });
         }
-        // Restart from the key's first byte. No command has written the key, but its encoding has changed since the
-        // first fragment was exported. There are two possible causes. This replica may run a newer program than the one
-        // that exported the first fragment. Or some of the key's idempotency records may have expired and been dropped.
+        // No command has written the key, but its encoding has changed since the first fragment was exported. So
+        // restart from the key's first byte. The encoding can change for two reasons. This replica may run a newer
+        // program than the replica that exported the first fragment. Or some of the key's idempotency records may have
+        // expired and been dropped.
         if bytes.len() > MAX_BYTES_PER_CHUNK {
             return Ok(fragment(key.to_owned(), &bytes, 0, now));
         }

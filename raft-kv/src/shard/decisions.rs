@@ -15,10 +15,10 @@
 //! actual value with the predicted one. If they differ, it rejects the command. The leader then decides the command
 //! again, based on the key's *applied value*: the value in the leader's replica.
 //!
-//! A slow call of [`KeyedValue::decide`] delays only its own key ([`Round::run`]). The round continues without that
-//! call's command. When the call finally returns, its result is stored as a *late result*. Meanwhile, the command is
-//! retried in each later round, and uses the late result once it is available. The command stops waiting if the call
-//! takes longer than [`KeyedValue::decision_limit`].
+//! A slow call of [`KeyedValue::decide`] delays only its own key ([`Round::run`]). The round leaves out the command
+//! that is being decided, and continues with the other commands. When the slow call finally returns, its result is
+//! stored as a *late result*. Each later round retries the left-out command, and uses the late result as soon as it is
+//! available. The command stops waiting if the call takes longer than [`KeyedValue::decision_limit`].
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -49,7 +49,7 @@ const LATE_RESULT_KEPT_FOR: Duration = Duration::from_secs(2);
 /// after a burst of commands would slow down later rounds.
 const IDLE_CAPACITY: usize = 1_024;
 
-/// The command id that is used for all timeouts. Real commands have higher ids.
+/// The command id that is used for all timeouts. The commands of users have higher ids.
 const TIMEOUT_COMMAND_ID: u128 = 0;
 
 /// Decides the commands of one replica while that replica is the leader.
@@ -84,7 +84,8 @@ enum Expected<K> {
         since: u64,
         value: BaseValue<K>,
     },
-    /// The key keeps its applied value: the prediction was wrong, so the pending commands will be rejected.
+    /// The pending commands were based on a wrong prediction, so they will be rejected. The key therefore keeps its
+    /// applied value.
     Applied,
     Unknown,
 }
@@ -216,9 +217,10 @@ impl<K: KeyedValue> ShardDecider<K> {
         let started = round.monotonic();
         let mut has_late = false;
         for (key, record) in due {
-            // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used.
-            // That result has left the plan, and now exists only in this command. If the next key's decision were
-            // slow, the round would continue without the command, and the late result would be lost.
+            // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
+            // to avoid losing it. That result was removed from the plan, and now exists only in the command that is
+            // being built here. If the next key's decision were slow, the round would leave out this whole command, and
+            // the late result with it.
             if has_late || bytes >= MAX_TIMEOUT_BYTES || round.monotonic().saturating_sub(started) > MAX_TIMEOUT_TIME {
                 more = true;
                 break;
@@ -323,9 +325,9 @@ impl<K: KeyedValue> Plan<K> {
         self.busy.iter().any(|busy| *busy.key == *key && busy.late.is_some())
     }
 
-    /// `candidate` may be the retry of a command that was rejected when it was applied. If so, drops the wrong
-    /// prediction on which the rejected command was based. All later commands that were based on the same chain of
-    /// predictions will be rejected too.
+    /// Drops a wrong prediction. A prediction is known to be wrong if a command that was based on it was rejected, and
+    /// comes back as a retry (`candidate`). All later commands that were based on the same chain of predictions will be
+    /// rejected too.
     fn forget_rejected(&mut self, candidate: &Candidate<ShardCommand<K::Command>>) {
         if let (Some(rejected_in), ShardCommand::Run(run)) = (candidate.rejected_in, &candidate.command)
             && let Some(planned) = self.keys.get_mut(run.key.as_str())
@@ -335,7 +337,8 @@ impl<K: KeyedValue> Plan<K> {
         }
     }
 
-    /// Returns the applied record of each command's key. The element is `None` if the key has a prediction or no value.
+    /// Returns the applied record of each command's key. An element is `None` if the key has no value, or if the plan
+    /// has a prediction for the key.
     fn read_applied(
         &self,
         round: &Round<'_, Shard<K>>,

@@ -13,10 +13,10 @@
 //!                      no record ----------------------------------> run, keep a record
 //! ```
 //!
-//! The client sessions of the crate `rafted-value` (`sessions.rs`) already deduplicate every command, but they only
-//! cover the retries of one call in one process. A named request is deduplicated even if a second call sends it, from
-//! any process, up to a day later. For example, the crate `dist-agent` sends messages between its agents as named
-//! requests. The sender's shard may resend such a message after a change of leader.
+//! The crate `rafted-value` already deduplicates every command, with its client sessions (`sessions.rs`). But a session
+//! covers only the automatic retries within one call in one process. A named request is deduplicated even if a second
+//! call sends it, from any process, up to a day later. For example, the crate `dist-agent` sends messages between its
+//! agents as named requests. The sender's shard may resend such a message after a change of leader.
 //!
 //! For each client, a key keeps a *window*: the records of the 64 highest serials that have run. So serials can have
 //! gaps, and up to 64 requests can be in flight at the same time, in any order. A request can also be named by a
@@ -25,13 +25,14 @@
 //! request.
 //!
 //! Each client chooses a retention time. The key forgets a client that has been idle for that long, measured in *log
-//! time* (the group's replicated clock). No record is evicted early to make room for another client, because the
-//! record's request could then run twice. If there is no room, the new client is refused instead. The total size of a
-//! key's replies is limited, too. If the replies exceed that size, the older replies are dropped. The key still
-//! remembers that those requests ran.
+//! time* (the group's replicated clock). A key remembers a limited number of clients. At that limit, it refuses new
+//! clients. It never evicts a record early to make room, because the record's request could then run twice. The total
+//! size of a key's replies is limited, too. If the replies exceed that size, the older replies are dropped. The key
+//! still remembers that those requests ran.
 //!
-//! Two requests with the same name count as different requests if they address different keys. To detect such reuse,
-//! every request would have to pass through one place that knows all keys of a client.
+//! Two requests with the same name count as different requests if they address different keys. So both run, and the
+//! reuse of the name goes unnoticed. Detecting it would require one central place that sees the client's requests to
+//! all keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,8 +56,8 @@ pub const MAX_CLIENTS_PER_KEY: usize = 10_000;
 /// The maximum number of clients per key in the first published version of this crate (`Retention::FirstRelease`).
 const FIRST_MAX_CLIENTS: usize = 256;
 
-/// The maximum number of clients that a key remembers among those whose names begin with [`PROGRAM`]. These clients are
-/// counted separately from all others.
+/// A separate limit per key for the clients whose names begin with [`PROGRAM`]. These clients do not count towards the
+/// limit for other clients.
 pub const MAX_PROGRAMS_PER_KEY: usize = 2_048;
 
 /// The name prefix of clients that clean up after themselves: they send `ForgetClient` once they no longer need the
@@ -72,17 +73,17 @@ pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
 /// is dropped.
 ///
-/// Requests without a serial number are counted separately. Their replies of up to 256 bytes are always kept. Their
-/// larger replies share a second limit of the same size. If there are many such requests, that limit grows, so that it
-/// is at least 128 bytes per request.
+/// This limit does not include the replies to requests without a serial number. Such a reply is always kept if it has
+/// at most 256 bytes. The larger ones count towards a second limit, which normally has the same value as this one. If a
+/// key has very many such requests, the second limit grows to at least 128 bytes per request.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
 /// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for a shorter time.
 pub const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The minimum time for which a client can ask to be remembered. A merge moves a key to another shard, and the log
-/// times of the two shards may differ by up to this much. With a shorter retention time, the client could be forgotten
-/// right after the merge.
+/// times of the two shards may differ by up to this much. If a shorter retention time were allowed, that difference
+/// alone could make the key forget a client right after the merge.
 pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
@@ -141,7 +142,8 @@ struct Totals {
 struct ClientWindow {
     name: Box<str>,
     /// The client is forgotten one day after this time. Normally, this is the time of the client's last request. If the
-    /// client asked for a retention time of less than a day, the time is backdated by `1 day - retention time`.
+    /// client asked to be remembered for less than a day, this field holds an earlier time: the time of the request
+    /// minus `1 day - retention time`.
     #[rkyv(with = AsMillis)]
     used: LogTime,
     /// The requests by serial; at least one, and at most [`WINDOW`].
@@ -445,8 +447,8 @@ impl KeyClients {
         }
     }
 
-    /// Drops the older half of the replies. Each call has to read all replies. Dropping half of them at once keeps such
-    /// calls rare.
+    /// Drops the older half of the replies. This method is slow, because it has to read all replies. It drops so many
+    /// of them at once so that it is rarely needed.
     fn drop_older_replies(&mut self, mut left: u64) {
         let records = self.clients.iter().flat_map(|client| &client.records);
         let mut replies: Vec<(LogTime, u64)> = records.map(|record| (record.at, record.reply.bytes())).collect();

@@ -85,7 +85,7 @@ impl<K: KeyedValue> Keys<K> {
     }
 
     /// Sets the next value of a key, with this version. This calls methods of the user's value type, which may panic.
-    /// They are called before anything changes.
+    /// It calls them before it changes anything, so a panic leaves the keys as they were.
     pub(crate) fn apply(&mut self, key: &str, next: Next<K>, version: u64) {
         match next {
             Next::Keep => {}

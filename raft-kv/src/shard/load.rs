@@ -151,16 +151,18 @@ impl Clone for QueryLoads {
     }
 }
 
-/// Converts a recorded load to a load per second: `load / (8 s + time elapsed in the current period)`. The recorded
-/// load includes all of the current period's load, 1/2 of the previous period's, 1/4 of the one before, and so on. So
-/// the earlier periods together count as one full period, which is the 8 s in the formula.
+/// Converts a recorded load to a load per second: `load / (8 s + time elapsed in the current period)`. The divisor is
+/// the time that the recorded load stands for. The current period counts in full. The previous period counts 1/2, the
+/// one before it 1/4, and so on. These fractions add up to 1, so all earlier periods together count as one period of 8
+/// s.
 pub(crate) fn per_second(load: u64, now: LogTime) -> f64 {
     let every = HALF_LIFE.as_millis() as u64;
     load as f64 * 1_000.0 / (every + now.as_millis() % every) as f64
 }
 
-/// Estimates the load of the vote's candidate; `None` unless `lead > load / 3`. The candidate's true load is between
-/// `lead` and `(load + lead) / 2`. The estimate is the upper bound.
+/// Estimates the load of the candidate for the hot hash. `load` is the load of the whole cell. If the candidate's
+/// `lead` is at most a third of that load, the candidate is not hot, and the result is `None`. The candidate's true
+/// load is between `lead` and `(load + lead) / 2`. The estimate is the upper bound.
 fn hot_load(load: u32, lead: u32) -> Option<u32> {
     (lead > load / 3).then_some((load / 2 + lead / 2).max(lead).min(load))
 }

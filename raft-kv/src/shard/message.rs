@@ -7,6 +7,9 @@
 //! A shard stores its keys in *cells*, which are groups of keys with adjacent hashes. A *checkpoint* is a copy of all
 //! shards at one moment. A *named request* carries an id (`Once`), so that it runs only once. An *account* is a label
 //! that is derived from a key; a shard counts its keys by account.
+//!
+//! The *data formats* of a cluster have one common version number, which rises when the nodes are upgraded. Some
+//! queries were added in version 3, so older programs do not know them.
 
 use std::collections::BTreeMap;
 
@@ -360,8 +363,8 @@ rafted_value::messages! {
         /// The keys of a hash range.
         Scanned(Scanned<A>),
         /// The reason why a scan or export failed. A scan fails if its query cannot be decoded, or if an answer cannot
-        /// be encoded. An export can fail while an upgrade can still be rolled back: it fails if the older program
-        /// cannot read the moving keys.
+        /// be encoded. An export fails if the older program cannot read the moving keys, and the upgrade from that
+        /// program can still be rolled back.
         Unreadable(String),
         /// The keys of a hash range, and for each of them its deadline in milliseconds of log time.
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
@@ -430,7 +433,7 @@ rafted_value::messages! {
     /// The arguments of [`ShardQuery::ScanPrefix`].
     pub struct PrefixScan {
         pub(crate) prefix: String,
-        /// The hash at which the page begins, if `after` is `None`.
+        /// If `after` is `None`, the page begins at this hash.
         pub(crate) lower: KeyHash,
         /// The key after which the page begins.
         pub(crate) after: Option<String>,
@@ -443,7 +446,7 @@ rafted_value::messages! {
     /// One page of the keys that begin with the requested prefix, in the order of their hashes.
     pub struct PrefixPage {
         pub(crate) keys: Vec<(String, KeyAnswer)>,
-        /// The last hash that the page covers, if `next` is `None`.
+        /// The last hash that the page covers. This field is meaningful only if `next` is `None`.
         pub(crate) upper: KeyHash,
         /// The key after which the scan continues.
         pub(crate) next: Option<String>,
@@ -479,7 +482,8 @@ rafted_value::messages! {
         pub range: HashRange,
         /// The number of keys by account. Accounts without keys have no entry.
         pub counts: BTreeMap<String, u64>,
-        /// The `Context::index` up to which the keys were counted.
+        /// The position in the shard's history at which the keys were counted: the `Context::index` of its last
+        /// command.
         pub index: u64,
     }
 

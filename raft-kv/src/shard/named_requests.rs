@@ -1,8 +1,10 @@
-//! A request can have a name. The manual calls this name an idempotency key, but here *key* always means a key of the
-//! key-value store. For each key, the shard records which named requests have run, so that none runs twice. This module
-//! decides where the record is stored. A client can give its requests numbers, called *serials*. Such a client gets a
-//! *window*, which holds the records of its latest requests (`idempotency.rs`). A request without a number gets a
-//! compact record of its own, called a *receipt* (`receipts.rs`).
+//! Decides where a shard stores the record of a named request. A caller can give a request a name, so that the request
+//! runs only once. For each key, the shard records which named requests have run. (The manual calls such a name an
+//! "idempotency key". In this file, *key* always means a key of the key-value store.)
+//!
+//! A client can give its requests numbers, called *serials*. Such a client gets a *window*, which holds the records of
+//! its latest requests (`idempotency.rs`). A request without a number gets a compact record of its own, called a
+//! *receipt* (`receipts.rs`).
 //!
 //! A request without a number is sent with the serial 0. The shard cannot tell it from the first request of a client
 //! whose serials begin at 0. So that first request gets a receipt, too. When the client sends its second request, the

@@ -27,11 +27,12 @@
 //! a new, empty set. After `Freeze`, the source no longer serves the moving range, so its keys stop changing. The last
 //! round then copies the remaining changes.
 //!
-//! The *target* stores how far the copy has progressed, and accepts a chunk only if it begins where the previous chunk
-//! ended. So all keys of a round are copied in order, even if several drivers run at the same time by mistake. A driver
-//! treats a round as finished only after the target has confirmed it. The target accepts `Own` only after the end of
-//! the last round. If the `keyspaces` group stored the progress instead, two drivers could interfere with each other.
-//! That group would also have to commit one command per chunk, instead of one per step.
+//! The target shard stores how far the copy has progressed, and accepts a chunk only if it begins where the previous
+//! chunk ended. So all keys of a round are copied in order, even if several drivers run at the same time by mistake. A
+//! driver treats a round as finished only after the target has confirmed it. The target accepts `Own` only after the
+//! end of the last round. The progress is deliberately kept out of the `keyspaces` group. If that group stored it
+//! instead of the target, two drivers could interfere with each other. That group would also have to commit one command
+//! per chunk, instead of one per step.
 
 use super::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 use crate::hash::{HashRange, KeyHash, Remainder};
@@ -367,8 +368,8 @@ impl Ownership {
         if is_other { Err(StepRefused::WrongShard { step, id: self.id }) } else { Ok(()) }
     }
 
-    /// Returns an error if `workflow` has ended at this shard, or if the shard has seen a newer workflow. In both
-    /// cases, `workflow` must never begin again.
+    /// Returns an error if `workflow` has already ended at this shard, or if the shard has seen a newer workflow. In
+    /// both cases, `workflow` must never begin again.
     fn check_not_ended(&self, workflow: u64) -> Result<(), StepRefused> {
         let current = match &self.phase {
             Phase::Receiving { transfer, .. } | Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => {

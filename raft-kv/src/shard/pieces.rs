@@ -60,8 +60,9 @@ struct ShardHeader {
 enum Piece<K: Archive> {
     Keys(CellId, #[rkyv(with = AsList)] Entries<Record<K>>),
     Clients(CellId, #[rkyv(with = AsList)] Entries<KeyClients>),
-    /// Keys that changed while their range was being copied to another shard. If `since` is true, they changed after
-    /// the current copy round began. Otherwise they changed earlier, and the current round copies them.
+    /// Keys that changed while their range was being copied to another shard. If the field `since` is `true`, they
+    /// changed after the current round of copying began. Otherwise they changed earlier, and the current round copies
+    /// them.
     ChangedKeys {
         since: bool,
         keys: Vec<Key>,
@@ -217,7 +218,7 @@ impl<K: KeyedValue> OlderForms<K> for ReadPieces<'_, '_> {
 }
 
 /// Archives a whole shard as the list of its pieces. Snapshots do not use this impl, because they write the pieces one
-/// by one. It would be used only to encode a message that contains a whole shard.
+/// by one. The impl is used only if a whole shard is encoded as one message.
 impl<K: KeyedValue> Archive for Shard<K> {
     type Archived = ArchivedVec<ArchivedVec<u8>>;
     type Resolver = (usize, VecResolver);

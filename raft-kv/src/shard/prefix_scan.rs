@@ -45,8 +45,8 @@ impl<K: KeyedValue> Shard<K> {
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
         let (mut keys, mut bytes, mut began) = (Vec::new(), 0, None);
         for (first_hash, cell) in self.cells.cells_of(range) {
-            // The subtraction cannot underflow: only the first cell can begin at hash 0, and `began` is `None` for that
-            // cell.
+            // `first_hash.0 - 1` below cannot underflow. Only the first cell can begin at hash 0. For that cell,
+            // `began` is still `None`, so the branch is skipped.
             if began.is_some_and(is_late) {
                 return PrefixPage { keys, upper: KeyHash(first_hash.0 - 1), next: None };
             }

@@ -36,8 +36,8 @@ const MAX_PAGE_RECEIPTS: usize = 64;
 /// A reply of up to this size is kept until its receipt is removed.
 const SMALL_REPLY_BYTES: usize = 256;
 
-/// Each page may use a share of [`MAX_KEPT_BYTES_PER_KEY`] for replies that are larger than [`SMALL_REPLY_BYTES`]. This
-/// is the minimum size of that share.
+/// A key may use [`MAX_KEPT_BYTES_PER_KEY`] for replies that are larger than [`SMALL_REPLY_BYTES`]. These bytes are
+/// shared out among the key's pages, but each page gets at least this many.
 const MIN_PAGE_REPLY_BYTES: u64 = 2 * MAX_KEPT_REPLY_BYTES as u64;
 
 /// The memory that a page needs in addition to its receipts: its entries in the maps, and its allocation.
@@ -71,7 +71,7 @@ pub(crate) struct Receipts {
     memory_bytes: u64,
 }
 
-/// The position of a page. Like cells, pages are sorted by the hashes of their keys. The other fields break ties.
+/// The position of a page. Pages are sorted by the hash of the key to which they belong. The other fields break ties.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageId {
     hash: KeyHash,

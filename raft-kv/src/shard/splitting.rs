@@ -4,8 +4,9 @@
 //! A shard stores its keys in *cells*, each of which covers a part of its hash range. The *midpoint* is the hash below
 //! which half of the size or load lies. The totals of the cells show which cell contains the midpoint. Only that cell
 //! is examined key by key. If one key has most of the load, the shard is split directly before or after that key,
-//! whichever is closer to the midpoint. If the part with that key is split again, the second split is on the other side
-//! of the key. So the key ends up alone in a shard. Each part must have at least one key.
+//! whichever is closer to the midpoint. The busy key is then at one end of its new shard. If that shard is split again,
+//! the second split is on the key's other side. So after two splits, the key is alone in a shard. Each part must have
+//! at least one key.
 
 use super::cells::{CellStats, Measure, Weight};
 use crate::hash::{HashRange, KeyHash};
@@ -23,10 +24,10 @@ impl Search {
     /// Considers a split at the hash `at`. `below` is the weight that the lower part would have, and `keys` is that
     /// part's number of keys.
     ///
-    /// All hashes between two neighbouring keys give the same balance. In such a tie, the lower hash normally wins. If
-    /// `wins_tie` is set, `at` wins instead. The caller sets `wins_tie` if the key at `at` has a higher weight than the
-    /// previous key. So the split is right next to the heavier key, and the part that gets this key covers as few
-    /// hashes as possible.
+    /// Every hash between two neighbouring keys divides the weight in the same way. In such a tie, the lower hash
+    /// normally wins. If `wins_tie` is set, `at` wins instead. The caller sets `wins_tie` if the key at `at` is heavier
+    /// than the previous key. Either way, the split ends up right next to the heavier of the two keys. So the part with
+    /// the heavier key covers as few hashes as possible.
     fn consider(&mut self, at: KeyHash, (below, keys): (u128, u64), wins_tie: bool) {
         let is_valid = at > self.range.lower() && self.range.contains(at) && keys > 0 && keys < self.total.1;
         let distance = (below * 2).abs_diff(self.total.0);
@@ -37,8 +38,8 @@ impl Search {
 }
 
 /// Finds the split that divides `measure` most evenly, and returns the first hash of the upper part. Returns `None` if
-/// the range cannot be split. `within` takes the first hash of a cell, and returns the weight at each hash in that
-/// cell.
+/// the range cannot be split. The closure `within` takes the first hash of a cell, and returns the weight at each hash
+/// in that cell.
 pub(crate) fn find_split_hash(
     range: HashRange,
     cells: &[CellStats],

@@ -94,8 +94,8 @@ rafted_value::messages! {
         /// An upper bound for the versions of all keys that the source has ever had.
         pub last_version: u64,
         /// The source's log time in milliseconds. A shard records the requests that have run, to recognize retries. The
-        /// source may already have deleted the records that expired before this time, so the target's log time must not
-        /// be earlier.
+        /// source may already have deleted the records that expired before this time. The target must treat those
+        /// requests as expired too, so it must advance its log time to at least this value.
         pub log_time: u64,
     }
 
@@ -326,8 +326,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// Returns the suffix for the `Gone` error. It uses the variant's exact name, because programs may search the text for
-/// it.
+/// Returns the last part of the message of the `Gone` error. The text contains the exact name of the `Ending` variant,
+/// because programs may search the message for that name.
 fn ending_text(ending: Option<Ending>) -> String {
     ending.map(|ending| format!(" ({ending:?})")).unwrap_or_default()
 }

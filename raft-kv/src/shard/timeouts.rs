@@ -13,8 +13,8 @@ use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 
 /// Limits the cleanup in one *tick*, the command that runs timeouts. A shard keeps records of the requests that have
-/// run, to recognize retries. One tick removes expired records from at most this many keys, and from at most this many
-/// pages of compact records (`receipts.rs`).
+/// run, to recognize retries. One tick removes the expired records of at most this many keys. Some records are stored
+/// in small arrays called pages (`receipts.rs`), and the tick also cleans at most this many pages.
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 /// A key with its current value.

@@ -12,7 +12,7 @@ use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
 
 /// The normal number of timeouts in one tick. It limits how long other commands wait behind a tick. `run_timeouts`
-/// raises the number if keys are still due after an earlier tick.
+/// raises the number if some keys stay due although their timeouts have run.
 const TIMEOUTS_PER_ENTRY: u32 = 200;
 
 /// A shard that this node leads, or led a moment ago.
@@ -74,10 +74,10 @@ impl<K: KeyedValue> LedShard<K> {
     }
 
     /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run. Each further tick
-    /// then runs that key's timeout again, which counts towards the tick's limit. To leave room for other keys, this
-    /// method raises the next tick's limit by the number of such keys. To avoid an endless loop, the method returns
-    /// when a tick with the highest possible limit only repeats earlier keys. Keys that are still due wait for the next
-    /// call.
+    /// then runs that key's timeout again. A tick handles a limited number of keys, so such keys could crowd out the
+    /// others. This method therefore raises the next tick's limit by the number of repeated keys. The limit has a
+    /// maximum. If a tick at that maximum handles only repeated keys, the method returns, to avoid an endless loop.
+    /// Keys that are still due wait for the next call.
     pub(crate) async fn run_timeouts(&self) {
         let (mut ran, mut limit) = (HashSet::new(), TIMEOUTS_PER_ENTRY);
         loop {

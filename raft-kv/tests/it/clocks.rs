@@ -12,8 +12,9 @@ use crate::values::{List, ListCommand};
 const HOUR: i64 = 3_600_000;
 /// The timeout for a command. It is long enough for one election.
 const ELECTION: Duration = Duration::from_secs(3);
-/// The number of keys. The keys are spread over several shards. Every second round writes to only some keys, so that
-/// the shards' log times differ.
+/// The number of keys. The keys are spread over several shards. The test writes in rounds, and every second round
+/// writes to only some keys. A shard's clock (its log time) advances only with commands, so the shards' clocks then
+/// differ.
 const KEYS: u32 = 12;
 
 /// Appends numbers to lists, and tracks the expected length of each list.

@@ -44,8 +44,8 @@ pub fn copy<A: KeyedValue, B: KeyedValue>(
     }
 }
 
-/// Freezes the source, copies the keys that have changed since the round `finished`, and makes the target the owner of
-/// all keys.
+/// Makes the source stop serving its keys, copies the keys that have changed since the round `finished`, and makes the
+/// target the owner of all keys.
 pub fn hand_over<A: KeyedValue, B: KeyedValue>(
     source: &mut Shard<A>,
     target: &mut Shard<B>,
@@ -139,7 +139,8 @@ fn keys_that_change_during_a_copy_reach_the_target_in_their_final_state() {
     assert_eq!(all(&target), expected, "a request that moved with its key runs once");
 }
 
-/// Sends an order under its name, and returns whether it ran now.
+/// Sends a request with the name `order-NUMBER`. Returns `true` if the request ran, and `false` if the shard recognized
+/// it as a retry.
 fn order(shard: &mut Shard<List>, key: &str, number: u32) -> bool {
     let once = Once { client: format!("order-{number}"), serial: 0, fingerprint: 1 }.kept_for(raft_kv::KEPT_FOR);
     let run = Run { key: key.into(), precondition: Precondition::None, once: Some(once), command: ListCommand::Look };
@@ -162,7 +163,8 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     source.command_in(&at(10), ShardCommand::Take(Step::Send { transfer }));
     target.command_in(&at(10), ShardCommand::Take(Step::Receive { id: ShardId { shard: 1, ..ID }, transfer }));
 
-    // More orders arrive between the chunks of the first round, and divide pages on both sides of the cursor.
+    // Send more orders between the chunks of the first round. The source stores its record of each order in a page, and
+    // divides pages that get too full. The new orders make it divide both copied and uncopied pages.
     let (mut chunk, mut cursor, mut next) = (0, Cursor::Start, ORDERS);
     while cursor != Cursor::End {
         let query = ShardQuery::Export { workflow: 3, round: 0, chunk, from: cursor };
@@ -190,7 +192,8 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     assert_eq!(target.memory_bytes(), 0, "ticks remove the expired names");
 }
 
-/// If this test fails, the stored format of receipts has changed, and shards need a new format version.
+/// If this test fails, the stored format of receipts (the records of requests that have run) has changed, and shards
+/// need a new format version.
 #[test]
 fn receipts_are_stored_as_in_format_6() {
     let mut shard = Shard::<List>::default();

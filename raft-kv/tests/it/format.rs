@@ -64,8 +64,9 @@ fn a_command_has_these_bytes() {
     assert_eq!(decode::<ShardCommand<ListCommand>>(&bytes).unwrap(), command);
 }
 
-/// A key remembers each client in order to detect retries. Since version 5, a command can specify for how long. The
-/// downgrade for the first release drops that time, so the key remembers the client for a day.
+/// A key remembers each client for a while, in order to detect retries. Since version 5 of the shard format, a command
+/// can specify for how long. If the command is converted to the format of the first release, that time is dropped, and
+/// the key remembers the client for a day.
 #[test]
 fn a_command_with_a_retention_time_has_these_bytes() {
     let ShardCommand::Run(ran) = run(77, ListCommand::Append(0xAABB_CCDD)) else { unreachable!() };
@@ -246,8 +247,8 @@ fn the_keyspaces_commands_have_these_bytes() {
     .assert_eq(&text.join("\n"));
 }
 
-/// In version 3, a policy had a zero where it now stores `missing_query_load`. That zero stands for the default load of
-/// 1, so the bytes in the tests above are the same in version 3.
+/// Version 4 added `missing_query_load` to the policy, in bytes that were always zero in version 3. A stored zero
+/// stands for the default load of 1. So the bytes in the tests above are valid in version 3, too.
 #[test]
 fn data_of_version_3_of_the_keyspaces_can_be_read() {
     let create = |policy| {

@@ -64,7 +64,8 @@ async fn a_replica_that_misses_a_split_or_merge_never_answers_with_too_old_a_val
         let read = async {
             while since_change() < MAX_AGE * 3 / 2 {
                 ticks.tick().await;
-                // Reconnect the reader once its data is too old. It keeps reading while it catches up.
+                // Reconnect the reading node once its data is older than `MAX_AGE`. The queries continue while that
+                // node catches up.
                 if since_change() > MAX_AGE * 9 / 8 {
                     world.heal();
                 }
@@ -117,7 +118,8 @@ async fn without_a_majority_reads_continue_for_half_of_the_age_and_then_fail() {
     let nodes = start(&world).await;
     append(&nodes[0]).await;
     let mut ticks = interval(Duration::from_millis(250));
-    // Read until the first proof of freshness has nearly expired.
+    // A replica answers only if it has confirmed within `MAX_AGE` that its data is up to date. Keep reading until the
+    // first such confirmation has nearly expired.
     let began = Instant::now();
     while began.elapsed() < MAX_AGE * 7 / 8 {
         ticks.tick().await;

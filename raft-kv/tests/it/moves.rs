@@ -187,7 +187,8 @@ async fn a_keyspace_has_more_shards_as_keys_come_and_fewer_as_they_go() {
     );
     let removed = lists(kv).remove_prefix("goes/").timeout(DEADLINE).await.unwrap();
     assert_eq!(removed, KEYS * 9 / 10);
-    // The remaining 45 keys do not merge into one shard: the merge threshold is `0.4 * 100 = 40` keys.
+    // The remaining 45 keys do not merge into one shard. A merged shard may have at most 40 keys: the merge ratio of
+    // 0.4 times the limit of 100 keys per shard.
     let shrunk = shards_when(kv, "small neighbours are merged", |shards| shards.len() <= 3).await;
     assert_eq!(shrunk.iter().map(keys).sum::<u64>(), KEYS / 10);
     let listed = lists(kv).list("", None, 1_000).await.unwrap().keys;

@@ -79,7 +79,7 @@ enum PlantedBug {
     LaterRoundsAreEmpty,
     /// The target does not learn which commands have run.
     SessionsStayBehind,
-    /// A driver that failed midway lets the source serve again, although the target owns the range.
+    /// After a driver has failed midway, the source serves the range again, although the target already owns it.
     SourceServesOn,
 }
 
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Returns a log time for the shard's next command. The leaders' clocks jitter by up to 40 ms. In addition, the
-    /// clocks of some shards lag by up to 5 s, which is longer than any command stays valid.
+    /// clocks of some shards lag by up to 5 s. Every command in this test expires in less time than that.
     fn stamp(&mut self, shard: u64) -> LogTime {
         let behind = self.random.random_range(0..40) + shard % 3 * 2_500;
         LogTime::from_millis(self.now.saturating_sub(behind))

@@ -80,8 +80,9 @@ async fn every_node_is_notified_when_shards_change() {
         }
     };
     within("the shards are split", has_split).await;
-    // The other nodes get no request, so they must learn the new shards from the leader's first announcement. The limit
-    // of 4 s rules out the fallbacks: the leader repeats the announcement after 5 s, and nodes poll every 30 s.
+    // The other nodes get no request, so they must learn the new shards from the leader's first announcement. Wait at
+    // most 4 s, because the nodes would later learn the shards in other ways: the leader repeats the announcement after
+    // 5 s, and nodes poll every 30 s.
     let (begun, known) = (Instant::now(), |kv: &Kv| {
         let groups = (0..100).filter_map(|key| kv.shard_of("lists", &format!("k{key}")));
         (groups.collect::<BTreeSet<_>>().len() == 4).then_some(())

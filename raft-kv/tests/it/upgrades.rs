@@ -317,8 +317,8 @@ fn a_shard_of_the_first_release_has_room_for_256_clients_and_of_300_later_ones_n
         let once = Once { client: format!("c{client}"), serial: 1, fingerprint: 2 };
         ShardCommand::Run(Run { once: Some(once.kept_for(Duration::from_secs(300))), ..run })
     };
-    // Converts a command to the first format and back. All nodes see commands like this while the upgrade can still be
-    // rolled back.
+    // Converts a command to the format of the first release and back. While the upgrade can still be rolled back, every
+    // command goes through this conversion.
     let in_first_form = |client| {
         let bytes = Shard::<List>::downgrade_command(first, &command(client)).unwrap();
         Shard::<List>::upgrade_command(first, &bytes).unwrap()
@@ -349,7 +349,7 @@ fn an_unknown_version_is_refused() {
     assert_eq!(Shard::<Longs>::read_pieces(unknown, &mut PieceReader::of_list(&mut pieces)).unwrap_err(), expected);
     assert_eq!(Shard::<Longs>::upgrade_command(unknown, &[]).unwrap_err(), expected);
     assert_eq!(Shard::<Longs>::downgrade_command(unknown, &run("k", LongsCommand::Look)), None);
-    // An older program does not know a later version either.
+    // The older program, in turn, refuses commands in the newer program's version.
     let later = Shard::<Longs>::VERSION;
     assert!(Shard::<List>::upgrade_command(later, &[]).is_err());
 }
@@ -471,8 +471,9 @@ async fn shards_split_and_merge_while_a_value_upgrade_can_be_rolled_back() {
     stop_all(nodes).await;
 }
 
-/// The leader decides commands only in a shard that uses the newest version. Clients with an older program never send
-/// that version, so the shard must not wait for a command.
+/// A leader computes the results of commands in advance ("decides" them) only if its shard uses the newest version. A
+/// shard normally switches to that version with the first command in it. But clients with an older program never send
+/// such a command. So the shard must also switch without one.
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_decides_changes_to_the_newest_version_at_the_release_without_a_command() {
     let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Longs>()).await;
@@ -496,7 +497,8 @@ async fn a_shard_that_decides_changes_to_the_newest_version_at_the_release_witho
 async fn a_shard_whose_values_have_no_older_form_serves_undivided_until_the_upgrade_is_released() {
     let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Mute>()).await;
     let mute = nodes[0].create_keyspace::<Mute>("mute", exactly(1)).timeout(DEADLINE).await.unwrap();
-    // Put keys into both halves of the hash range. An empty half could move, because it has no values to convert.
+    // Put keys into both halves of the hash range. The split below must fail, because the values cannot be converted to
+    // the older format. With an empty half, it could succeed.
     for number in 0..20 {
         assert_eq!(mute.command(&format!("k{number}"), 1).timeout(DEADLINE).await, Ok(1));
     }
@@ -546,7 +548,8 @@ async fn a_keyspace_serves_while_its_nodes_are_upgraded_and_splits_after_that() 
         newer.push(kv);
         let longs = newer[node].keyspace::<Longs>("lists");
         for number in 0..40 {
-            // Send a command from each program, whichever node leads.
+            // Send one command from the new program, and one from the older program. Both must succeed, no matter which
+            // program the leader runs.
             let sent = longs.command(&key(number), LongsCommand::Append(length)).timeout(DEADLINE).await;
             assert_eq!(sent, Ok(length + 1), "{node}: {number}");
             if let Some(kv) = older.first() {

@@ -1,5 +1,5 @@
-//! Tests of watches. Any node can watch a key, and the watch continues across shard splits and elections. A watch does
-//! not keep a group from hibernating.
+//! Tests of watches. Any node can watch a key, and the watch continues across shard splits and elections. An idle Raft
+//! group hibernates (stops sending messages) even if one of its keys is watched.
 
 use std::time::Duration;
 

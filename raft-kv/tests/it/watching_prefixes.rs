@@ -111,7 +111,8 @@ async fn a_copy_equals_the_keyspace_through_splits_merges_and_lost_leaders() {
             }
         };
         tokio::join!(write(&kv, count, seed), within("the shards move", change));
-        // Compare before the next writes, which would repair a copy that has missed a change.
+        // Compare before writing again. If the copy has missed a change, a later write could repair the copy and hide
+        // the bug.
         within("the copy has the writes during the moves", equal(&kv, &copy)).await;
         write(&kv, count, seed.wrapping_add(50)).await;
         within("the copy has the later writes", equal(&kv, &copy)).await;
@@ -131,7 +132,8 @@ async fn a_reader_that_stops_reading_gets_no_backlog() {
     let (mut last, mut changes) = (None, Vec::new());
     for _ in 0..50 {
         last = keyspace.command("w/a", ListCommand::Append(1)).versioned().await.unwrap().version;
-        // Leave the watch time to fetch each write, and to run into its time limits.
+        // Pause after each write, so that the watch can fetch it. In total, the pauses last longer than the time limits
+        // of the watch's requests.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     while let Ok(change) = timeout(Duration::from_secs(5), watch.next()).await {

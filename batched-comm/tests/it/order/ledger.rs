@@ -17,7 +17,8 @@ pub struct Lane {
     pub epoch: u64,
     pub connections: u64,
     pub is_up: bool,
-    /// The number of dropped messages to this peer so far, plus the endpoint's `dropped_casts`.
+    /// The number of dropped messages to this peer so far. This includes messages that were dropped while the node was
+    /// not a known peer (`Endpoint::dropped_casts`).
     pub dropped: u64,
 }
 

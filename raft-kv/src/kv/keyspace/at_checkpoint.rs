@@ -75,8 +75,8 @@ impl<K: KeyedValue> Keyspace<K> {
                     other => Err(other.into()),
                 };
                 let found = keyspace.dispatcher.query::<Shard<K>, _>(keyspace.target(key), &query, limit, read).await?;
-                // The shard answers only the requests whose keys are in its hash range. The first request is always
-                // among them.
+                // The shard answers only the requests whose keys are in its hash range. The query went to the owner of
+                // the first request's key, so at least that request is answered, and the loop makes progress.
                 let Some(found) = found else { return Ok(None) };
                 let (answered, rest) = left.split_at(found.len().min(left.len()));
                 answered.iter().zip(found).for_each(|((_, at), answer)| answers[*at] = answer);

@@ -6,8 +6,8 @@
 //!   a pass over all keys:   start a cursor in each shard's range --> fetch the next keys --> advance the cursor
 //! ```
 //!
-//! A cursor consists of a hash and a key, and names no shard. So if the keys at the cursor have moved to another shard,
-//! the pass simply continues at that shard.
+//! A *cursor* is the position up to which a pass has read the keys. It consists of a hash and a key, and names no
+//! shard. So if the keys at the cursor have moved to another shard, the pass simply continues at that shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +26,9 @@ use crate::shard::{
     KEPT_FOR, KeyAnswer, Precondition, PrefixScan, Run, Scanned, Shard, ShardAnswer, ShardQuery, VersionedReply,
 };
 
-/// The maximum number of commands that one request has in flight. All requests of a node or client share one Raft
-/// client session, which has its own limit on commands in flight. This constant is below the session's limit.
+/// The maximum number of commands that one request has in flight. A node or client sends the commands of all its
+/// requests through one Raft client session. That session limits its commands in flight, too. This constant is below
+/// the session's limit.
 const MAX_COMMANDS_AT_ONCE: usize = 1_024;
 
 /// The maximum number of keys that one scan request returns.

@@ -1,4 +1,4 @@
-//! Watches one key: returns the answer to a query again after each write to the key.
+//! Watches one key. After each write to the key, the watch runs a query again and returns the new answer.
 
 use std::time::Duration;
 

@@ -1,13 +1,15 @@
-//! Watches all keys with a prefix. The watch keeps a copy of their versions, and divides the hash space into *parts*,
-//! one for each shard. For each part, it repeats these steps:
+//! Watches all keys with a prefix. The watch keeps a local copy of the keys and their versions. It divides the hash
+//! space into *parts*, one for each shard. For each part, it repeats these steps:
 //!
 //! ```text
 //!   ask for the changed cells --> some have changed --> compare them with the copy, page by page --> pause
 //!                             --> none has changed ---> wait at the shard's leader until one changes
 //! ```
 //!
-//! A *cell* is a small range of a shard's hashes. Each answer also has the shard's last hash. If that hash is below the
-//! part's last hash, the part is divided. If it is above, the part is joined with the following ones.
+//! A *cell* is a small range of a shard's hashes. The parts follow the splits and merges of shards. For this purpose,
+//! each answer contains the highest hash that the shard serves. If that hash is below the end of the part, the shard
+//! has shrunk, and the watch divides the part. If the hash is above the end of the part, the shard has grown, and the
+//! watch joins the part with the following parts.
 //!
 //! An answer is handled only when the caller has taken all earlier changes. So if the caller stops reading, the watch
 //! buffers at most one further answer for each part.
@@ -29,7 +31,8 @@ use crate::shard::{ChangedCells, ChangesSince, ReadAt, Shard, ShardAnswer, Shard
 /// The maximum number of keys that may have the prefix of a [`PrefixWatch`].
 pub const MAX_WATCHED_KEYS: usize = 10_000;
 
-/// How long a shard may be unreachable before the watch returns an error. Elections and moves take much less time.
+/// How long a shard may be unreachable before the watch returns an error. An election, or a move of keys to another
+/// shard, interrupts a shard for much less time.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a shard's leader waits for a change before it confirms that nothing has changed.
@@ -53,8 +56,9 @@ pub struct PrefixWatch<K> {
     /// The first hashes of the parts that have not been read completely yet.
     unread: BTreeSet<KeyHash>,
     is_ready: bool,
-    /// Requests run as tasks, because they share a lock with the other requests of this process. If a request were a
-    /// plain future and the caller stopped polling it, the request would keep that lock.
+    /// Requests run as tasks, because they share a lock with the other requests of this process. A plain future would
+    /// stop running as soon as the caller stopped polling the watch. It might then hold that lock forever, and block
+    /// the other requests.
     requests: JoinSet<(Part, Result<Answer, KvError>)>,
 }
 
@@ -123,8 +127,8 @@ impl<K: KeyedValue> Keyspace<K> {
     /// bytewise, then [`KeyChange::Ready`], and then each change. At most [`MAX_WATCHED_KEYS`] keys may have the
     /// prefix.
     ///
-    /// The watch continues if shards are split, are merged, or elect new leaders. It fails if a shard's leader runs a
-    /// program that cannot read version 3 of the data formats.
+    /// The watch continues if shards are split, are merged, or elect new leaders. It fails if a shard's leader runs an
+    /// older program, one without version 3 of the cluster's data formats.
     pub fn watch_prefix(&self, prefix: &str) -> PrefixWatch<K> {
         PrefixWatch {
             keyspace: self.clone(),
@@ -177,7 +181,8 @@ impl<K: KeyedValue> PrefixWatch<K> {
                 if let Some(change) = self.changes.pop_front() {
                     return Ok(change);
                 }
-                // Each part always has a request, unless the watch has exceeded its limit.
+                // Each part always has a running request. So if there are no requests, `advance` has ended the watch
+                // because it exceeded `MAX_WATCHED_KEYS`.
                 let Some(ended) = self.requests.join_next_with_id().await else {
                     return Err(PrefixWatchError::TooManyKeys { prefix: self.prefix.clone() });
                 };
@@ -204,8 +209,9 @@ impl<K: KeyedValue> PrefixWatch<K> {
         let (page, fingerprint) = match answer {
             Ok(answer) => answer,
             Err(error) => {
-                // If a waiting request fails, retry without reporting the error. The wait may have used up the time
-                // limit, and left no time for the usual retries.
+                // Always retry, but report the error only if the request was not waiting for a change. Requests
+                // normally retry internally after a brief failure. But a waiting request may have used up its time
+                // limit, so it can fail even though the failure was brief.
                 let was_waiting = matches!(part.step, Step::Wait { .. });
                 self.start(Part { step: Step::Ask { pause: PAUSE }, ..part });
                 return if was_waiting { Ok(()) } else { Err(error) };

@@ -132,8 +132,8 @@ const SCENARIOS: [Scenario; 6] = [
     Scenario { shards: (2, 1), aborted: Some(Abort::OnceItIsFrozen) },
 ];
 
-/// A move starts another round of copying if more keys than this have changed. So in these tests, two changed keys
-/// cause another round.
+/// A move copies the keys in rounds. If more keys than this have changed during one round, the move starts another
+/// round. So in these tests, two changed keys cause another round.
 const FREEZE_THRESHOLD: u64 = 1;
 const KEYS: u32 = 8;
 const ITEMS: u32 = 40;
@@ -157,7 +157,7 @@ struct State {
     fault: Option<(usize, Fault)>,
     /// Selects the calls at which the groups' code panics.
     fails: CallFilter,
-    /// The keyspace is deleted at the first call that matches this filter.
+    /// The test deletes the keyspace at the first call that matches this filter.
     deleted_at: Option<CallFilter>,
     late: Vec<Call>,
     scenario: Scenario,
@@ -624,8 +624,8 @@ async fn a_move_that_is_aborted_at_any_point_is_either_undone_or_completed() {
             let was_told = after.iter().any(|call| matches!(call, Call::Take(_, Step::Abandon { .. })));
             *ends.entry((end.shards.len() as u32, was_told)).or_insert(0) += 1;
         }
-        // Some aborts come too late, and the move is completed anyway. In some of these runs the driver still sends
-        // `Abandon` to the target, and in others it does not.
+        // Some aborts come too late, and the move is completed anyway. In some of these runs, the driver still sends
+        // the abort to the target shard (the step `Abandon`). In others, it does not.
         assert!(ends.contains_key(&(shards.1, false)) && ends.contains_key(&(shards.1, true)), "{shards:?}: {ends:?}");
         assert!(ends[&(shards.0, true)] > 10, "{shards:?}: {ends:?}");
     }

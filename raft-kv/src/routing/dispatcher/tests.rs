@@ -86,9 +86,9 @@ struct State {
     keyspaces: Keyspaces,
     shards: BTreeMap<String, Shard<Count>>,
     /// The replies that groups remember, by group and by command id (a session and a serial number). Each attempt to
-    /// send a command has a number. If a shard refused an attempt without running the command, the number of that
-    /// attempt is stored with the reply. Attempts up to that number get the stored reply, but an attempt with a higher
-    /// number runs the command.
+    /// send a command has a number. If a shard refuses an attempt without running the command, it stores the attempt's
+    /// number with the reply. If that attempt or an earlier one arrives again, it gets the stored reply. An attempt
+    /// with a higher number runs the command.
     replies: BTreeMap<(String, Vec<u8>), (Bytes, Option<u32>)>,
     /// The faults of the next commands, one for each.
     faults: VecDeque<Fault>,
@@ -188,7 +188,7 @@ impl State {
     }
 
     fn apply(&mut self, group: &str, command: &Bytes) -> Option<Bytes> {
-        // The offsets are those of rafted-value: session and serial, the attempt, and the payload after the header.
+        // Read the session and serial, the attempt number, and the payload at the offsets where rafted-value puts them.
         let (id, payload) = (command[16..40].to_vec(), &command[64..]);
         let attempt = u32::from_le_bytes(command[60..64].try_into().unwrap());
         if let Some((reply, unran)) = self.replies.get(&(group.to_owned(), id.clone()))

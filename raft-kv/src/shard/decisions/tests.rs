@@ -328,7 +328,7 @@ fn code_that_never_returns_is_overdue_after_its_limit_and_unblocks_its_key() {
     leader.decider.pass(Duration::from_millis(1));
     let overdue = leader.see(vec![slow(), add(2, "a")]);
     assert!(overdue[0].ends_with(", overdue") && overdue[1] == "0", "{overdue:?}");
-    // The overdue code finally returns, and its result is ignored.
+    // The slow call finally returns. It has exceeded its time limit, so its result is ignored.
     leader.decider.finish_slow();
     assert_eq!(leader.see(vec![add(3, "a")]), ["1"]);
 }

@@ -78,7 +78,8 @@ async fn a_large_command_gets_time_for_its_transfer() {
     let (world, dispatcher, keyspace) = world(1);
     keyspace.command("k", ()).await.unwrap();
     world.state.lock().delay = Duration::from_secs(3);
-    // The test's value has no large commands. So make a command large with a long client name.
+    // This test needs a large command, but the commands of the test's value type are all small. So use a `ForgetClient`
+    // command with a long client name.
     let command = ShardCommand::ForgetClient { key: "k".into(), client: "c".repeat(2 << 20), after: 0 };
     let target = Target { keyspace: "a", id: None, type_name: Count::NAME, key: "k", hash: KeyHash::of("k") };
     let limit = TimeLimit::new(Duration::from_secs(20));
