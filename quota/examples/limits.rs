@@ -1,8 +1,8 @@
-//! Shows a rate limiter and a ledger.
+//! Shows a rate limiter and a *ledger*, which counts how much of a fixed limit is used or reserved.
 //!
 //! First, four threads take as many tokens for the same key as the limiter allows in two seconds. Then two doors admit
-//! guests to a hall with room for ten. Each door reserves slots in the ledger and then admits guests independently, but
-//! together the doors never admit more than ten.
+//! guests to a hall with room for ten. Each door reserves slots in the ledger, one per guest, and then admits that many
+//! guests without asking again. So together the doors never admit more than ten.
 //!
 //! ```text
 //! cargo run -p quota --example limits

@@ -84,8 +84,9 @@ pub struct Bucket {
     /// The rate that was last passed to `new` or `take`. Tokens accrue at this rate from `updated` on.
     rate: Rate,
     /// The tokens that were missing from a full bucket at the time `updated` ([`Meter::parts`]). The first number
-    /// counts the used tokens. The second says how much of the next token had been refilled. Storing a whole meter
-    /// would take more memory, and a limiter may have a million buckets.
+    /// counts the used tokens. The second says how much of the next token had been refilled. The bucket stores only
+    /// these two numbers instead of a whole `Meter`. This saves memory, which matters because a limiter may have a
+    /// million buckets.
     missing: (u64, u64),
     /// When `missing` was last brought up to date. This time never decreases.
     updated: Instant,
@@ -146,8 +147,8 @@ impl Bucket {
         self.updated
     }
 
-    /// Returns the bucket as a meter, including the tokens that have accrued since `updated`. The meter counts its time
-    /// from `now`.
+    /// Returns the bucket as a meter, including the tokens that have accrued since `updated`. The meter's time 0
+    /// corresponds to `now`.
     #[inline]
     fn meter_at(&self, now: Instant) -> Meter {
         let mut meter = Meter::from_parts(self.missing);

@@ -31,7 +31,7 @@ pub enum TakeError {
     /// There are too few tokens now. After `retry_after` there will be enough, unless other callers take them first.
     #[error("too few tokens: try again after {retry_after:?}")]
     Wait {
-        /// How long to wait. Waiting exactly this long once is enough.
+        /// How long to wait. The time is exact, so you need not add a margin or poll.
         retry_after: Duration,
     },
     /// The bucket can never hold this many tokens, so waiting does not help.
@@ -108,8 +108,9 @@ pub enum GrantError {
     },
     /// No slot is free, although the number of used slots is below the limit. The remaining slots are reserved, and
     /// their holders have already been asked to release them. Even without a release, each reservation expires at a
-    /// time called `use_by`. The slots of an expired reservation become free when its holder sends a usage report with
-    /// a time after `use_by`. So try again after the `use_by` in this error.
+    /// time called `use_by`. Holders send usage reports, and each report carries a time. A report with a time after
+    /// `use_by` frees the unused slots of the holder's expired reservation. So try again after the `use_by` in this
+    /// error.
     #[error("{reserved} slots are reserved and were recalled: try again; the first reservation expires at {use_by:?}")]
     Held {
         /// The number of slots that are reserved and not used.

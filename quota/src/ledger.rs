@@ -20,9 +20,9 @@
 //! ```
 //!
 //! A reservation expires at `use_by`, which is a time on its holder's clock. The ledger removes an expired reservation
-//! only when *its holder* sends a report with a time after `use_by`. Such a report is sure to count every slot that the
-//! holder took from the reservation. A timeout in the ledger would not be enough, because the ledger would not know how
-//! many slots were used.
+//! only when *its holder* sends a report with a time after `use_by`. The holder takes no slots after `use_by`, so such
+//! a report counts every slot that it took from the reservation. A timeout in the ledger would not be enough, because
+//! the ledger would not know how many slots were used.
 //!
 //! Lowering a limit does not revoke any slots. The ledger just refuses new grants until the sum of used and reserved
 //! slots is below the new limit.
@@ -152,8 +152,8 @@ impl Ledger {
     /// If the quota is unknown, or if no slot is free. [`GrantError::LimitReached`] means that the holders use all
     /// slots. If some slots are reserved but not reported as used, the error is [`GrantError::Recall`]. It lists
     /// reservations that you should ask their holders to release. The ledger marks the listed reservations as recalled.
-    /// If all reservations were already marked before the call, the error is instead [`GrantError::Held`]. A call that
-    /// fails reserves no slots.
+    /// If earlier calls have already marked all reservations, there is nothing to list, and the error is
+    /// [`GrantError::Held`]. A call that fails reserves no slots.
     pub fn grant(&mut self, quota: &str, holder: &str, wanted: u64, use_by: Duration) -> Result<Grant, GrantError> {
         let reservation = ReservationId(self.last_number + 1);
         let account = self.quotas.get_mut(quota).ok_or_else(|| GrantError::UnknownQuota { quota: quota.to_owned() })?;
@@ -178,9 +178,9 @@ impl Ledger {
     }
 
     /// Releases the unused part of a reservation. `filled` is the number of slots that the holder has used, or may have
-    /// used, from this reservation. Include the slots that the holder has not reported yet. Before this call, the
-    /// holder must have stopped taking slots from this reservation, and all its attempts to take a slot must have
-    /// finished. The call has no effect if it is repeated, or if the reservation has already been removed.
+    /// used, from this reservation. Include the slots that the holder has not reported yet. The number must be final.
+    /// So before this call, the holder must stop taking slots from this reservation, and wait for any attempts that are
+    /// still in progress. The call has no effect if it is repeated, or if the reservation has already been removed.
     ///
     /// # Errors
     /// If the quota is unknown, or if `incarnation` is not its current incarnation.

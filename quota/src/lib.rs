@@ -19,7 +19,7 @@ pub use limiter::{DEFAULT_IDLE_AFTER, DEFAULT_MAX_BUCKETS, Limiter, UnknownBucke
 pub use meter::{Meter, Refill, Rule};
 pub use reservation::{Grant, Incarnation, Recall, Report, Reservation, ReservationId};
 
-// Former names. They are re-exports, which cause no deprecation warning. Deprecated type aliases would not work,
-// because variants cannot be imported through an alias.
+// The former names of renamed enums. A deprecated type alias would warn its users, but an enum's variants cannot be
+// imported through an alias. So these names are plain re-exports, and cause no warning.
 #[doc(hidden)]
 pub use ledger::{PutOutcome as Put, SettleOutcome as Settled};

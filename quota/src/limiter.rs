@@ -34,9 +34,9 @@ const SHARD_COUNT: usize = 64;
 /// A shard's growth triggers a sweep only if the shard has at least this many buckets.
 const MIN_SWEEP_LENGTH: usize = 64;
 
-/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. A shard runs at most this
-/// many such sweeps per idle timeout (`idle_after`, the time after which an unused bucket is dropped). Without this
-/// bound, a flood of new keys would cause a sweep for each key.
+/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. A flood of new keys must not
+/// cause a sweep for each key. So a shard runs at most this many of these sweeps within `idle_after`, the time after
+/// which an unused bucket is dropped.
 const SWEEPS_PER_IDLE_TIMEOUT: u32 = 8;
 
 /// The behaviour when tokens are taken from an unknown bucket.
@@ -343,8 +343,8 @@ mod tests {
         for key in 0..100_000_u32 {
             limiter.take_at(key, 1, rate, start + MS * key / 100).unwrap();
         }
-        // 1,000 buckets are in use at a time. A shard is swept when it has at least 64 buckets and has doubled in size
-        // since its last sweep.
+        // 100 new keys arrive per millisecond, and each is idle after 10 ms. So 1,000 buckets are in use at a time. A
+        // shard is swept when it has at least 64 buckets and has doubled in size since its last sweep.
         let bound = (SHARD_COUNT * MIN_SWEEP_LENGTH).max(2 * 2 * 1_000);
         assert!(limiter.bucket_count() <= bound, "{} buckets", limiter.bucket_count());
     }

@@ -6,8 +6,9 @@
 //! ```
 //!
 //! Time is a plain number that the caller passes in. The number may count seconds or any other interval, but
-//! [`Refill::Calendar`] needs milliseconds since 1970. A meter keeps fractions of a unit, so the same number of units
-//! comes back however often you call `advance`.
+//! [`Refill::Calendar`] needs milliseconds since 1970. As time passes, used units can *come back*, that is, become
+//! available again. `Meter::advance` calculates this refill. It keeps fractions of a unit, so frequent calls lose
+//! nothing to rounding.
 
 use std::num::NonZeroU64;
 
@@ -115,8 +116,8 @@ impl Meter {
         self.spend_added(rule, units);
     }
 
-    /// Adds units on top of the limit. They are spent after the limit's own units. Until they are spent, a refill does
-    /// not remove them.
+    /// Adds units on top of the limit. Added units are used only when the limit's own units have run out. Unused added
+    /// units stay available after a refill.
     pub fn add(&mut self, rule: Rule, units: u64) {
         self.added = self.added.saturating_add(units);
         self.spend_added(rule, units);
@@ -192,7 +193,7 @@ impl Meter {
         (self.used, self.fraction)
     }
 
-    /// Returns by how many units the use exceeds the limit, after subtracting the added units that were spent.
+    /// Returns the number of used units that neither the limit nor the spent added units cover.
     fn excess(&self, rule: Rule) -> u64 {
         (self.used - self.spent).saturating_sub(rule.units)
     }

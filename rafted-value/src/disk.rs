@@ -50,8 +50,8 @@ pub(crate) trait Disk: Send + Sync {
     }
     /// Returns how many more bytes can be written to the file system that contains `dir`.
     fn available_bytes(&self, dir: &Path) -> io::Result<u64>;
-    /// Disables copy-on-write for new files in `dir`, so that these files can be overwritten even on a full disk. Has
-    /// an effect only if the file system uses copy-on-write and can disable it.
+    /// Disables copy-on-write for new files in `dir`, so that these files can be overwritten even on a full disk. (With
+    /// copy-on-write, overwriting needs free blocks.) Does nothing if the file system has no such option.
     fn overwrite_in_place(&self, _dir: &Path) {}
 }
 
@@ -246,8 +246,9 @@ mod system {
     pub(crate) fn allow_open_files() {
         let files = getrlimit(Resource::Nofile);
         let allow = |current| setrlimit(Resource::Nofile, Rlimit { current, ..files });
-        // Raise the soft limit to the hard limit. On macOS, the hard limit may be unlimited, but the system accepts a
-        // soft limit of at most `MACOS_MAX_OPEN_FILES`. If the system refuses both values, the limit does not change.
+        // Raise the soft limit to the hard limit. On macOS, that can fail: the hard limit may be unlimited, but the
+        // soft limit must be at most `MACOS_MAX_OPEN_FILES`. So try that value next. If the system refuses both values,
+        // the limit does not change.
         if allow(files.maximum).is_err() && files.current.is_some_and(|current| current < MACOS_MAX_OPEN_FILES) {
             let _ = allow(Some(MACOS_MAX_OPEN_FILES));
         }

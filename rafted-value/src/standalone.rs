@@ -51,8 +51,8 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a joining node waits, on its first start, for the members to report the group's *incarnation*. The
 /// incarnation counts how often the group was recovered after losing its majority.
 const JOINING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout that a node uses instead of `JOINING_TIMEOUT` if the node is one of the group's initial members, or
-/// waits to be added. This timeout is short, because the other members may be new, too, and may not be running yet.
+/// Replaces `JOINING_TIMEOUT` on two kinds of nodes: the group's initial members, and nodes that wait for a member to
+/// add them. This timeout is short, because the other members may be new, too, and may not be running yet.
 const FOUNDING_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A handle to this node's replica of a replicated value. Commands and queries find the group's leader automatically.
@@ -125,7 +125,7 @@ impl<V: Value> Replica<V> {
     }
 
     /// Returns an id for a single command. Use it if you may have to retry the command. With this id, the command runs
-    /// once, however often you send it. The id is valid for `valid_for`, but for at most
+    /// once, however often you send it. The id expires after `valid_for`, which is capped at
     /// [`MAX_REPEATABLE`](crate::limits::MAX_REPEATABLE). See [`CommandRequest::idempotency`].
     pub async fn request_id(&self, valid_for: Duration) -> Result<RequestId, CommandError> {
         self.inner.check_member()?;
@@ -143,7 +143,7 @@ impl<V: Value> Replica<V> {
     /// this bound, the member asks the leader to confirm that the member is up to date. If the latest confirmation is
     /// at most `max` old, the query needs no round trip. Otherwise, all waiting queries share one round trip to the
     /// leader. The member measures the confirmation's age with its monotonic clock, so wrong wall clocks do no harm. On
-    /// Linux, that clock continues while the machine is suspended.
+    /// Linux, the age includes any time during which the machine was suspended.
     pub fn query_with_staleness(&self, query: V::Query, max: Duration) -> QueryRequest<V> {
         QueryRequest { replica: self.clone(), query, max_staleness: Some(max), timeout: DEFAULT_TIMEOUT }
     }

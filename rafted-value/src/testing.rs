@@ -17,8 +17,8 @@ pub(crate) mod single_replica;
 pub(crate) mod value_harness;
 pub(crate) mod decider_harness;
 
-/// The common part of `impl Value` for test values that have no commands and no queries. Tests of storing and sending a
-/// value use such values.
+/// The common part of `impl Value` for test values that have no commands and no queries. Such values are enough for
+/// tests that only store or send a value.
 #[cfg(test)]
 macro_rules! no_requests {
     () => {

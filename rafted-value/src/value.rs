@@ -61,9 +61,9 @@ pub trait Value: Wire + Clone + Default {
     /// convert the commands to an older format in [`Value::downgrade_command`].
     ///
     /// The first command of the new version also switches the group's snapshots to the new format. Once that command
-    /// has run, you can no longer roll back to the older program. For a rollback before that command, the new program
-    /// must be able to write snapshots in the older format ([`Value::write_pieces_as`]). If an older program finds
-    /// newer commands or snapshots, it reports an error and changes nothing.
+    /// has run, you can no longer roll back to the older program. Until then you can roll back, provided that the new
+    /// program can write snapshots in the older format ([`Value::write_pieces_as`]). If an older program finds newer
+    /// commands or snapshots, it reports an error and changes nothing.
     ///
     /// Queries, answers and replies carry no version. Their serialized format must stay the same while two versions run
     /// side by side. To add a kind of query without changing the format, use a spare field that you reserved in the
@@ -85,11 +85,11 @@ pub trait Value: Wire + Clone + Default {
     /// The answer to a query.
     type Answer: Wire;
 
-    /// Maps a *cluster version* (`forms`) to the newest [`Value::VERSION`] that new commands may use. The cluster
-    /// version is a number that all nodes share. It selects which data formats may be written ([`Forms`]). The number
-    /// is raised when an upgrade is finalized, which means that it can no longer be rolled back. This does not switch a
-    /// group's snapshots to the newer format at once. They switch when the first command of the newer `Value::VERSION`
-    /// runs in the group ([`Value::write_pieces_as`]).
+    /// Returns the newest [`Value::VERSION`] that new commands may use. The argument `forms` is the *cluster version*.
+    /// The cluster version is a number that all nodes share. It selects which data formats may be written ([`Forms`]).
+    /// The number is raised when an upgrade is finalized, which means that it can no longer be rolled back. Raising the
+    /// number does not change the format of a group's snapshots. They switch to the newer format only when the first
+    /// command of the newer `Value::VERSION` runs in the group ([`Value::write_pieces_as`]).
     ///
     /// The default ignores `forms`, so a group uses the newest version that every member can read. This suits your own
     /// value types. The built-in types of `raft-kv` and `dist-agent` override it.
@@ -137,9 +137,9 @@ pub trait Value: Wire + Clone + Default {
         true
     }
 
-    /// Whether this command may exceed the group's `max_command_bytes`, up to 8 MiB minus 64 KiB. Allow this only for
-    /// rare commands, such as one that restores a backup, because a large command delays all others. During an upgrade,
-    /// a command that is encoded for an earlier version has the usual limit.
+    /// Whether this command may exceed the group's `max_command_bytes`. The limit for such a command is 8 MiB minus 64
+    /// KiB. Allow this only for rare commands, such as one that restores a backup, because a large command delays all
+    /// others. During an upgrade, a command that is encoded for an earlier version has the usual limit.
     fn may_be_large(command: &Self::Command) -> bool {
         let _ = command;
         false
@@ -149,8 +149,9 @@ pub trait Value: Wire + Clone + Default {
     /// that arrive together as one entry, which makes a busy group faster. The default is `false`.
     ///
     /// To turn this on for a value that is already in use, raise [`Value::VERSION`], and return `true` from that
-    /// version on. Never change the result for a version that you have deployed. After a group's first command of such
-    /// a version, [`Context::index`] is no longer a log index.
+    /// version on. Never change the result for a version that you have deployed. Once a group has run a command of a
+    /// version that shares entries, [`Context::index`] no longer equals the log index. It then also encodes the
+    /// command's position in its entry.
     fn shares_entries(version: u32) -> bool {
         let _ = version;
         false
@@ -312,8 +313,9 @@ impl<'a> Context<'a> {
 
     /// The command's log index. In a query, this is the index of the last applied entry.
     ///
-    /// If commands share entries ([`Value::shares_entries`]), this is `1,024 * log index + position in the entry`. A
-    /// query then has the position 1,023. In both cases, each command has a higher index than the previous one.
+    /// If commands share entries ([`Value::shares_entries`]), this is `1,024 * log index + position in the entry`. For
+    /// a query, the formula uses the highest position, 1,023. With or without shared entries, each command has a higher
+    /// index than the previous one.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -345,9 +347,10 @@ impl<'a> Context<'a> {
     /// [`Context::adopt_sessions`]. Pass `None` as `after` for the first page, and then the previous page's
     /// [`SessionRecords::next`].
     ///
-    /// Records of commands that the value refused ([`Value::ran`]) are left out. The group that takes over the keys
-    /// does not need these records, because a delayed duplicate of such a command still goes to this group. This method
-    /// returns no records if it is called in a command, or if the value runs outside a group.
+    /// Records of commands that the value refused ([`Value::ran`]) are left out. Such a record only keeps a delayed
+    /// duplicate of the refused attempt from running. That duplicate is addressed to this group, so the group that
+    /// takes over the keys does not need the record. This method returns no records if it is called in a command, or if
+    /// the value runs outside a group.
     pub fn session_records(&self, range: RangeInclusive<u32>, after: Option<(u128, u64)>) -> SessionRecords {
         self.host.export_sessions(range, after)
     }

@@ -6,8 +6,8 @@
 //! The expiry time refers to the group's own clock, the *log time*. Log time may differ by hours from this process's
 //! clock. For example, a machine clock that is ahead moves log time forward, and log time does not go back when that
 //! clock is corrected. If a group refuses a command only because of its expiry time, the refusal contains the group's
-//! log time. If the command has certainly not run, the session resends it with a new serial and a corrected expiry
-//! time:
+//! log time. If it is certain that the command has not run, the session resends it with a new serial and a corrected
+//! expiry time. The table shows when that is certain:
 //!
 //! ```text
 //! attempt                    answer                          conclusion
@@ -17,7 +17,7 @@
 //! retry of a lost attempt    too far ahead, or expired       the command may have run, so it keeps its serial
 //! ```
 //!
-//! A caller may keep a command's id, which contains the serial, and send the command with this id in several calls.
+//! A command's id contains its serial. A caller may keep the id, and use it to send the same command in several calls.
 //! Suppose that one call ends with an unknown outcome, and the group refuses a later call. The first call may still
 //! have run the command, so the later call reports an unknown outcome, too.
 
@@ -57,9 +57,9 @@ const MAX_CORRECTIONS: usize = 4_096;
 /// time jumps meanwhile.
 const MAX_SERIALS_PER_COMMAND: u32 = 4;
 
-/// The pause before a refused call returns, if an earlier call may have run the same command. Such a call reports an
-/// unknown outcome, so its caller retries. The group may refuse each retry immediately, so without the pause the caller
-/// would retry in a busy loop.
+/// A pause that slows down retries. Suppose that the group refuses a call, but an earlier call may have run the same
+/// command. The refused call then waits this long, and reports an unknown outcome, so its caller retries. The group may
+/// refuse each retry immediately, so without the pause the caller would retry in a busy loop.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(40);
 
 /// A special key in `Open::ahead`. Its entry holds the most recently learned clock offset, regardless of the group.
@@ -80,8 +80,8 @@ struct SessionState {
     closed: Notify,
 }
 
-// Programs may rely on these traits, so implement them by hand. They are not automatic here, because `parking_lot`'s
-// mutex lacks them, unlike `std`'s.
+// Users' code may rely on a session being unwind safe. The compiler does not implement these traits automatically,
+// because the session contains a `parking_lot` mutex, which is not marked as unwind safe.
 impl std::panic::UnwindSafe for SessionState {}
 impl std::panic::RefUnwindSafe for SessionState {}
 
@@ -89,8 +89,8 @@ impl std::panic::RefUnwindSafe for SessionState {}
 struct Open {
     last: u64,
     serials: BTreeSet<u64>,
-    /// For each open serial, the number of calls that may have run its command. Only ids that a caller has opened
-    /// itself, to use them in several calls, are tracked here.
+    /// For each open serial, the number of calls that may have run its command. A serial is tracked here only if the
+    /// caller passes its own id to `ClientSession::run`. Only such an id can be used in several calls.
     calls: BTreeMap<u64, u32>,
     /// Whether a call is waiting for the oldest serial to be closed.
     is_awaited: bool,
@@ -181,7 +181,7 @@ impl ClientSession {
         .boxed()
     }
 
-    /// Makes the id from a result of `try_open`. The command may be retried until `repeatable` after `now`.
+    /// Makes the id from a result of `try_open`. The command may be retried until the time `now + repeatable`.
     fn request_id(
         &self,
         slot: OwnedSemaphorePermit,
@@ -229,8 +229,9 @@ impl ClientSession {
     /// Sends a command to a group with `send`, which gets the command's id and the remaining timeout. `now` reads this
     /// process's clock.
     ///
-    /// If `number` is `None`, this opens a new id. If the group then refuses the command only because of its expiry
-    /// time, the command is resent with a new serial (see the module's description).
+    /// `number` is an optional id for the command. If it is `None`, this function opens a new id. If the group then
+    /// refuses the command only because of its expiry time, the command is resent with a new serial (see the module's
+    /// description).
     ///
     /// If `number` is an id that the caller has opened, the command keeps that id, whatever the group answers. If an
     /// earlier call with the id may have run the command, a refusal is reported as an unknown outcome.
@@ -318,8 +319,9 @@ impl RequestId {
     }
 
     /// Whether a group refused the command only because of its expiry time. The command then did not run, and may be
-    /// resent with a new serial. The result describes only the attempt that returned `error`. So rely on it only if
-    /// that was the first attempt with this serial, or if you know that no earlier attempt ran.
+    /// resent with a new serial. The result describes only the attempt that returned `error`. An earlier attempt with
+    /// the same serial may still have run the command. So resend with a new serial only if you know that no earlier
+    /// attempt ran.
     pub fn is_mistimed(&self, error: &CommandError) -> bool {
         match error {
             CommandError::NotHappened(NotHappened::TooFarAhead { .. }) => true,

@@ -118,8 +118,8 @@ impl Host for QueryRequests<'_> {
     }
 }
 
-/// A query may be run again only to check whether its answer has changed. This `Host` lets the query's `Context` report
-/// that this is such a run.
+/// A query may be run again only to check whether its answer has changed. For such a run, the query's `Context` uses
+/// this `Host`, so that `Context::is_look` returns `true`.
 pub(crate) struct ChangeCheck;
 
 impl Host for ChangeCheck {

@@ -21,9 +21,9 @@
 //! of the mark or because of its `not_after`. The mark itself is kept until every command that ran in the session has
 //! expired. After that, the mark is not needed: an expired command stays expired, because log time never goes back.
 //!
-//! The client numbers its attempts to send a command. The replicated value can refuse an attempt, by reporting that it
-//! has not run the command (`Value::ran`). The record then stores the number of that attempt, and only a later attempt
-//! may run.
+//! The client numbers its attempts to send a command. The replicated value (the user's state machine) can refuse an
+//! attempt. It does so with a reply for which `Value::ran` returns `false`. The record then stores the number of that
+//! attempt, and only a later attempt may run.
 //!
 //! The replicated value may be a map, and another group may take over some of the map's keys. The records of the
 //! commands on these keys then move to that group (`transfer.rs`).
@@ -95,8 +95,8 @@ pub(crate) struct Sessions {
     nothing_before: LogTime,
     /// The size of the replies in all records.
     reply_bytes: usize,
-    /// The newest version of the value's format in which any applied command was encoded. Every member should be able
-    /// to read this version. A member that cannot read it runs an outdated program.
+    /// The newest version of the value's format in which any applied command was encoded. If a member cannot read this
+    /// version, its program is outdated.
     version_in_use: Option<u32>,
 }
 
@@ -154,14 +154,14 @@ impl Sessions {
         if self.remembered() >= MAX_REMEMBERED { SessionDecision::Crowded } else { SessionDecision::Run }
     }
 
-    /// Returns the command's record if it forbids this attempt to run. A record of a refused attempt does not forbid
-    /// later attempts.
+    /// Returns the record that prevents this attempt from running, if there is one. If the value has only refused an
+    /// earlier attempt, this attempt may run, and the result is `None`.
     fn ran(&self, id: &CommandId) -> Option<&CommandRecord> {
         let has_ran = |record: &&CommandRecord| record.refused_attempt.is_none_or(|attempt| id.attempt <= attempt);
         self.found(id.session, id.serial).filter(has_ran)
     }
 
-    /// Whether [`Sessions::check`] knows the outcome of the command.
+    /// Whether the table has recorded an outcome for this attempt of the command. [`Sessions::check`] uses that record.
     pub(crate) fn has_outcome(&self, id: &CommandId) -> bool {
         self.ran(id).is_some()
     }
@@ -242,8 +242,9 @@ impl Sessions {
     }
 
     /// Exports one size-limited part of the table, starting after the position `after`. The export scans the sessions
-    /// in order until the part is full, and includes every scanned session. It includes a record only if two conditions
-    /// hold: the command ran, and the hash of the command's key is in `range`.
+    /// in order until the part is full. It includes the low-water mark of every scanned session, but only some of the
+    /// records. It includes a record only if two conditions hold: the command ran, and the hash of the command's key is
+    /// in `range`.
     fn export_part(&self, range: RangeInclusive<u32>, after: Option<(u128, u64)>) -> SessionRecords {
         let mut exported = Export::default();
         let from = SessionId(after.map_or(0, |(session, _)| session));

@@ -11,9 +11,9 @@
 //!
 //! A replica's own log may show that the replica is not a voter. A new replica must then ask to be admitted, but a
 //! removed replica must not. To tell these cases apart, the replica needs to know whether the group has ever admitted
-//! it. The replica records its admission outside the log, because a snapshot may replace the log, and a snapshot does
-//! not show past memberships. In the following table, *unknown* means that the replica has the entry that admits it,
-//! but that entry may be uncommitted:
+//! it. The log cannot answer this question: a snapshot may have replaced it, and a snapshot contains only the latest
+//! membership. So the replica records its admission separately. The following table shows when a replica asks to be
+//! admitted. *Unknown* means that the replica's log has the entry that admits it, but that entry may be uncommitted:
 //!
 //! ```text
 //! members in its log    admitted?   action of the replica
@@ -154,7 +154,8 @@ impl Formation {
 
     /// Asks each of the other members for its replica id and its node id, and whether it is initialized. If `founder`
     /// is `true`, each member must also promise that only this replica may create the group. The `bool` in a member's
-    /// result is `true` if that member is initialized or refuses the promise.
+    /// result means that this replica must not create the group. It is `true` if the member is initialized or refuses
+    /// the promise.
     async fn ask_all(&self, founder: bool) -> BTreeMap<String, (ReplicaId, Member, bool)> {
         let mut answers = BTreeMap::new();
         for (node, addresses) in &self.others {

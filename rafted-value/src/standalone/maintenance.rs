@@ -12,7 +12,7 @@
 //! ```
 //!
 //! If a group has lost its majority, an operator can *recover* it with the surviving members. A replica that was left
-//! out of a recovery stops. In all other cases, this task stops the replica only under two conditions. First, the
+//! out of a recovery stops. Apart from that, this task stops the replica only if two conditions both hold. First, the
 //! leader must report that the replica is not a member. (Before it answers, the leader confirms with a majority that it
 //! still leads.) Second, the replica must have been a member before. Without the second condition, a replica that is
 //! still being admitted would be mistaken for a removed one.
@@ -28,8 +28,9 @@ use crate::status::{LogPosition, ReplicaId, Role, Status};
 
 /// The time between two checks while work is pending.
 const TICK: Duration = Duration::from_millis(250);
-/// How long the group may stay in a joint configuration before the leader's maintenance task finishes the membership
-/// change. Normally the request that began the change also finishes it, but that request may have failed.
+/// How long a membership change may stay half done (in Raft's *joint configuration*). After this time, the leader's
+/// maintenance task finishes the change. Normally the request that began the change also finishes it, but that request
+/// may have failed.
 const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum time for which the leader must be silent before this replica contacts the other members.
 const MIN_SILENCE: Duration = Duration::from_secs(1);
@@ -133,10 +134,10 @@ impl LocalMember {
         has_moved
     }
 
-    /// Sends this member's address to members that are silent. A silent member may have restarted. A restarted member
-    /// may vote and accept entries only after other members have answered its requests. But it can ask only the members
-    /// that its own log lists, and all of these may have been removed or changed their addresses. So the current
-    /// members contact the silent member, with exponential backoff.
+    /// Sends this member's address to members that are silent. A silent member may have restarted. Before a restarted
+    /// member may vote or accept entries, it must ask other members whether it has lost data (`rejoin.rs`). But it can
+    /// ask only the members that its own log lists, and all of these may have been removed or changed their addresses.
+    /// So the current members contact the silent member, with exponential backoff.
     async fn announce_address(&self, status: &Status, state: &mut CheckState) {
         let silent: Vec<ReplicaId> = match status.role {
             Role::Leader | Role::Isolated => status.unresponsive.keys().copied().collect(),

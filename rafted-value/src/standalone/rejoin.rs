@@ -63,8 +63,8 @@ impl RollbackCheck {
         if !self.member.replica.wait_until_members_known().await {
             return;
         }
-        // `stored` stays up to date as long as the replica waits to participate, because a waiting replica gets no
-        // entries.
+        // Read the replica's stored state only once. The state does not change while the replica waits to participate,
+        // because a waiting replica gets no entries.
         let stored = self.member.replica.stored_state();
         let mut notified = NotifiedMembers::default();
         let mut pause = FIRST_PAUSE;
@@ -121,8 +121,8 @@ impl RollbackCheck {
     }
 
     fn decide(&self, stored: &StoredState, reports: &[PeerReport]) -> RejoinDecision {
-        // Once the replica participates, it gets new entries and `stored.entries` is stale. Use `u64::MAX`, so that the
-        // number of entries never counts as evidence.
+        // Once the replica participates, it gets new entries and `stored.entries` is stale. A number that is too low
+        // would look like lost entries, which are evidence of a rollback. So use `u64::MAX` instead.
         let entries =
             if self.member.replica.rejoin_state() == RejoinState::Waiting { stored.entries } else { u64::MAX };
         decide(&StoredState { entries, ..stored.clone() }, &self.initial_peers, reports)
@@ -154,9 +154,9 @@ impl RollbackCheck {
     ///
     /// The other node stores one start of this directory: the latest one that it knows of. The request is a
     /// compare-and-swap: it replaces the stored start only if that start equals the request's field `after`. This
-    /// replica sets `after` only to a start from the directory's *history*, the list of its own starts. A start that is
-    /// evidence of a rollback is missing from that history, so it is never overwritten. If an answer is lost, the other
-    /// node can therefore send the evidence again.
+    /// replica sets `after` only to a start from the directory's *history*, the list of its own starts. If the stored
+    /// start is missing from that history, it is evidence of a rollback. Such a start never equals `after`, so it is
+    /// never overwritten. The other node can therefore send the evidence again if its answer is lost.
     ///
     /// The request is repeated until `node` returns either the current start or a start that is missing from the
     /// history.

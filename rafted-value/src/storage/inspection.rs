@@ -56,8 +56,8 @@ pub struct InspectedReplica {
     pub purged: Option<LogPosition>,
     /// Entries up to this position are known to be committed.
     pub committed: Option<LogPosition>,
-    /// The position of the last entry that its snapshot includes. It is `None` if there is no snapshot, or if the
-    /// snapshot was taken of an empty log.
+    /// The position of the last entry that the replica's snapshot includes. It is `None` if there is no snapshot, or if
+    /// the snapshot was taken of an empty log.
     pub snapshot: Option<LogPosition>,
     /// The name of the snapshot's file; `None` if the snapshot is stored inline in the log.
     pub snapshot_file: Option<String>,
@@ -137,8 +137,8 @@ pub struct Verification {
     pub findings: Vec<Finding>,
     /// The number of segments that were read.
     pub segments: u64,
-    /// The total size of the data in these segments, in bytes. The log is written in batches of records, so this is the
-    /// sum of the sizes of all batches.
+    /// The total size of the data in these segments, in bytes. Each file counts up to the end of its last batch of
+    /// records. The unused space after that batch is left out.
     pub log_bytes: u64,
     /// The number of replicas in the log.
     pub replicas: u64,

@@ -29,13 +29,13 @@ const RESERVE: &str = "reserve";
 /// The number of bytes by which the reserve file is larger than the node file. This headroom is needed because the next
 /// node file may be larger, for instance if it records more starts.
 const MAX_GROWTH: u64 = 16 << 10;
-/// The reserve file is written in chunks of this size. If the whole file does not fit on the disk, the chunks that do
-/// fit still reserve as much space as possible.
+/// The reserve file is written in chunks of this size. On a nearly full disk, the file can then take the space that is
+/// left, even if that is less than its full size.
 const RESERVE_STEP: u64 = 4 << 10;
 const MAGIC: [u8; 8] = *b"rfnode\0\x03";
 /// The offset of the format version in [`MAGIC`]. In every format version, the file ends with the same kind of
-/// checksum. So this program can verify a file even if it does not know the file's version, and does not mistake such a
-/// file for a damaged one.
+/// checksum. So this program can verify the checksum in any version, and can tell a file of an unknown version from a
+/// damaged file.
 const FORMAT_AT: usize = 7;
 /// The maximum size of a node file that is accepted for reading. Real node files are far smaller.
 const MAX_BYTES: u64 = 16 << 20;

@@ -242,8 +242,8 @@ impl PieceSource for ValueSource {
 }
 
 /// A snapshot that openraft passes to the code that sends or installs snapshots. The state is boxed to keep this type
-/// small. The size matters, because this type is part of openraft's enum of internal commands. Each replica has queues
-/// with thousands of slots for that enum, and every slot is as large as the enum's largest variant.
+/// small. openraft has an enum of internal commands, and one of its variants contains this type. Each replica has
+/// queues with thousands of slots for that enum. So a large type here would make all of these slots large.
 pub(crate) struct SnapshotBody(Box<BodyState>);
 
 struct BodyState {
@@ -400,8 +400,8 @@ impl SnapshotStore {
     /// Returns the newest snapshot in a form that can be sent to another replica.
     pub(crate) fn current(&self) -> io::Result<Option<(SnapshotMeta, SnapshotBody)>> {
         let body = |source| SnapshotBody::new(&self.threads, source, None);
-        // Unless the error is temporary, mark the whole log as failed. An error here stops openraft's core, and the
-        // node would otherwise keep running with a dead replica.
+        // An error here stops openraft's main task for this replica. The node must not keep running with a dead
+        // replica. So mark the node's whole log as failed, unless the error is temporary.
         let newest = self.newest().inspect_err(|error| {
             if !is_transient(error) {
                 self.wal.fail(&format!("a snapshot cannot be read: {}: {error}", self.location().display()));
@@ -460,7 +460,7 @@ impl SnapshotStore {
             }
         };
         // `content` holds a copy of the value. Drop it now, while the caller still holds its build permit. This way,
-        // the node never has more such copies than permits. The copy may be large, so drop it on a thread where it
+        // the permits also limit the number of copies in memory. The copy may be large, so drop it on a thread where it
         // delays no other work.
         if let Err(error) = self.run_build(move || drop(content)).await {
             tracing::debug!(%error, "failed to drop the snapshot's copy of the value");
@@ -472,8 +472,8 @@ impl SnapshotStore {
 
     /// Runs a step of a snapshot build, which takes long if the value is large. If the previous snapshot was large,
     /// `work` runs at a lower priority than commands. Otherwise it runs at normal priority, so that small builds finish
-    /// quickly. At a low priority, small builds would pile up: a node may have thousands of small groups, but it builds
-    /// only two snapshots at a time.
+    /// quickly. They must be quick, because a node may have thousands of small groups, and builds only two snapshots at
+    /// a time.
     async fn run_build<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let was_large = |last: SnapshotPointer| !last.file.is_empty() || last.inline.len() > MAX_INLINE_BYTES;
         if self.pointer().is_some_and(was_large) {

@@ -73,7 +73,7 @@ struct StoreState {
     wal: Wal,
     files: Option<NodeDir>,
     environment: StoreEnvironment,
-    /// The same clock as `environment.clock`, with its concrete type.
+    /// The same clock as `environment.clock`, but as its concrete type instead of a trait object.
     time: Arc<SteadyClock>,
     throttle: Arc<SnapshotThrottle>,
     /// The running replicas. A replica must never have two instances at the same time: each instance has its own Raft
@@ -465,10 +465,10 @@ impl Store {
         self.inner.wal.record(replica.get()).is_some_and(|record| record.detail == ADMITTED)
     }
 
-    /// Each replica stores its group's *incarnation*, a number that rises with each recovery from a lost majority. This
-    /// function raises the stored number to `incarnation`, provided that the replica has no data yet. The change is
-    /// durable when this returns. Returns `false`, and changes nothing, if the replica has data or if the stored number
-    /// is already at least `incarnation`.
+    /// Raises the *incarnation* that a replica has stored, provided that the replica has no data yet. The incarnation
+    /// is a number that rises each time the group is recovered after losing its majority. The change is durable when
+    /// this returns. Returns `false`, and changes nothing, if the replica has data or if the stored number is already
+    /// at least `incarnation`.
     pub(crate) async fn raise_incarnation(&self, replica: ReplicaId, incarnation: u64) -> Result<bool, StoreError> {
         self.amend(replica, |record, held| {
             let holds_nothing = held.last.is_none() && held.snapshot.is_none() && held.vote.is_none();

@@ -242,8 +242,8 @@ impl Wal {
         self.append_with(Wake::Now, replica, entries, done);
     }
 
-    /// Like `append`, but the write may begin only after the runtime's other ready tasks have run. So the entries of
-    /// many groups share one sync. Call this in a task.
+    /// Like `append`, but delays waking the appender until the runtime's other ready tasks have run. These tasks may
+    /// queue the entries of other groups, which then share one sync. Call this from an async task.
     pub(crate) fn append_with_others(&self, replica: u64, entries: Vec<LogEntry>, done: Done) {
         self.append_with(Wake::AfterReadyTasks, replica, entries, done);
     }
@@ -365,9 +365,9 @@ impl Wal {
     }
 
     /// Returns a channel that notifies the replica when its records *pin* the oldest segment, that is, prevent the log
-    /// from freeing the segment. When the log is about to free that segment, it notifies each replica that has more
-    /// than a small amount of live data there. Unless the replica purges these records, the log must copy them to a
-    /// newer segment.
+    /// from freeing the segment. The log sends the notification when it is about to free that segment. Replicas with
+    /// only a little live data there are not notified. Unless the replica purges these records, the log must copy them
+    /// to a newer segment.
     pub(crate) fn pinned(&self, replica: u64) -> watch::Receiver<Option<Pinned>> {
         let pinned = watch::Sender::new(None);
         let receiver = pinned.subscribe();
@@ -434,7 +434,8 @@ impl Wal {
     }
 
     fn submit(&self, done: Option<Done>, queue: impl FnOnce(&mut QueueState) -> io::Result<()>) {
-        // A record for which no caller waits must not end the delay of `Wake::AfterReadyTasks`.
+        // `append_with_others` may be delaying the appender's wake-up, to collect more entries for one sync. Cut that
+        // delay short only if a caller waits for this record.
         let wake = if done.is_some() { Wake::Now } else { Wake::UnlessPending };
         self.submit_with(wake, done, queue);
     }
@@ -562,7 +563,8 @@ impl WalShared {
 /// can leave the data half updated.
 #[cfg_attr(test, track_caller)]
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A `Condvar` needs the mutex of `std`, so the log cannot use the pausing mutex of `crate::sync`.
+    // To provoke races, tests pause threads at random before they take a lock. The mutex of `crate::sync` does this
+    // automatically. The log needs the mutex of `std` for its `Condvar`, so it pauses here instead.
     #[cfg(test)]
     crate::sync::pauses::pause();
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -24,7 +24,7 @@ pub struct DeciderHarness<V: Value> {
     decider: Arc<dyn AnyDecider>,
     now: Duration,
     gate: Arc<SlowCode>,
-    /// If a call of the decider is too slow, its round continues without it. These are the threads of such calls.
+    /// The threads of decider calls that took too long, so that their rounds continued without them.
     /// [`DeciderHarness::finish_slow`] joins these threads.
     late: Vec<JoinHandle<()>>,
     value: PhantomData<fn() -> V>,
@@ -147,8 +147,9 @@ impl<V: Value + Clone> DeciderHarness<V> {
             *lock(&self.gate.events) = Some(events.clone());
             let (decider, basis_of_call, commands) = (self.decider.clone(), basis.clone(), waiting.clone());
             let call = thread::spawn(move || {
-                // Catch a panic, so that the event below is always sent. `gate.events` keeps the channel open, so the
-                // harness would otherwise wait forever. After a panic, the remaining commands have no decision.
+                // Catch a panic, so that the event below is always sent. Without the event, the harness would wait
+                // forever, because `gate.events` holds a second sender and keeps the channel open. After a panic, the
+                // remaining commands have no decision.
                 let _ = catch_unwind(AssertUnwindSafe(|| decider.decide(&basis_of_call, commands)));
                 // If the call was slow, the harness no longer waits for this event.
                 let _ = events.send(Event::Returned);

@@ -1,6 +1,7 @@
-//! Tests the concurrent parts of a replica on real threads that pause at random (`batched-comm/tests/threads`). No timer
-//! fires, so a lost wake-up makes a test hang. Later work would hide a lost wake-up, too, so each test has many short
-//! rounds. `simulation/thread_races.rs` tests a whole group.
+//! Tests the concurrent parts of a replica on real threads that pause at random (`batched-comm/tests/threads`). A lost
+//! wake-up must make a test hang, so nothing else may wake the sleeping task. For that reason, timers are stopped.
+//! Further work could also wake the task, so each test runs in many short rounds, and waits for each round to finish.
+//! `simulation/thread_races.rs` tests a whole group.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,14 +40,16 @@ fn every_receiver_of_a_watch_channel_sees_the_last_change_and_the_end() {
     run_seeds(SEEDS, Timers::Stopped, |_| Box::pin(watch_rounds(false)));
 }
 
-/// A single thread cannot run into this bug, because there is no `await` between the two steps.
+/// Plants a bug: a receiver first reads the value and then subscribes, so it can miss a change between these steps.
+/// Only a test with several threads can find this bug, because there is no `await` between the steps.
 #[test]
 fn a_receiver_that_reads_before_it_subscribes_is_found() {
     let error = (0..SEEDS_TO_FIND).find_map(|seed| run(seed, Timers::Stopped, |_| Box::pin(watch_rounds(true))).err());
     assert!(error.as_ref().is_some_and(|error| error.contains("has missed a change")), "{error:?}");
 }
 
-/// If `subscribes_late` is set, the receivers have a planted bug.
+/// Sends changes to several receivers. If `subscribes_late` is set, the receivers have a planted bug: they subscribe
+/// only after they have read the value.
 async fn watch_rounds(subscribes_late: bool) {
     for _ in 0..ROUNDS {
         let (sender, last) = (watch::Sender::new(0), 1 + random(2));
@@ -54,7 +57,8 @@ async fn watch_rounds(subscribes_late: bool) {
         let start = |_| on_thread(follow(sender.clone(), last, report.clone(), subscribes_late));
         let receivers = join_all((0..THREADS).map(start));
         (1..=last).for_each(|number| sender.send_modify(|value| *value = number));
-        // Closing the channel wakes all receivers. So in some rounds, first wait until they have seen the last change.
+        // Closing the channel wakes all receivers, which would hide a lost wake-up. So in some rounds, close it only
+        // after they have seen the last change.
         if !subscribes_late && random(2) == 0 {
             for _ in 0..THREADS {
                 reports.recv().await.unwrap();
@@ -138,7 +142,8 @@ fn every_awaited_record_wakes_the_appender() {
     });
 }
 
-/// Appends an entry. At random, also writes records that wake the appender in the two other ways (`wal/wake.rs`).
+/// Appends an entry. At random, also saves a vote and a committed position. Each of the three records wakes the log's
+/// writer thread in a different way (`wal/wake.rs`).
 async fn write(wal: Wal, replica: u64, index: u64) {
     if random(4) == 0 {
         let vote = VoteRecord { term: 1, voted_for: replica, committed: true };
@@ -175,7 +180,8 @@ impl Value for List {
     }
 }
 
-/// The route of a client on the leader's node. It names no other nodes, so only the client's first attempt can succeed.
+/// The `Route` of a client on the leader's node. It lists no nodes for retries, so a request succeeds only if its first
+/// attempt does.
 struct LocalLeader(UntypedReplica);
 
 impl Route for LocalLeader {

@@ -70,8 +70,8 @@ impl<V: Value> ValueHarness<V> {
         Ok(HarnessOutcome::Reply(reply))
     }
 
-    /// Answers a query. A command can call [`Context::keep_log`] to declare that an older program cannot read the value
-    /// from a snapshot. Inside the query, [`Context::keeps_log`] returns whether any earlier command has done so.
+    /// Answers a query. Inside the query, [`Context::keeps_log`] returns whether any earlier command has called
+    /// [`Context::keep_log`]. That call declares that an older program cannot read the value from a snapshot.
     pub fn query(&self, query: V::Query) -> V::Answer {
         let context = Context::new(self.log_time, self.index, None);
         let context = context.with_host(&self.sessions).with_written(V::VERSION, self.keeps_log);

@@ -56,8 +56,8 @@ pub trait Decider<V: Value>: Send + Sync + 'static {
 pub struct Candidate<C> {
     /// The command's position in the round. Pass it to [`Round::run`] and [`Round::decided`].
     pub place: usize,
-    /// Identifies the command. If the caller gave the command an id, this number never changes: it stays the same when
-    /// the command is decided again, and when the caller retries the command.
+    /// Identifies the command. If the caller sent the command with a `CommandId`, this number is the same each time the
+    /// command is decided, even after a retry by the caller.
     pub id: u128,
     /// The command, as its caller sent it.
     pub command: C,
@@ -77,8 +77,8 @@ pub enum Decision<C> {
     /// The command cannot be decided yet. It is retried in a later round. By then, the commands before it may have been
     /// applied.
     Later,
-    /// A slow closure in `Round::run` is still deciding this command or an earlier one. The command is retried after a
-    /// pause.
+    /// A closure that was passed to `Round::run`, for this command or an earlier one, is slow and has not returned yet.
+    /// The command is retried after a pause.
     Busy,
     /// The command cannot be decoded, so it does not run. The string is the reason.
     Malformed(String),

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     crate::messages! {
-        /// Writes its numbers one by one, but reads no more than two.
+        /// A faulty value. It writes each of its numbers as one piece, but reads back at most two pieces.
         #[derive(Default)]
         struct Numbers { numbers: Vec<u64> }
     }

@@ -196,10 +196,10 @@ impl ValueFactory {
     /// Checks a new command before it is logged. This program must be able to decode `payload` as a command of
     /// `version`, which may differ from the program's own version.
     ///
-    /// The check keeps invalid bytes out of the log. Invalid bytes are harmless as long as every replica's program has
-    /// the same version as the command, because the command then fails in the same way everywhere. But a replica with a
-    /// later version cannot tell whether the bytes are invalid or merely in a format that it can no longer read. So
-    /// that replica would stop when it replays the command.
+    /// The check keeps invalid bytes out of the log. If every replica's program has the command's version, such bytes
+    /// are harmless: the command fails in the same way everywhere. But a replica with a later version cannot tell
+    /// whether the bytes are invalid or merely in a format that it can no longer read. So that replica would stop when
+    /// it replays the command.
     pub(crate) fn check(&self, version: u32, payload: &[u8]) -> Result<(), UpgradeError> {
         if version == self.version { (self.check)(payload) } else { self.can_read(version, payload) }
     }
@@ -232,8 +232,8 @@ impl std::fmt::Debug for ValueFactory {
 
 /// Decodes a command of any version. If the code that reads another version panics, this returns an `UpgradeError`. For
 /// a logged command, that error stops the replica. The panic must not count as an ordinary failure of the command.
-/// Other replicas may have a program of the command's own version, which needs no conversion and runs the command
-/// normally. If the command failed only here, this replica would diverge from them.
+/// Other replicas may run the version in which the command was written. They need no conversion, so they run the
+/// command normally. If the command failed only here, this replica would diverge from them.
 fn decode_command<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Command, UpgradeError> {
     if version == V::VERSION {
         return read_command::<V>(version, bytes);

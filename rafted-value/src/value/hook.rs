@@ -337,7 +337,8 @@ impl HookQueue {
         let bytes = match &call {
             Call::Applied { command, reply, message_bytes, .. } => {
                 let extra = usize::try_from(*message_bytes).unwrap_or(usize::MAX);
-                // Count at most `MAX_QUEUED_BYTES`, so that even a larger call fits into an empty queue.
+                // Cap the counted size at `MAX_QUEUED_BYTES`. Otherwise a call above that size could never be queued,
+                // even if the queue is empty.
                 (command.len() + reply.len()).saturating_add(extra).min(MAX_QUEUED_BYTES)
             }
             _ => 0,

@@ -191,7 +191,8 @@ fn a_command_refused_as_not_run_runs_only_as_a_later_attempt() {
     }
 }
 
-/// Moves all records in the range, part by part. Returns the number of parts.
+/// Copies the records whose key hash is in `range` from one table to the other, part by part. Returns the number of
+/// parts.
 fn moved(from: &Sessions, to: &mut Sessions, range: std::ops::RangeInclusive<u32>) -> usize {
     let (mut after, mut parts) = (None, 0);
     loop {

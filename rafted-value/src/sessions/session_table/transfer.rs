@@ -11,8 +11,7 @@
 //! needs each session's *low-water mark*, the sequence number up to which the client's commands are finished. A late
 //! duplicate of a finished command may arrive at the new group, which must then refuse it.
 //!
-//! The keys and their values are copied to the new group in several rounds. The records are sent only in the last of
-//! these rounds.
+//! Moving the keys and their values takes several rounds of copying. All parts with records are sent in the last round.
 
 use bytes::Bytes;
 

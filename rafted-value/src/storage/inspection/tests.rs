@@ -149,9 +149,9 @@ async fn damage_is_found_with_its_file_and_byte() {
             flip(&file, offset);
             let found = Inspection::verify(dir).unwrap().findings;
             assert_eq!(found.len(), 1, "{offset} of {}: {found:?}", file.display());
-            // The reported offset may be after the flipped byte in two cases. Damage to a snapshot's id is reported at
-            // the first frame (byte 16). Damage to the node file is reported at the file's only checksum, which is at
-            // its end.
+            // The reported offset must be at or before the flipped byte, with two exceptions. Damage to a snapshot's id
+            // is reported at the first frame (byte 16). Damage to the node file is reported at the file's only
+            // checksum, which is at its end.
             let near = if file == dir.join("node") { u64::MAX } else { offset.max(16) };
             assert!(found[0].file == file && found[0].offset <= near, "{offset}: {}", found[0]);
             if file == active.file {

@@ -15,8 +15,8 @@
 //!
 //! A checksum is the CRC32C of everything that comes before it in the snapshot, except for other checksums. So a
 //! checksum reveals not only changed bytes, but also frames that are missing, in the wrong place or from another
-//! snapshot. The snapshot's `id` is a random number, so that even two snapshots of the same state have different
-//! checksums.
+//! snapshot. The snapshot's `id` is a random number, and every checksum covers it. So even two snapshots of the same
+//! state have different checksums.
 
 use std::io::{self, Read, Write};
 

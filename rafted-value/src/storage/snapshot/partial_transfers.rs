@@ -28,8 +28,8 @@ use crate::runtime;
 use crate::sync::Mutex;
 
 /// The maximum number of snapshots that a node receives concurrently. Further senders are refused and must try again
-/// later. A sender also needs a permit from its own node, which limits concurrent sends. The two limits cannot cause a
-/// deadlock between nodes that send to each other, because a refused sender releases its permit.
+/// later. A second limit applies to concurrent sends: each sender needs a permit from its own node. A refused sender
+/// releases that permit. So nodes that send to each other cannot deadlock on the two limits.
 pub(crate) const MAX_RECEIVES: usize = 2;
 /// The maximum number of parts that a node keeps. A replica has at most one part. When the node has too many parts, the
 /// oldest one is evicted.

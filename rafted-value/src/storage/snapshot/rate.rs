@@ -11,8 +11,8 @@ const BURST: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone)]
 pub(super) struct Rate {
     bytes_per_second: u64,
-    /// The time at which a transfer at the configured rate would finish all bytes counted so far. It refers to a
-    /// monotonic clock.
+    /// The time at which all bytes counted so far will have passed, if they flow at the configured rate. This is a time
+    /// on a monotonic clock.
     free_at: Duration,
 }
 

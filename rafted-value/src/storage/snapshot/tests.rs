@@ -200,7 +200,8 @@ async fn unreadable_snapshots_are_distinguished_from_damaged_ones() {
         assert_eq!(found.is_some(), reason.is_some(), "{form:?}");
         assert!(found.is_none_or(|found| found.contains(reason.unwrap_or_default())), "{form:?}");
     }
-    // Only the value's code knows which older versions it can read.
+    // This snapshot has an older version of the value. Only the value's own code knows whether it can read that
+    // version.
     let received = receiver.receive(id, 0, body.chunks(0), &meta, &later).await;
     let Err(ReceiveError::Unreadable(reason)) = received else { panic!("expected the error `Unreadable`") };
     assert!(reason.contains("version 1"), "{reason}");

@@ -33,10 +33,10 @@ impl Store {
     }
 
     /// Records `start` as the latest start of the node `node_id`, but only if the currently recorded start equals
-    /// `after` (compare-and-swap). The other node sends `after`, and chooses it from the starts that its own directory
-    /// has recorded. Any other recorded start must be kept: it may be the only proof that the other node's directory
-    /// was restored from an older copy. Returns the start that is recorded after this call. The record is durable when
-    /// this returns.
+    /// `after` (compare-and-swap). The node `node_id` sends `after`, which is one of the starts in its own history. If
+    /// a different start is recorded here, that start may be missing from the node's history. It may then be the only
+    /// proof that the node's directory was restored from an older copy, so it must be kept. Returns the start that is
+    /// recorded after this call. The record is durable when this returns.
     pub(crate) async fn note_start(
         &self,
         node_id: u64,
@@ -64,8 +64,8 @@ impl Store {
                 node.seen.insert(node_id, start);
             }
             while node.seen.len() > MAX_SEEN {
-                // Evict the node with the fewest starts. Its directory was probably deleted soon after it was created,
-                // while directories with more starts may still be in use.
+                // The list is full, so evict the node with the fewest starts. That node is the most likely to be gone:
+                // few starts suggest that its directory was deleted soon after it was created.
                 let others = node.seen.iter().filter(|(id, _)| **id != node_id);
                 let Some((&least, _)) = others.min_by_key(|(_, start)| start.boot) else { break };
                 node.seen.remove(&least);

@@ -138,7 +138,7 @@ mod tests {
         let passed = wall.as_millis() - before.0.as_millis();
         assert!((3_599_999..=3_600_002).contains(&passed), "{passed}");
         assert!(monotonic - before.1 >= HOUR && monotonic - before.1 < HOUR + Duration::from_millis(2));
-        // Each clock counts whole milliseconds since its own start.
+        // The two clocks may differ by 1 ms, because each counts whole milliseconds since its own start.
         let apart = second.clock().wall().as_millis().abs_diff(wall.as_millis());
         assert!(apart <= 1, "{apart} ms apart");
         assert!(begun.elapsed() < HOUR);

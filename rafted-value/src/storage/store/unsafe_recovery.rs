@@ -135,8 +135,8 @@ impl Store {
             let batch = AtomicBatch { record, vote, follows, entry: payload.map(|payload| (position, payload)) };
             self.write_log(|done| self.inner.wal.write_atomically(replica.get(), batch, done)).await?;
             // Clear the replica's `removed` mark, because the plan makes it a member again. The replica may have set
-            // the mark by mistake. Suppose that another node applied the plan first, while this replica was running.
-            // This replica then concluded that the group was recovered without it.
+            // the mark by mistake. That happens if another node applies the plan first, while this replica is still
+            // running. This replica then sees that the group was recovered, and concludes that it was left out.
             self.forget_removed(replica).await?;
             drop(claim);
             Ok(Recovered::Done)

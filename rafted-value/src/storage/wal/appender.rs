@@ -24,9 +24,9 @@ const MIN_RECLAIM_BYTES: usize = 256 * 1024;
 /// the oldest segment is emptied faster than new segments are filled, even if every record in it is live and must be
 /// copied. This limits the size of the log: see [`QueueState::segment_to_reclaim`].
 const RECLAIM_FACTOR: usize = 4;
-/// A replica is notified if it has more than `min(PINNING_BYTES, segment capacity / PINNING_SHARE)` live bytes in the
-/// oldest segment. The replica can then take a snapshot and purge its records, so that the log does not have to copy
-/// them.
+/// Live records *pin* the oldest segment: they prevent it from being freed. The log notifies a replica that has more
+/// than `min(PINNING_BYTES, segment capacity / PINNING_SHARE)` live bytes in that segment. The replica can then take a
+/// snapshot and purge its records, so that the log does not have to copy them.
 const PINNING_BYTES: u64 = 1024 * 1024;
 const PINNING_SHARE: u64 = 16;
 /// The interval between retries while the disk is full.
@@ -57,8 +57,8 @@ pub(crate) struct Appender {
     waits_for: Option<&'static str>,
     /// The position in the oldest segment up to which the live records were copied.
     reclaimed: Slot,
-    /// Replicas are notified when their records prevent the reuse of a segment. This field identifies the segment of
-    /// the latest notifications.
+    /// Replicas are notified when their records prevent the reuse of a segment. This field identifies the last segment
+    /// for which that was done, so that it is done only once per segment.
     notified: u64,
     /// The total numbers of entries and syncs at the last update of the metrics.
     measured: (u64, u64),
@@ -69,9 +69,9 @@ pub(crate) struct Appender {
 struct Candidates {
     bytes: Vec<u8>,
     records: Vec<Candidate>,
-    /// The offset in the segment at which the next step continues reading. But if a live record does not fit into the
-    /// batch that is being written, the next step must read that record again. It then continues at the record's
-    /// `Candidate::batch_offset` instead.
+    /// The offset in the segment at which the next step continues reading. It applies only if all live candidates fit
+    /// into the batch that is being written. Otherwise, the next step continues at the `Candidate::batch_offset` of the
+    /// first one that did not fit.
     next: u64,
 }
 
@@ -87,10 +87,10 @@ struct Candidate {
 }
 
 impl QueueState {
-    /// Returns the oldest segment with live records, and the number of segments by which the log exceeds its allowed
-    /// size, `allowed`. This number is negative if the log is smaller than `allowed`. Let `live` be the number of
-    /// segments that all live bytes would fill. Normally, `allowed` is `max(MIN_ALLOWED_SEGMENTS, 2 * live + 2)`. If
-    /// the disk is full, `allowed` is `live + 2`.
+    /// Returns the oldest segment with live records, and `used - allowed`, which may be negative. `used` is the number
+    /// of segments from that one to the newest. `allowed` depends on `live`, the number of segments that all live bytes
+    /// would fill. Normally, `allowed` is `max(MIN_ALLOWED_SEGMENTS, 2 * live + 2)`. If the disk is full, `allowed` is
+    /// `live + 2`.
     fn oldest(&self, capacity: u64) -> Option<(u64, i64)> {
         let oldest = (self.oldest_use..self.active_use).find(|&at| self.index.live_in(at) > 0)?;
         let used = self.active_use - oldest + 1;
@@ -356,8 +356,8 @@ impl Appender {
     }
 
     /// Copies the live candidates into `batch`. A candidate is live if the index still points to the location from
-    /// which it was read. The index also includes the records of queued batches. So a candidate is not copied if a
-    /// queued record has replaced it.
+    /// which it was read. The index is updated as soon as a record is queued. So a candidate stops being live even if
+    /// the record that replaces it is not on disk yet.
     fn copy(&mut self, state: &mut QueueState, batch: &mut Batch, candidates: Candidates) {
         let mut next = candidates.next;
         for candidate in candidates.records {

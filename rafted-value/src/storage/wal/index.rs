@@ -133,8 +133,8 @@ impl Index {
         match record {
             Record::Closed => return,
             Record::Removed => return self.remove(replica),
-            // Ignore an entry that is already purged. During recovery, a copy of the entry may come after the purge
-            // record.
+            // Ignore an entry that is already purged. Recovery can find such an entry, because entries of old segments
+            // are copied to the end of the log. The copy may then come after the purge record.
             Record::Entry { index, .. } if self.is_purged(replica, *index) => return,
             _ => {}
         }

@@ -10,9 +10,10 @@
 //! A segment (one file of the log) is identified by its *use number*, which is higher for newer segments. Each batch
 //! stores `oldest_use`, the use number of the oldest segment that is still needed. This number is computed from the
 //! index when the batch is *sealed*, that is, closed to new records. At that moment, the index includes the records of
-//! this batch, but no records of later batches. If `oldest_use` were computed later, it could reflect a purge in a
-//! later batch. A segment would then be freed before the purge is on disk. If a crash lost the purge, the recovered log
-//! would need entries from the freed segment.
+//! this batch, but no records of later batches. The timing matters, because old segments are freed as soon as the batch
+//! is synced. If `oldest_use` were computed later, it could reflect a purge in a later batch. A segment would then be
+//! freed before that purge is on disk. If a crash lost the purge, the recovered log would need entries from the freed
+//! segment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -37,7 +38,7 @@ const MAX_KEPT_BUFFER_BYTES: usize = 1024 * 1024;
 pub(super) struct BatchedRecord {
     pub(super) replica: u64,
     pub(super) item: Item,
-    /// The record's location in the index until the batch is on disk.
+    /// The location that the index has for this record while the batch is not on disk yet.
     pub(super) from: Location,
     /// The offset in the body of the batch.
     pub(super) offset: u32,
@@ -130,7 +131,7 @@ pub(super) struct QueueState {
     pub(super) queued_bytes: usize,
     /// Whether the appender is waiting to be woken. While this is `false`, callers skip the system call that wakes it.
     pub(super) appender_waits: bool,
-    /// Whether a task is about to wake the appender (`wake.rs`).
+    /// Whether a delayed wake-up of the appender is scheduled. The delay lets more entries join the batch (`wake.rs`).
     pub(super) is_wake_pending: bool,
     /// Whether the disk is too full to preallocate the spare segments.
     pub(super) full: bool,

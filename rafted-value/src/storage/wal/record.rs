@@ -65,8 +65,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) use_number: u64,
     /// The sequence number of the segment's first batch.
     pub(crate) first_sequence: u64,
-    /// The use number of the oldest segment that must be read at startup. Each batch header has an `oldest_use`, too,
-    /// and normally the one in this segment's last batch applies. This field applies only if the segment has no batch.
+    /// The use number of the oldest segment that must be read at startup. This field is used only if the segment has no
+    /// batch. Otherwise, the `oldest_use` in the header of the segment's last batch overrides it.
     pub(crate) oldest_use: u64,
 }
 

@@ -70,8 +70,8 @@ pub(crate) struct Pinned {
 /// or inside a call of one of the log's methods.
 pub(crate) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Calls `queue` with a callback. `queue` must add a record to the log, and pass that callback along with the record.
-/// Waits until the record is on disk, and then returns the result of `queue`.
+/// Adds a record to the log through the closure `queue`, and waits until the record is on disk. The closure gets a
+/// `Done` callback, which it must pass to the log with the record. Returns the closure's result.
 pub(crate) async fn until_written<T>(queue: impl FnOnce(Done) -> T) -> io::Result<T> {
     let (done, written) = oneshot::channel();
     let queued = queue(Box::new(move |result| drop(done.send(result))));

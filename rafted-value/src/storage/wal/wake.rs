@@ -1,6 +1,6 @@
 //! Decides when a queued record wakes the *appender*, the thread that writes the log. A sync takes as long for one
-//! entry as for a thousand. So entries first let the runtime run its other ready tasks, which may queue the entries of
-//! other groups.
+//! entry as for a thousand. So after an entry is queued, the wake-up is delayed until the async runtime has run its
+//! other ready tasks. These tasks may queue entries of other Raft groups, which then share the sync.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -10,7 +10,7 @@ use super::{WalShared, lock};
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Wake {
     Now,
-    /// Now, unless a task is about to wake the appender.
+    /// Wakes the appender now, unless `AfterReadyTasks` has already scheduled a delayed wake-up.
     UnlessPending,
     AfterReadyTasks,
 }
@@ -42,7 +42,8 @@ impl Wake {
     }
 }
 
-/// Wakes the appender when it is dropped. So the entries are written even if the runtime shuts down.
+/// A delayed wake-up. Dropping this value wakes the appender. So the entries are written even if the runtime shuts down
+/// and drops the task that holds this value.
 struct PendingWake(Arc<WalShared>);
 
 impl Drop for PendingWake {

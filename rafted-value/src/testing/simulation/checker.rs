@@ -35,10 +35,9 @@ struct CheckerState {
     votes: BTreeMap<(u64, u64), u64>,
     /// The targets of the leadership transfers that were requested since the last election.
     expected_leaders: BTreeSet<u64>,
-    /// The simulated value is a list. The leader *decides* an append: it computes the result in advance, from a certain
-    /// state of the list. That state is normally identified by a random number, called its *name*. If the state has no
-    /// name, the list is *unnamed*, and the decision is valid only in the term in which it was made (see `decider.rs`).
-    /// This field holds the last decision on an unnamed list, together with its term.
+    /// The decision that `Checker::late_decision` remembers, with its term. A *decision* is the result of a command,
+    /// which the leader computes in advance. Only one kind of decision is stored here: the kind that is valid only in
+    /// the term in which it was made (see `decider.rs`).
     late: Option<(u64, ChainDecision)>,
     violations: Vec<String>,
     trace: DefaultHasher,
@@ -83,10 +82,9 @@ impl Checker {
         }
     }
 
-    /// Simulates a leader whose machine is paused: its decision reaches the log only in a later term. The function
-    /// remembers `decision`, and looks at the decision that the previous call remembered. If that old decision is from
-    /// an earlier term, it is returned with a probability of 50 %. The caller then uses the old decision instead of
-    /// `decision`.
+    /// Simulates a leader whose machine is paused: its decision reaches the log only in a later term. Each call stores
+    /// `decision` for the next call. If the previous call's decision is from an earlier term, this call returns it with
+    /// a probability of 50 %. The caller then uses the old decision instead of `decision`.
     pub(crate) fn late_decision(&self, term: u64, decision: ChainDecision) -> Option<ChainDecision> {
         let late = self.inner.lock().late.replace((term, decision));
         late.filter(|(earlier, _)| *earlier < term && random_range(0..2) == 0).map(|(_, late)| late)

@@ -50,7 +50,7 @@ const SESSION_OPERATIONS: u64 = 60;
 pub(crate) struct SharedHistory {
     pub(crate) history: Mutex<Vec<OperationRecord>>,
     pub(crate) settings: Mutex<Settings>,
-    /// A logical clock: the number of invocations and answers of all clients so far.
+    /// A logical clock. It advances each time any client sends an operation or gets an answer.
     moments: AtomicU64,
     pub(crate) stop: AtomicBool,
 }
@@ -64,7 +64,7 @@ impl SharedHistory {
 /// The state of the simulation at the time when a client sent an operation.
 #[derive(Clone, Copy)]
 struct Invocation {
-    /// The number of invocations and answers of all clients so far.
+    /// The time on the clients' shared logical clock.
     moment: u64,
     at: Duration,
     /// The maximum list length that had been reported to any client.
@@ -135,7 +135,8 @@ impl Client {
                     break;
                 }
                 Err(CommandError::Unknown(_)) => was_unknown = true,
-                // The previous attempt may have run, or may still run.
+                // This attempt was refused, but an earlier one may have run, or may still run. So the outcome stays
+                // unknown.
                 Err(CommandError::NotHappened(_)) if was_unknown => {}
                 Err(CommandError::NotHappened(_)) => {
                     outcome = OperationOutcome::NotHappened;

@@ -10,7 +10,7 @@ pub(crate) enum Event {
     Appended,
     /// A replica ran a *decided* command: the leader had computed the command's result in advance (see `decider.rs`).
     Decided,
-    /// A replica ran the second command of a log entry.
+    /// A replica ran the second command of a log entry that holds several commands.
     SharedEntry,
     /// A linearizable read was answered.
     Read,
@@ -123,8 +123,8 @@ impl Counts {
     /// Returns the events that happened too rarely in `seeds` seeds.
     pub(crate) fn too_few(&self, seeds: u64) -> Vec<String> {
         let seen = |event| self.0.get(&event).copied().unwrap_or(0);
-        // For an expected count `n`, require only `n - 2 * sqrt(n)`, to allow for random variation. For example, if the
-        // expected count is 1, the event is missing from about a third of all test runs.
+        // For an expected count `n`, require only `n - 2 * sqrt(n)`, to allow for random variation. Without this
+        // margin, an event with an expected count of 1 would fail about a third of all test runs.
         let share = |least: u64| (least * seeds / SEEDS).saturating_sub(2 * (least * seeds / SEEDS).isqrt());
         let few = AT_LEAST.iter().filter(|(event, least)| seen(*event) < share(*least));
         few.map(|(event, least)| format!("{event:?}: {}, minimum {}", seen(*event), share(*least))).collect()

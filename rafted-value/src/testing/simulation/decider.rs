@@ -2,10 +2,10 @@
 //! written to the log, and may add a *decision* to the command. This decider uses random numbers, as the handler of an
 //! agent in `dist-agent` may do.
 //!
-//! A *name* is a random number that identifies one state of the list. A decision contains two names. The first
-//! identifies the state on which the decision was made, and the second is a new name for the state after the append.
-//! The value applies the command only if the list still has the first name. A decision also records the list's length,
-//! so that the test can detect a command that runs on the wrong state.
+//! A *name* is a random number that identifies one state of the list. A decision is made for a command that appends an
+//! item, and contains two names. The first identifies the state that the decider saw. The second is a new name for the
+//! state after the append. The value applies the command only if the list still has the first name. A decision also
+//! records the list's length, so that the test can detect a command that runs on the wrong state.
 //!
 //! After an append without a decision, the list has no name. A decision on an unnamed list is valid only in the term in
 //! which it was made. The leader may make such a decision only while no other command is in flight.

@@ -104,8 +104,8 @@ fn check_order(points: Vec<(&OperationRecord, u64)>) -> Result<(), String> {
     let mut reached_at = Vec::new();
     for (_, is_answer, record, point) in events {
         if is_answer {
-            // Later operations need not see the length that a read with bounded staleness has returned. For example, a
-            // later read of the same kind may see an older state.
+            // A read with bounded staleness sets no lower bound for later operations. For example, a later read of the
+            // same kind may see a shorter list.
             if !matches!(record.operation, Operation::ReadWithin(_)) {
                 reached = reached.max(point);
                 reached_at.push((record.to_at, reached));

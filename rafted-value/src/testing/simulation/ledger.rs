@@ -178,8 +178,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records that a list length was reported to a client. Later operations must see at least this length. That rule
-    /// does not apply to the result of a read with bounded staleness, so such reads are not recorded.
+    /// Records that a list length was reported to a client. Later operations must see at least this length. Do not call
+    /// this for a read with bounded staleness, because later operations may see a shorter list than that read.
     pub(crate) fn note_reported(&mut self, length: u64, now: Duration) {
         if length > self.reported() {
             self.reported.push((now, length));

@@ -21,8 +21,8 @@ pub(crate) struct Placement {
     pub(crate) wanted: BTreeSet<String>,
     step: Option<JoinHandle<()>>,
     /// The number of the last step (membership change). Each change carries its number, so that the group can refuse
-    /// outdated changes. In `raft-fleet`, a separate Raft group decides on the changes, and the number is an index in
-    /// that separate group's log.
+    /// outdated changes. In production, `raft-fleet` plans the changes in a separate Raft group, and numbers them with
+    /// that group's log indexes.
     decided: u64,
 }
 

@@ -28,8 +28,8 @@ use crate::storage::wal::{AppendStep, Appender, LogEnd, LogView, WalConfig};
 use crate::value::erased_value::ValueFactory;
 
 pub(crate) const GROUP: &str = "chain";
-/// The size of a segment (one file of the log). It is small, so that segments get reused. It cannot be much smaller:
-/// some snapshots are stored inline in the log as one record, and a record may fill at most half a segment.
+/// The size of a segment (one file of the log). It is small, so that segments get reused. But it must be at least twice
+/// the size of the largest record, and one record may hold a whole snapshot.
 const SEGMENT_BYTES: u64 = 192 * 1024;
 /// The maximum duration of one write and sync of the log, in milliseconds.
 const MAX_SYNC: u64 = 5;
@@ -169,7 +169,8 @@ impl Node {
 
     pub(crate) fn end(&mut self, environment: &SharedEnvironment, how: End, seed: u64) {
         if environment.has_threads {
-            // The node's threads may run a little longer. They must not acknowledge writes that the next start misses.
+            // The node's threads may keep running for a moment, but the next start will not see their writes. So make
+            // these writes fail, to keep the threads from acknowledging them.
             self.disk.cut_power();
         }
         if let Some(running) = self.running.take() {

@@ -54,8 +54,8 @@ impl Settings {
         (asked.made, asked.refused) = (made.then_some(moment), refused);
     }
 
-    /// Checks the group's final settings, which come from change `number`. That change must be one that can have been
-    /// the last to take effect.
+    /// Checks the group's final settings, which come from change `number`. The check fails if that change was refused
+    /// or never requested. It also fails if a successful change was requested after that change had been acknowledged.
     pub(crate) fn check(&self, number: u64) -> Result<(), String> {
         let found = self.changes.get(&number);
         if found.is_none_or(|found| found.refused) && number != 0 {

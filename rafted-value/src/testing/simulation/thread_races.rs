@@ -63,7 +63,8 @@ async fn live(seed: u64) {
         running.replica.as_ref().unwrap().shutdown().await;
         running.store.close().await;
     }
-    // A command whose client has timed out may still have run just now. So a replica may be a few items ahead.
+    // A command can still run after its client has timed out, even shortly before the shutdown. So one replica's list
+    // may be a few items longer than another's.
     let lists: Vec<_> = group.nodes.iter().map(|node| node.items().unwrap()).collect();
     let longest = lists.iter().max_by_key(|list| list.len()).unwrap();
     assert!(lists.iter().all(|list| longest.starts_with(list)), "replicas differ: {lists:?}");

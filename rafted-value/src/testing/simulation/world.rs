@@ -392,8 +392,9 @@ impl World {
         }
     }
 
-    /// Wipes the disk of a node, but only if the group can survive the loss: no other member has lost its disk, and the
-    /// membership is committed.
+    /// Wipes the disk of a node other than the leader, but only if the group can survive the loss. For that, the
+    /// membership must be committed and have at least three voters. All voters must be running and nearly up to date,
+    /// and no member may have lost its disk already.
     fn lose_disk(&mut self, at: usize) {
         let Some((leads, status)) = leader(&self.nodes) else { return };
         let members = &status.members;

@@ -56,7 +56,8 @@ async fn a_command_whose_first_answer_is_lost_runs_once() {
     let store = Store::memory("n1");
     let (replica, session) = (start(&store, "g").await, ClientSession::random());
     let unknown = Err(CommandError::Unknown(UnknownOutcome::Interrupted("cut".into())));
-    // A large command skips the direct attempt. It must have the same outcomes.
+    // The client has a fast path for the first attempt, but uses it only for small commands. A small and a large
+    // command must have the same outcomes.
     for bytes in [8, COMMAND_BYTES] {
         for (has_id, lost, calls, expected) in
             [(true, 0, 1, Ok(())), (true, 1, 2, Ok(())), (false, 1, 1, unknown.clone())]

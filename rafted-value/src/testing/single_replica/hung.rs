@@ -12,7 +12,7 @@ static GATE: Mutex<bool> = Mutex::new(false);
 static OPENED: Condvar = Condvar::new();
 static HANGING: AtomicUsize = AtomicUsize::new(0);
 
-/// A value whose command `true` blocks until the test sets `GATE`.
+/// A value whose command is a `bool`. If it is `true`, the command blocks until the test sets `GATE`.
 #[derive(Debug, Clone, PartialEq, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Blocking {
     commands: u64,

@@ -1,8 +1,9 @@
-//! All groups of a node share one log, which consists of segments (files). Tests an idle group whose entries *pin* the
-//! oldest segment: they prevent it from being freed. To free that segment, the log copies the entries to a newer one.
-//! The newer segment eventually becomes the oldest, too, and the entries are copied again. A snapshot would let the
-//! group purge the entries instead. The group takes a snapshot only when the copying has cost as much as a snapshot
-//! would. So a group with a large state does not write that state merely to purge a few entries.
+//! Tests when an idle group takes a snapshot. All groups of a node share one log, which consists of segments (files).
+//! The idle group's entries *pin* the oldest segment: they prevent it from being freed. To free that segment, the log
+//! copies the entries to a newer one. The newer segment eventually becomes the oldest, too, and the entries are copied
+//! again. A snapshot would let the group purge the entries instead. The group takes a snapshot only when the copying
+//! has cost as much as a snapshot would. So a group with a large state does not write that state merely to purge a few
+//! entries.
 
 use super::*;
 use crate::disk::{Disk, RealDisk};
@@ -66,7 +67,7 @@ async fn an_idle_group_is_snapshotted_instead_of_being_copied_for_ever() {
     idle.shutdown().await;
 }
 
-/// A value whose size in bytes is set by the first field of each command.
+/// A byte vector. Each command resizes it to the length in the command's first field.
 #[derive(Debug, Clone, PartialEq, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Large(Vec<u8>);
 

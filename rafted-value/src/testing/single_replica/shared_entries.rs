@@ -11,8 +11,8 @@ use crate::sessions::shared_entry;
 use crate::value::wire::{decode, encode_to_vec};
 use crate::value::{Context, LogTime, UpgradeError};
 
-/// Stores the index of each command, and replies with it. A command fails if it is `true`. Commands share entries from
-/// version 2 on.
+/// A value that stores the `Context::index` of each command, and replies with that index. A command is a `bool`, and
+/// `true` makes it fail. Commands share entries if they are encoded in version 2 of the value or later.
 #[derive(Debug, Clone, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Indexes(Vec<u64>);
 

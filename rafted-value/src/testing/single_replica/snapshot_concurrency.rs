@@ -1,6 +1,6 @@
 //! A snapshot is written from a clone of a group's value, and a node writes only a few snapshots at the same time.
-//! Tests that the node holds clones only for the snapshots that it is writing, one for each. A group that is still
-//! waiting for its turn must have no clone.
+//! These tests check that the node holds one clone for each snapshot that it is writing. A group that is still waiting
+//! for its turn must have no clone.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Condvar, Mutex};

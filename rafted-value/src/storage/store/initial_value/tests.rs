@@ -59,7 +59,8 @@ async fn held(store: &Store) -> Option<(usize, String)> {
 
 #[tokio::test]
 async fn a_crash_at_any_operation_leaves_a_group_with_its_value_or_none() {
-    // The first value is small enough for the log, and the second one needs a file.
+    // The snapshot of the first value is small enough to be stored in the log. The snapshot of the second value needs
+    // its own file.
     for length in [10, 100 << 10] {
         let text = "x".repeat(length);
         let base = FaultyDisk::default();
@@ -86,7 +87,8 @@ async fn a_crash_at_any_operation_leaves_a_group_with_its_value_or_none() {
                 let held_then = held(&store).await;
                 assert!(told.is_err() || held_then.is_some(), "crash at {at}, seed {seed}: acknowledged, but lost");
                 outcomes[usize::from(held_then.is_some())] += 1;
-                // If the crash prevented the group's creation, a second attempt must succeed. Otherwise it must fail.
+                // Try to create the group again. This must succeed if the crash prevented the first creation, and fail
+                // if the group already exists.
                 let again = found(&store, &text).await;
                 assert_eq!(again.is_ok(), held_then.is_none(), "crash at {at}, seed {seed}: {again:?}");
                 assert_eq!(held(&store).await, Some((3, text.clone())), "crash at {at}, seed {seed}");

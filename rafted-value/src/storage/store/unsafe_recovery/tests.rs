@@ -71,9 +71,9 @@ async fn a_plan_is_applied_once_and_is_refused_if_the_replica_has_changed() {
     let other = RecoveryPlan { members: BTreeMap::new(), ..plan.clone() };
     assert_eq!(store.recover(&other).await.unwrap(), Recovered::NotHere);
     assert_eq!(reports(&store).await, before, "a refused plan must change nothing");
-    // Mark the replica as removed. In practice, a replica sets this mark by mistake if it runs after another node has
-    // applied the plan, but before its own node has. The test later sets the mark again, to simulate a crash between
-    // writing the plan and clearing the mark.
+    // Mark the replica as removed. In practice, this can happen by mistake while only some nodes have applied the plan.
+    // A replica that is still running then concludes that the recovery has left it out. The test later sets the mark
+    // again, to simulate a crash between writing the plan and clearing the mark.
     store.note_removed(plan.chosen).await.unwrap();
     assert_eq!(store.recover(&plan).await.unwrap(), Recovered::Done);
     assert!(!store.is_removed(plan.chosen), "the replica is a member again");
@@ -131,8 +131,8 @@ async fn a_crash_at_any_operation_leaves_all_of_a_recovery_or_nothing() {
 
 #[tokio::test]
 async fn recovery_drops_the_entries_of_a_log_that_ends_before_its_snapshot() {
-    // Power was lost during the installation of a snapshot. The log points to the snapshot, but the older entries are
-    // not purged yet.
+    // Simulate a power loss during the installation of a snapshot. The log points to the snapshot, but the older
+    // entries are not purged yet.
     for (term, index) in [(2, 20), (2, 5)] {
         let disk = used().await;
         let store = open(&disk).unwrap();

@@ -50,8 +50,8 @@ fn a_sync_serves_at_least_half_of_the_writers_however_many_start_early() {
     check_syncs(&[1, 128, 255]);
 }
 
-/// Checks how many entries share a sync. Runs once for each number in `coming_first`: that many writers begin before
-/// the first sync, and the others begin during it.
+/// Checks how many entries share a sync. The check runs once for each number `n` in `coming_first`. In that run, `n`
+/// writers begin before the first sync, and the others begin during it.
 fn check_syncs(coming_first: &[u64]) {
     for &first in coming_first {
         let disk = FaultyDisk::default();
@@ -77,7 +77,8 @@ fn check_syncs(coming_first: &[u64]) {
         let (entries, batches) = (after.entries - before.entries, after.batches - before.batches);
         let syncs = after.syncs - before.syncs;
         assert!(entries * 2 >= WRITERS * batches - WRITERS, "{entries} entries in {batches} batches");
-        // Allow a margin of 10 %, because preallocating the log's files adds a few percent to the number of syncs.
+        // On average, half of the writers must share a sync. Allow a margin of 10 %, because preallocating the log's
+        // files adds a few percent to the number of syncs.
         assert!(entries * 2 * 10 >= WRITERS * syncs * 9, "{entries} entries in {syncs} syncs");
         // Remove the `during_sync` callback, to break the reference cycle between the callback and the log.
         disk.during_sync(|| {});

@@ -109,8 +109,8 @@ fn check_continued_use(disk: &FaultyDisk, found: LogContents, seed: u64, context
     assert_eq!(contents(&wal), *again.states.last().unwrap(), "{context}: after more calls and a close");
 }
 
-/// Runs the workload once per disk operation, and injects `fault` at that operation. To free an old segment, the log
-/// copies records out of it. Returns how many bytes are copied in a run without a fault.
+/// Runs the workload once per disk operation, and injects `fault` at that operation. Returns how many bytes the log
+/// copies out of old segments, in order to free them, in a run without a fault.
 fn with_each_operation_failing(seed: u64, fault: Fault) -> u64 {
     let (base, start) = used(seed);
     let whole = base.reopen();

@@ -58,7 +58,8 @@ fn a_dropped_batch_does_not_come_back_when_its_bytes_do() {
     disk.change(&segment(1), |content| content[last + 60] ^= 1);
     let (wal, _appender) = open(&disk);
     assert_eq!(entries(&wal, 1).len(), 4);
-    // Repair the body. The batch must stay dropped, because recovery has overwritten its header.
+    // Repair the body of the dropped batch. The batch must stay dropped, because opening the log has overwritten the
+    // batch's header.
     disk.change(&segment(1), |content| content[last + 48..].copy_from_slice(&whole[last + 48..]));
     assert_eq!(entries(&open(&disk.reopen()).0, 1).len(), 4);
 }

@@ -126,8 +126,8 @@ fn fill_by_chance(disk: &FaultyDisk, seed: u64) -> Option<(Wal, Appender, Vec<Lo
 #[ignore = "long"]
 fn a_disk_that_is_temporarily_full_loses_nothing_and_blocks_no_caller_forever() {
     let (mut refused, mut filled, mut roomy) = (0, 0, 0);
-    // The smallest capacity is too small for a header, and the largest is enough for the whole workload. Consecutive
-    // capacities differ by less than the size of one write.
+    // Try disks of many capacities. The smallest has no room for a segment's header, and the largest has room for the
+    // whole workload. Consecutive capacities differ by less than the size of one write.
     for step in 0..120 {
         let (capacity, seed) = (step * 1700, step % 7);
         let disk = FaultyDisk::default();
