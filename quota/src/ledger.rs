@@ -149,11 +149,12 @@ impl Ledger {
     /// clock. A single grant gets only a part of the free slots; see [`RESERVATION_SHARE`].
     ///
     /// # Errors
-    /// If the quota is unknown, or if no slot is free. [`GrantError::LimitReached`] means that the holders use all
-    /// slots. If some slots are reserved but not reported as used, the error is [`GrantError::Recall`]. It lists
-    /// reservations that you should ask their holders to release. The ledger marks the listed reservations as recalled.
-    /// If earlier calls have already marked all reservations, there is nothing to list, and the error is
-    /// [`GrantError::Held`]. A call that fails reserves no slots.
+    /// A call that fails reserves no slots. It fails if the quota is unknown, or if no slot is free:
+    ///
+    /// - [`GrantError::LimitReached`]: the holders use all slots.
+    /// - [`GrantError::Recall`]: some slots are reserved, but not reported as used. Ask the holders of the listed
+    ///   reservations to release them. Each reservation is listed only once.
+    /// - [`GrantError::Held`]: some slots are reserved, but earlier calls have already listed all reservations.
     pub fn grant(&mut self, quota: &str, holder: &str, wanted: u64, use_by: Duration) -> Result<Grant, GrantError> {
         let reservation = ReservationId(self.last_number + 1);
         let account = self.quotas.get_mut(quota).ok_or_else(|| GrantError::UnknownQuota { quota: quota.to_owned() })?;

@@ -54,7 +54,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum number of answered requests in each step.
 const MIN_REQUESTS_PER_STEP: u64 = 200;
-/// In each step, the clients that repeat the user's script must run it at least this many times per client, on average.
+/// Some clients repeat the user's script. A step needs at least `MIN_ROUNDS_PER_STEP * clients` runs of that script.
 const MIN_ROUNDS_PER_STEP: u64 = 2;
 
 /// The maximum time that a step waits to reach `MIN_REQUESTS_PER_STEP` and `MIN_ROUNDS_PER_STEP`.

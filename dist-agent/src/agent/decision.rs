@@ -134,8 +134,8 @@ impl From<Undecided> for Decided<AgentCell> {
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
     let Call { caller, answers, mut command } = match Call::try_from(command) {
         Ok(call) => call,
-        // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are based
-        // on that state stay valid.
+        // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
+        // based on that state stay valid.
         Err(
             AgentCommand::Settle { .. }
             | AgentCommand::Claim(_)

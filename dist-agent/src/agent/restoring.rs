@@ -36,9 +36,8 @@ impl AgentCell {
         matches!(self.schedule, Schedule::Timeout { .. }) || self.outbox.iter().any(|outbox| !outbox.waiting.is_empty())
     }
 
-    /// If the agent is held, returns the cell to put into a backup. The agent's own restore is still unfinished, so it
-    /// is not yet known whether the effects from the earlier backup may be sent. In the returned cell, these effects
-    /// are therefore dead letters.
+    /// If the agent is held, returns the cell to put into a new backup. A held agent is still being restored, so it is
+    /// not yet known whether its restored effects may be sent. The returned cell therefore has them as dead letters.
     #[cfg(any(test, feature = "node"))]
     pub(crate) fn without_hold(&self) -> Option<Self> {
         let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);

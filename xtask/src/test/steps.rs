@@ -151,8 +151,8 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         },
     },
     // One step can check all four crates, because with default features off they are independent, and cannot enable
-    // each other's features. This step leaves out xtask, so tokio, rustls and rustix get only the features that the
-    // four crates request.
+    // each other's features. This step omits xtask's features `tokio`, `rustls` and `rustix`. So it fails if one of our
+    // crates forgets to enable a feature that it needs from these dependencies.
     Step {
         name: "batched-comm, rafted-value, quota and fleet-workers without default features",
         tier: Tier::Full,

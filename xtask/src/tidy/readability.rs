@@ -7,8 +7,8 @@ use super::source::{Source, Violation, find_word, line_of};
 /// of state that change independently.
 const MAX_FIELDS: usize = 25;
 
-/// A sentence may begin with one of these words only if it is a question. At the start of a statement, these words
-/// force the reader to guess the subject.
+/// A sentence may begin with one of these words only if it is a question. In other sentences, these words force the
+/// reader to guess the subject.
 const FORBIDDEN_FIRST_WORDS: [&str; 3] = ["Who", "Whoever", "What"];
 
 /// Returns the violations of one file.

@@ -28,7 +28,7 @@ struct Model {
 #[derive(Debug, Clone)]
 struct ModelLimit {
     limit: Limit,
-    /// The use of the limit's own units.
+    /// The amount that has been used, without extra units.
     used_parts: i64,
     /// `added` is the number of extra units (from `Add`) that are left. `spent` is the number of extra units that were
     /// spent since the last refill.

@@ -148,9 +148,8 @@ async fn report_running(node: &Node, hosted: &Hosted, status: &Status, view: &Cl
     let Some(group) = group.filter(|group| is_new(&group.phase)) else { return Ok(()) };
     // If the group was created with an initial value, the cluster group stores a copy of that value until it gets this
     // report. So send the report only when a majority of the replicas has the value. To be sure of that, wait until an
-    // entry of this leader's term has been applied. A majority has then stored that entry and all data before it. It is
-    // not enough to wait for a committed membership: in a group with an initial value, the first membership is marked
-    // as committed before it has been replicated.
+    // entry of this leader's term has been applied. A majority has then stored that entry and all data before it.
+    // The membership would be no proof: such a group treats its first membership as committed from the start.
     if group.has_initial_value && status.applied.is_none_or(|applied| applied.term != status.term) {
         return Err(StepOutcome::Waiting);
     }

@@ -1,7 +1,9 @@
-//! Tracks the workers on this node, and makes the calls that keep their registrars informed. A name's *registrar* is
-//! the node that owns the name. A *run* is one execution of a worker. It is identified by its *host* (the node on which
-//! it runs) and by an increasing number called a *token*. An *attached* worker is an existing task that has requested a
-//! name. No node can restart such a worker. A *ticket* identifies a request that this node still has to answer.
+//! Tracks the named workers on this node, and reports their changes. Each name has a *registrar*: the node that decides
+//! which worker has the name. The reports go to the registrar.
+//!
+//! A *run* is one execution of a worker. It is identified by its *host* (the node on which it runs) and by an
+//! increasing number called a *token*. An *attached* worker is an existing task that has requested a name. No node can
+//! restart such a worker. A *ticket* identifies a request that this node still has to answer.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
@@ -13,8 +15,7 @@ use super::{
     Slot, SlotReport, Ticket, View, next_batch,
 };
 
-/// A run on this node. It has the fields of a [`Record`], except for `run`, which is not needed: the host is this node,
-/// and the token is part of the key in the map [`ByRun`].
+/// The details of a run on this node. The map that holds this value has the run's name and token as the key.
 #[derive(Debug)]
 struct LocalRun {
     origin: Run,
@@ -311,7 +312,7 @@ impl LocalRuns {
         }
     }
 
-    /// Sets a run's `origin`. This is the id that the registrar assigned when it gave the name to the worker.
+    /// Sets a run's `origin`, which the registrar chose when it gave the name to the worker.
     pub(super) fn set_origin(&mut self, name: &Name, token: u64, origin: Run) {
         if let Some(local) = self.runs.get_mut(name, token) {
             local.origin = origin;
@@ -327,8 +328,9 @@ impl LocalRuns {
             Phase::Ending(tickets) => {
                 // The registrar has ordered this end, so the reply below is normally enough. But the end of an attached
                 // worker is also reported in a separate call, because the name may have a new registrar by now. If the
-                // old registrar did not record the end in time, the new one still has the worker's record. It never
-                // tries to restart an attached worker, so without this call it would not notice that the name is free.
+                // old registrar did not record the end in time, the new one still has the worker's record. A
+                // registrar normally notices an end when it tries to restart the worker, but it never restarts an
+                // attached one.
                 self.remove(nodes, out, name, token, !is_attached);
                 return tickets.into_iter().for_each(|ticket| out.reply(ticket, Answer::Done));
             }
