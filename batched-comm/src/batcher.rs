@@ -23,8 +23,7 @@ const MAX_IDLE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 #[derive(Default)]
 pub(crate) struct Batcher {
     buffer: AlignedVec,
-    /// The total length of the complete batches. Any bytes beyond this offset in `buffer` are left over from a push
-    /// that panicked.
+    /// The number of valid bytes in `buffer`. Any further bytes are left over from a `push` that panicked.
     complete_bytes: usize,
     /// The offset of the last batch in `buffer`. While `open` is true, new frames are added to this batch.
     last_start: usize,
@@ -116,7 +115,7 @@ impl Batcher {
 
     /// Writes the headers of a new frame and of its batch. Returns the size of the batch.
     fn write_headers(&mut self, head: &Head<'_>, frame_start: usize, body_bytes: usize) -> usize {
-        // The casts to `u32` cannot overflow: a message has at most 8 MiB, and a batch has at most 1 MiB plus one
+        // The conversions to `u32` cannot overflow: a message has at most 8 MiB, and a batch has at most 1 MiB plus one
         // message.
         let frames_bytes = self.buffer.len() - self.last_start - BATCH_HEADER_BYTES;
         let batch_header = frame::batch_header(self.last_messages, frames_bytes as u32);

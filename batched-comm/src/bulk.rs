@@ -99,8 +99,8 @@ enum TransferStatus {
 pub struct BulkSender {
     transport: SenderTransport,
     mailbox: MailboxName,
-    /// True during a write. If the write is cancelled or fails, an unknown part of the chunk was sent. The flag then
-    /// stays true, so that the transfer cannot continue.
+    /// True during a write. If the write is cancelled or fails, it is unknown how much of the chunk was sent. The flag
+    /// then stays true, so that the transfer cannot continue.
     writing: bool,
     /// The receiver's reply, if it arrived before the end of the transfer.
     early_reply: Option<Bytes>,
@@ -126,9 +126,8 @@ impl BulkSender {
         BulkSender { transport, mailbox, writing: false, early_reply: None, sent_bytes: 0 }
     }
 
-    /// The number of bytes written so far, excluding the header. The last few megabytes may still be in flight. Once
-    /// `finish` has returned the receiver's reply, all bytes have arrived, unless the receiver replied without reading
-    /// to the end.
+    /// The number of bytes written so far, excluding the header. The last few megabytes may still be in flight. If the
+    /// receiver reads to the end before it replies, all bytes have arrived when `finish` returns that reply.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }

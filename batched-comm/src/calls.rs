@@ -2,12 +2,13 @@
 //! an answer.
 //!
 //! Each call has a slot in a table. A call that reuses a slot gets a new id, so a late answer to the old call is
-//! ignored. Calls have no timers of their own: the deadlines are in a heap, and a single timer fires at the earliest
-//! deadline. When a call is answered, its deadline becomes *stale*. A stale deadline stays in the heap, and the timer
-//! is not reset. When the timer fires, `Calls::expire` removes all stale deadlines from the top of the heap. The timer
-//! is then set to the earliest deadline of an unanswered call. So if calls are answered in time, the timer rarely
-//! fires. For example, if all calls have a timeout of 5 s, that earliest deadline is nearly 5 s away each time the
-//! timer is set. Stale deadlines are also removed when the heap has too many of them.
+//! ignored.
+//!
+//! All calls share one timer. Their deadlines are in a heap, and the timer fires at the earliest deadline. When a call
+//! is answered, its deadline becomes *stale*, but stays in the heap. The timer is not reset. When it fires,
+//! `Calls::expire` removes the stale deadlines from the top of the heap. The timer is then set to the earliest deadline
+//! of an unanswered call. So the timer rarely fires: if all calls have a timeout of 5 s and are answered quickly, it
+//! fires about once every 5 s. `Calls::insert` also removes stale deadlines if the heap has too many of them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

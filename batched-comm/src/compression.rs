@@ -1,8 +1,8 @@
 //! Compresses and decompresses the content of a batch of messages, with bounded memory.
 //!
-//! With LZ4, the compressed content is one LZ4 block without a size prefix. With zstd, it consists of one or more zstd
-//! frames. The batch's header has both the compressed and the original length. A batch is corrupt if its decompressed
-//! length differs from the original length in its header.
+//! With LZ4, the compressed content is one LZ4 block without a size prefix. With zstd, it consists of one or more *zstd
+//! frames*, which are unrelated to this crate's frames. The batch's header has both the compressed and the original
+//! length. A batch is corrupt if its decompressed length differs from the original length in its header.
 //!
 //! # Memory
 //! A [`Packer`] has a table of 16 KiB for LZ4, or a context of about 600 KiB for zstd at level 1. An [`Unpacker`] has
@@ -115,8 +115,7 @@ pub(crate) struct Unpacker {
 
 impl Unpacker {
     /// Decompresses `packed` to exactly `raw_bytes` bytes. The buffer grows to `raw_bytes` if necessary, but no
-    /// further. This method has no fixed limit for `raw_bytes`, so the caller must check that this many bytes can be
-    /// allocated.
+    /// further. The caller must limit `raw_bytes`, because this method does not.
     pub(crate) fn unpack(
         &mut self,
         compression: Compression,

@@ -10,8 +10,8 @@ use crate::error::ConfigError;
 /// The maximum size of a message, in bytes. Larger content needs a bulk transfer.
 pub const MAX_MESSAGE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The upper limit for the setting `max_batch_messages`. One message can be addressed to a list of `n` mailboxes. Such
-/// a message is sent only once, but it counts as `1 + n` messages towards `max_batch_messages`.
+/// The upper limit for the setting `max_batch_messages`. A message that is addressed to a list of `n` mailboxes counts
+/// as `1 + n` messages: one for the message itself, and one for each mailbox.
 pub(crate) const MAX_BATCH_MESSAGES: u32 = 65_536;
 
 /// The upper limit for [`Batching::max_batch_bytes`].
@@ -211,8 +211,8 @@ impl EndpointConfig {
         lower_backoff: Duration,
         /// The maximum pause before a reconnect, however many attempts have failed.
         upper_backoff: Duration,
-        /// The instance number, by which peers detect a restart. It differs each time the node starts. `None` means
-        /// that a random number is used.
+        /// The instance number, which must differ each time the node starts, so that peers detect a restart. `None`
+        /// means that a random number is used.
         instance: Option<u64>,
         /// Whether network I/O runs on a dedicated thread.
         network_thread: bool,
@@ -448,7 +448,7 @@ mod tests {
             (EndpointConfig::builder().max_wait(ms(1001)), "max_wait = 1.001s: allowed is 0ns to 1s"),
             (EndpointConfig::builder().max_batch_bytes(1), "max_batch_bytes = 1: allowed is 1024 to 1048576"),
             (EndpointConfig::builder().hello_timeout(ms(1)), "hello_timeout = 1ms: allowed is 50ms to 60s"),
-            // Only the final values are checked, so the order in which they were set does not matter.
+            // The default of `suspect_after` is too long for this `dead_after`.
             (EndpointConfig::builder().dead_after(ms(300)), "suspect_after = 400ms: allowed is 10ms to 200ms"),
             (
                 EndpointConfig::builder().max_message_bytes(0).max_queued_bytes(0),

@@ -156,8 +156,8 @@ impl Connection {
     /// hello on its own connection. The node with the higher name accepts every connection. So exactly one of the two
     /// connections is accepted.
     ///
-    /// If the peer has restarted, its new connection always replaces an established connection, because the new process
-    /// cannot use the old connection.
+    /// The names do not matter if the peer has restarted since the existing connection was established. The new
+    /// connection is then always accepted, because the new process cannot use the old one.
     pub(crate) fn offered(&self, own_name_is_lower: bool, peer_instance: u64) -> Verdict {
         match *self {
             Connection::Greeting { .. } if own_name_is_lower => Verdict::Refuse,

@@ -416,12 +416,12 @@ impl Endpoint {
     /// Shuts down the endpoint and all its clones, without losing messages that it has accepted for sending.
     ///
     /// From now on, the endpoint accepts no new messages for sending. Your code has half a second to answer the calls
-    /// (requests) that have already arrived. Then the endpoint sends the queued messages. Each peer then sends the
-    /// messages that it has queued for this node, and the endpoint waits until these have arrived. So two nodes that
-    /// shut down at the same time lose no messages. The endpoint waits at most two seconds for unresponsive peers.
-    /// Closing the socket can take up to one more second. After the shutdown, you can still read the messages that are
-    /// left in a mailbox, and then the mailbox returns `None`. The exception is calls: they are dropped, because they
-    /// can no longer be answered.
+    /// (requests) that have already arrived. Then the endpoint sends its queued messages, and waits for the messages
+    /// that its peers have queued for it. So two nodes that shut down at the same time lose no messages. These steps
+    /// take at most two seconds, even if a peer does not respond. Closing the socket can take up to one more second.
+    ///
+    /// After the shutdown, calls that are left in a mailbox are dropped, because they can no longer be answered. You
+    /// can still read the other messages, and then the mailbox returns `None`.
     pub fn shutdown(&self) -> impl Future<Output = ()> + Send {
         async move {
             let shared = self.shared();

@@ -19,8 +19,8 @@
 //!
 //! All numbers are little-endian. "zeros to 16" means padding with zeros to a multiple of 16 bytes. Every batch, frame
 //! and body begins at a multiple of 16 bytes, counted from the first batch. So a receiver with an aligned buffer can
-//! read rkyv archives in place. A frame's header has 24 bytes, so the body begins at byte 32 at the earliest. A mailbox
-//! name of up to 8 bytes fits into that gap, and takes no extra space.
+//! read rkyv archives in place. A frame's header has 24 bytes, and the next multiple of 16 is 32. So a mailbox name of
+//! up to 8 bytes only replaces padding, and takes no extra space.
 
 use rkyv::util::AlignedVec;
 
@@ -258,7 +258,7 @@ impl<'a> Batch<'a> {
     pub(crate) fn pack(&self, compression: Compression, packer: &mut Packer, out: &mut AlignedVec) {
         let start = out.len();
         out.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
-        // The casts to `u32` cannot overflow, because all lengths are below 10 MiB.
+        // The conversions to `u32` cannot overflow, because all lengths are below 10 MiB.
         let raw_bytes = self.raw_bytes as u32;
         let wire_bytes = packer.pack(compression, self.payload, out);
         let worthwhile =

@@ -14,11 +14,10 @@
 //! the connection is refused, `code` is the number of a [`Refusal`], and `text` explains the refusal. The first eight
 //! bytes have the same layout in all versions. So two nodes of different versions can read each other's version.
 //!
-//! The bits of `flags` describe the sender. The bit with the value 1 means that the sender belongs to a cluster. The
-//! value 2 means that it can decompress LZ4, and 4 that it can decompress zstd. A node compresses its messages with an
-//! algorithm only if the other node has set the bit for that algorithm. The value 8 means that the sender is a
-//! *client*: an endpoint that cannot be dialled. A client may use the same certificate, and thus the same `name`, as
-//! other processes.
+//! The bits of `flags` describe the sender. Bit `0x1` is set if the sender belongs to a cluster. Bit `0x2` is set if it
+//! can decompress LZ4, and bit `0x4` if it can decompress zstd. A node uses only algorithms that the other node can
+//! decompress. Bit `0x8` is set if the sender is a *client*: an endpoint that cannot be dialled. A client may use the
+//! same certificate, and thus the same `name`, as other processes.
 
 use thiserror::Error;
 

@@ -36,21 +36,22 @@ const HELLO_WINDOW_BYTES: u32 = 16 * 1024;
 /// would have more bytes in flight, and calls would wait longer behind them.
 const SEND_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 /// The upper limit for QUIC's path MTU discovery. Loopback and networks with jumbo frames can carry datagrams of this
-/// size. With such datagrams, each byte needs about 33 % less CPU time than with datagrams of the usual size. The limit
-/// cannot be much higher, because quinn passes ten datagrams in one system call, and the kernel accepts at most 64 KiB
-/// per call. If the ten datagrams exceeded 64 KiB together, all of them would be lost, and QUIC would fall back to its
-/// minimum datagram size.
+/// size. Such datagrams need about 33 % less CPU time per byte than datagrams of the usual size. The limit cannot be
+/// much higher, because quinn passes ten datagrams in one system call, and the kernel accepts at most 64 KiB per call.
+/// If the ten datagrams exceeded 64 KiB together, all of them would be lost, and QUIC would fall back to its minimum
+/// datagram size.
 pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6_500;
 /// The initial congestion window: ten datagrams of the maximum size, by analogy with the ten segments that RFC 6928
 /// allows for TCP. quinn's default window holds only about two datagrams of the maximum size. That default is too
 /// small: the large probe packets of MTU discovery could fill the whole window. QUIC could then send nothing else, not
 /// even the packet that closes the connection.
 const INITIAL_WINDOW_BYTES: u64 = 10 * MAX_DATAGRAM_BYTES as u64;
-/// How many packets a node may receive without acknowledging them immediately. One more packet triggers an immediate
-/// acknowledgement. A delayed acknowledgement goes out with the node's next message, or after 25 ms. Delaying the
-/// acknowledgement saves work, because a separate acknowledgement costs as much as a small batch of messages. But the
-/// threshold must stay low. After packet loss, a sender's congestion window may hold only a few packets. With a high
-/// threshold, these few packets would not trigger an immediate acknowledgement, and the sender would stall.
+/// A node delays its acknowledgement for up to this many received packets. It acknowledges them together with its next
+/// message, or after 25 ms. If more packets arrive before then, it acknowledges them immediately.
+///
+/// The delay saves work, because a separate acknowledgement costs as much as a small batch of messages. But this limit
+/// must stay low. After packet loss, a sender's congestion window may hold only a few packets. With a high limit, the
+/// sender would fill that window, and then stall until the delayed acknowledgement arrives.
 const MAX_UNACKNOWLEDGED: u32 = 3;
 /// After refusing a connection, this node waits up to this long for the other node to read the reason. Then it closes
 /// the connection.

@@ -73,10 +73,9 @@ impl Mailbox {
         let mut count = 1;
         while count < limit {
             let next = match self.next_taken() {
-                // The receiver moves messages from the shared queue into its own buffer, `self.taken`. That buffer is
-                // now empty. It held only messages that an earlier call had left there, so newer ones may be waiting in
-                // the queue. Refill the buffer, but only once. With unlimited refills, fast senders could keep this
-                // loop running forever.
+                // `self.taken` is now empty. Its messages were taken from the queue before this method began, so newer
+                // ones may be waiting in the queue. Refill `self.taken`, but only once. With unlimited refills, fast
+                // senders could keep this loop running forever.
                 None if may_refill => {
                     may_refill = false;
                     self.try_recv()
@@ -176,8 +175,8 @@ impl Incoming {
 
     /// Answers a call with an `R::Reply`, where `R` is the type of the request. If the message is not a call, the
     /// answer is dropped. This method never waits. It fails if the send queue is full, so use
-    /// [`Incoming::answer_waiting`] if you send many large answers. If you use a [`TypedMailbox`](crate::TypedMailbox)
-    /// instead, you need not specify `R`, because the mailbox knows the type.
+    /// [`Incoming::answer_waiting`] if you send many large answers. With a [`TypedMailbox`](crate::TypedMailbox), you
+    /// need not specify `R`, because the mailbox knows the type.
     ///
     /// # Errors
     /// The errors of [`Incoming::reply`]. It is also an error if the message is not an `R`; then the caller gets

@@ -52,9 +52,9 @@ pub trait Request: Message {
     type Reply: Wire;
 }
 
-/// The maximum number of bytes that a `Body` stores inline. Larger bodies are allocated on the heap. A body on the heap
-/// is allocated by the thread that reads from the network, and freed by the thread that handles the message. For a
-/// small message, this allocation would cost more than all the other work on the message.
+/// The maximum number of bytes that a `Body` stores inline. Larger bodies are on the heap. That is slow, because the
+/// network thread allocates the memory and another thread frees it. For a small message, this would cost more than all
+/// the other work on the message.
 const SMALL_BYTES: usize = 111;
 
 /// The bytes of a received message. They are 16-byte aligned, so rkyv can read them in place.

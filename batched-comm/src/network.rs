@@ -10,20 +10,20 @@
 //! A datagram passes through all of these parts in one go. If each part were a separate tokio task, it would have to
 //! wake the next part's task. On a runtime with several threads, this would also wake idle threads that then find
 //! nothing to do. In a measurement, these wake-ups took 50 % of the CPU time of a node that answered calls (requests
-//! from other nodes). With a single task, a part can wake the next part without waking a thread. The only other tasks
-//! that a part wakes are the users of the endpoint, such as the receivers of messages.
+//! from other nodes). With a single task, a part can wake the next part without waking a thread. Outside this task, a
+//! part wakes only the users of the endpoint, such as the receivers of messages.
 //!
 //! By default, the network task has a thread of its own, on which user code never runs. So if a node's handlers block
 //! all threads of the runtime, the node still answers pings, and receives messages until its queues are full. The price
-//! is latency: if only one call is in flight at a time, the dedicated thread adds two thread wake-ups to each answer.
-//! If the setting `network_thread` is off, the task runs on the user's runtime instead. In tests that simulate the
-//! sockets, the task always runs on the user's runtime, because the simulation uses that runtime's clock.
+//! is latency: if only one call is in flight at a time, each answer needs two extra thread wake-ups. If the setting
+//! `network_thread` is off, the task runs on the user's runtime instead. In tests that simulate the sockets, the task
+//! always runs on the user's runtime, because the simulation uses that runtime's clock.
 //!
 //! *Bulk transfers*, which send large amounts of data, use separate connections. The driver of such a connection
 //! encrypts or decrypts hundreds of kilobytes at a time. If that driver ran in the same task as the lanes, it could
 //! delay an ordinary call at each step of the diagram above. So the drivers of bulk connections run in a second network
-//! task. They cannot start there, because the purpose of a connection is known only after its driver has started. Every
-//! driver starts in the first task, and moves if its connection turns out to be for bulk transfers.
+//! task. The purpose of a connection is known only after its driver has started. For that reason, every driver starts
+//! in the first task, and moves to the second if its connection turns out to be for bulk transfers.
 
 use std::any::Any;
 use std::cell::Cell;

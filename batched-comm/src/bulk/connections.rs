@@ -170,9 +170,8 @@ impl BulkLink {
     }
 
     /// Closes the outgoing connection, and the incoming connections from the peer's process `instance`. Transfers on
-    /// these connections fail. This method is called when the connection that carries ordinary messages has ended. It
-    /// is not called if the same process of the peer has only replaced that connection with a new one. The bulk
-    /// connections then stay open.
+    /// these connections fail. Call this method when the connection for ordinary messages has ended, unless the same
+    /// peer process has replaced it with a new one.
     pub(crate) fn close(&self, instance: u64, why: Close) {
         let mut connections = self.connections.lock();
         let incoming = &mut connections.incoming;

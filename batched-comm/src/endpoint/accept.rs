@@ -21,8 +21,8 @@ const MAX_HANDSHAKES: usize = 256;
 /// with spoofed source addresses cannot occupy the remaining handshake slots.
 const MAX_UNVALIDATED: usize = MAX_HANDSHAKES / 2;
 /// New connections are refused while at least `peers * CONNECTIONS_PER_PEER + MAX_NON_PEER_CONNECTIONS` connections are
-/// open. The limit `MAX_HANDSHAKES` is not enough to bound the memory. When a handshake is aborted, its slot is free
-/// immediately. But QUIC keeps the connection in memory for three more seconds, to answer packets that arrive late.
+/// open. `MAX_HANDSHAKES` alone would not bound the memory, because a connection can outlive its slot. An aborted
+/// handshake frees its slot immediately, but QUIC keeps the connection for three more seconds, to answer late packets.
 const MAX_NON_PEER_CONNECTIONS: usize = 4 * MAX_HANDSHAKES;
 /// The number of open connections that are allowed for each peer. A peer needs three: one for messages, and one for
 /// bulk transfers in each direction. This constant allows twice as many, because an old connection and its replacement
@@ -69,9 +69,9 @@ impl Handshakes {
         self.slots.len()
     }
 
-    /// Returns a slot for a new connection. The caller must keep the slot until the hello has arrived. The slot is the
-    /// receiver of a channel. That channel closes if the handshake is *evicted*, that is, if a newer connection takes
-    /// its slot. The caller must then abort its connection.
+    /// Returns a slot for a new connection. The caller must keep the slot until the hello has arrived. Until then, a
+    /// newer connection may take the slot, which *evicts* the handshake. The slot is a `oneshot::Receiver`, whose
+    /// channel closes on eviction. The caller must then abort its connection.
     ///
     /// If no slot is free, a random handshake is evicted. A normal handshake needs its slot only for milliseconds, so
     /// it is rarely evicted. A handshake that an attacker stalls is evicted sooner or later. (sshd's setting
@@ -127,9 +127,9 @@ async fn serve_bulk(shared: &Shared, mut link: PeerConnection) {
     }
     drop(guard);
     if peer.name.is_client() {
-        // A *client* is an endpoint that only dials. It is normally removed by the function `offer`, when its
-        // connection for messages ends. But a client that uses only bulk transfers may never open a connection for
-        // messages. So also remove the client here, if it is idle.
+        // A *client* is an endpoint that only dials. The function `offer` removes a client from the peers when the
+        // client's connection for messages ends. But a client that uses only bulk transfers may never open a connection
+        // for messages. So also remove the client here, if it is idle.
         shared.remove_if_idle(&peer.name);
     }
 }

@@ -123,8 +123,8 @@ impl Endpoint {
         results
     }
 
-    /// The number of messages to an unknown node, or to this node itself, that `cast` has dropped. A dropped message to
-    /// a known peer is counted in the statistics for that peer instead.
+    /// The number of messages that `cast` has dropped, counting only those for an unknown node or for this node itself.
+    /// A dropped message for a known peer is counted in that peer's statistics.
     pub fn dropped_casts(&self) -> u64 {
         self.shared().dropped_casts.total()
     }

@@ -19,9 +19,9 @@ use crate::message::Body;
 use crate::name::NodeName;
 use crate::sync::{AtomicBool, AtomicUsize, Mutex};
 
-/// The overhead of a message. A mailbox limits the bytes in its queue. Each message counts as this many bytes plus the
-/// length of its body. This value is larger than the size of an [`Arrived`], because in the worst case a message also
-/// needs a chunk of its own.
+/// The overhead of a message. Towards `MAX_MAILBOX_BYTES`, a message counts as its body's length plus this overhead.
+/// The overhead is larger than the size of an [`Arrived`], because in the worst case a message also needs a chunk of
+/// its own.
 const MESSAGE_BYTES: usize = 256;
 /// The maximum number of messages in a chunk. A full chunk takes about 20 KiB, which is small enough to allocate
 /// quickly.
@@ -73,7 +73,7 @@ impl Room {
 }
 
 /// Messages arrive in batches. Consecutive messages in a batch form a *run* if they go to the same mailbox. This type
-/// delivers one run. The mailbox is looked up once, and locked once for each chunk.
+/// delivers one run. It looks the mailbox up only once, and adds the messages to the queue a chunk at a time.
 pub(crate) struct Run<'a> {
     mailbox: &'a str,
     from: &'a NodeName,
