@@ -1,11 +1,12 @@
-//! The bounded send queue for one peer. Senders add messages to it. One task, the *writer*, takes them out and writes
-//! them to the peer's lane. A *lane* is the QUIC stream that carries messages; each new connection has a new lane.
+//! The bounded send queue for one peer. Senders add messages to the queue. One task, the *writer*, takes the messages
+//! out and writes them to the *lane*, the QUIC stream to the peer. Each new connection has a new lane.
 //!
 //! Senders encode their messages directly into the queue's buffer, and wake the writer only if the buffer was empty.
-//! Under load, the writer first yields once, so that other tasks can add messages. Then it swaps the buffer for an
-//! empty one, and writes the old buffer while the new one fills. The writer waits for more messages only if the setting
-//! `max_wait` is above zero. Messages that are written together form a *batch*. Even without waiting, batches grow
-//! under load, because more messages arrive during each write.
+//! The writer swaps the buffer for an empty one, and writes the old buffer while the new one fills.
+//!
+//! Messages that are written together form a *batch*. Batches grow under load, because more messages arrive during each
+//! write. Under load, the writer also yields once before the swap, so that other tasks can add messages. If the setting
+//! `max_wait` is above zero, the writer then waits up to that long for the batch to fill.
 //!
 //! The queue accepts messages only while there is a lane. It never carries a message over to the next lane. So if a
 //! lane ends, the messages left in the buffer have certainly not been sent.
@@ -87,8 +88,8 @@ pub(crate) enum MessageClass {
     /// An answer to a call that arrived over `lane`. Answers have a limit of their own.
     Answer { lane: u64 },
     /// The refusal of a call that arrived over `lane`. This class has its own limit, so a refusal is accepted even if
-    /// there is no room for answers. One other message uses this class: the one in which this node tells the peer that
-    /// it has joined a cluster.
+    /// there is no room for answers. This class is also used for the message that sends this node's cluster id to the
+    /// peer.
     Refusal { lane: u64 },
 }
 
@@ -336,8 +337,8 @@ impl Outbox {
     pub(crate) fn finish(&self, finish: Finish) {
         let mut state = self.state.lock();
         state.finishing = Some(finish);
-        // Set this flag before the writer checks for unanswered calls. Then the writer cannot miss the last answer:
-        // either its check finds all calls answered, or the last answer wakes it.
+        // The last answer wakes the writer only if this flag is set. So set the flag before the writer checks for
+        // unanswered calls. Then either the check finds all calls answered, or the last answer wakes the writer.
         self.is_finishing.store(true, Ordering::SeqCst);
         let wakers = state.messages.take_all_wakers();
         drop(state);

@@ -204,9 +204,10 @@ pub(crate) struct Offer {
     pub(crate) refused: oneshot::Sender<(PeerConnection, Refusal)>,
 }
 
-/// Prevents the endpoint from evicting a peer. The endpoint may *evict* (remove) a peer that has no connection and no
-/// address. Each incoming connection holds a guard while it waits to be accepted. Two kinds of connections keep their
-/// guard until they are closed: those for bulk transfers, and those from a *client* (an endpoint that only dials).
+/// Prevents the endpoint from removing a peer as unused. Without a guard, the endpoint may remove a peer that has no
+/// connection and no address. Each incoming connection holds a guard while it waits to be accepted. Two kinds of
+/// connections keep the guard for their whole lifetime: those for *bulk transfers* (streams of large data), and those
+/// from *clients* (endpoints that only dial).
 pub(crate) struct PeerGuard(#[expect(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 /// The state of one peer. It is shared between the peer's driver and the tasks that send to the peer.
@@ -214,7 +215,7 @@ pub(crate) struct Peer {
     pub(crate) name: NodeName,
     outbox: Arc<Outbox>,
     calls: Mutex<Calls<Answer>>,
-    /// Wakes the driver when a new call has an earlier deadline than all others, or when the peer has joined a cluster.
+    /// Wakes the driver when a new call has the earliest deadline, or when the peer has announced its cluster.
     wake_driver: Notify,
     stats: Stats,
     status: Mutex<Status>,

@@ -4,10 +4,9 @@
 //! Every handle to a QUIC connection holds a reference to the socket. So do both ends of each *bulk transfer*, which is
 //! a stream for large data. But a node that is shut down must release its address even if such handles still exist.
 //!
-//! quinn stops reading from a socket at the first receive error that it sees, and the node could then receive nothing
-//! more. The wrapped (*inner*) socket is quinn's own socket type for tokio. As of quinn 0.11.12, that socket already
-//! ignores nearly all receive errors. If an error still gets through, this wrapper hides it from quinn and retries
-//! after a pause.
+//! If a socket returns a receive error, quinn stops reading from that socket for good. So this wrapper hides such
+//! errors from quinn, and retries after a pause. This is rarely needed: the wrapped (*inner*) socket already ignores
+//! nearly all receive errors, as of quinn 0.11.12.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -162,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns each of these errors once, and then one datagram for each call of `poll_recv`.
+    /// A socket whose `poll_recv` returns each of these errors once. After that, every call returns one datagram.
     #[derive(Debug)]
     struct Failing(Mutex<Vec<ErrorKind>>);
 

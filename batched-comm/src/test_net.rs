@@ -34,8 +34,8 @@
 //!
 //! # What a seed reproduces
 //!
-//! The seed determines every delay, loss and duplicate. For each node, it also determines the instance number (which
-//! identifies one start of the node), the backoff before each dial, the connection ids, and QUIC's random numbers.
+//! The seed determines every delay, loss and duplicate. It also determines each node's backoffs, connection ids and
+//! instance number, and QUIC's random numbers. The *instance number* identifies one start of a node.
 //!
 //! Some things do not depend on the seed:
 //! - the keys and signatures of TLS. The length of a signature can differ by a byte or two, which changes the length of
@@ -218,10 +218,9 @@ impl TestNet {
     /// table.
     ///
     /// Both nodes receive a *stateless reset*, the QUIC packet with which a restarted peer reports that it does not
-    /// know a connection. The node that dialled accepts the reset immediately, and dials again. The node that was
-    /// dialled ignores the reset. A node needs a token from the other side to verify a reset, and only the dialling
-    /// node has got such a token. So the dialled node keeps the old connection until the new connection arrives, or
-    /// until the old one has been silent for too long.
+    /// know a connection. To verify a reset, a node needs a token from the other side. Only the node that dialled has
+    /// such a token. That node accepts the reset, and dials again. The other node ignores the reset. It keeps the old
+    /// connection until the new one arrives, or until the old one times out.
     pub fn drop_connections(&self, a: SocketAddr, b: SocketAddr) {
         let now = clock::now();
         let mut state = self.state();

@@ -1,6 +1,6 @@
-//! Tests the send queue and the mailboxes on real threads that pause at random (`tests/threads`). No timer fires, so a
-//! lost wake-up makes a test hang. But a later message would wake the waiting task, and so hide the lost wake-up. That
-//! is why each test has many short rounds instead of one long one.
+//! Tests the send queue and the mailboxes on real threads that pause at random (`tests/threads`). No timer fires, so
+//! only a later message can make up for a lost wake-up. If the last wake-up of a round is lost, the test hangs. That is
+//! why each test has many short rounds instead of one long one.
 
 use std::sync::Arc;
 
@@ -59,8 +59,8 @@ async fn send_queue_round() {
     // The first two senders answer calls.
     let pending = |sender| (sender < 2).then(|| PendingReply::new(outbox.clone(), LANE));
     let senders = join_all((0..SENDERS).map(|sender| on_thread(send(outbox.clone(), sender, pending(sender)))));
-    // Wait until a random number of messages are written, fewer than one per sender. This wait always ends, because the
-    // queue is certain to accept each sender's first message.
+    // Wait until `early` messages are written. This wait always ends: `early` is less than the number of senders, and
+    // the queue is certain to accept each sender's first message.
     let early = random(SENDERS) as usize;
     counted.wait_for(|written| *written >= early).await.unwrap();
     let (accepted, unsent) = match random(3) {
@@ -85,8 +85,8 @@ async fn send_queue_round() {
     check_arrived(&accepted, [writer.await, unsent].concat());
 }
 
-/// Sends messages, or answers if `pending` is set. Returns the ids that the queue has accepted. The first and the last
-/// message wait for room. The others may be refused or cancelled.
+/// Sends ordinary messages. If `pending` is set, sends answers instead. Returns the ids that the queue has accepted.
+/// The first and the last message wait for room. The others may be refused or cancelled.
 async fn send(outbox: Arc<Outbox>, sender: u64, pending: Option<PendingReply>) -> Vec<u64> {
     let class = if pending.is_some() { MessageClass::Answer { lane: LANE } } else { MessageClass::Message };
     let mut accepted = Vec::new();

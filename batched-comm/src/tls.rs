@@ -10,7 +10,7 @@
 //! that name with the name in the sender's certificate. The side that dialled also checks that it has reached the node
 //! that it expected.
 //!
-//! Files are written atomically (if the file system supports hard links), and no key is ever replaced. So any number of
+//! No key is ever replaced, and files are written atomically if the file system supports hard links. So any number of
 //! processes can start in an empty directory at the same time. They all end up with the same CA key. Two processes may
 //! both create a certificate for the CA. This is harmless, because the two certificates are interchangeable: both have
 //! the same key, and the same CA name, which is derived from that key.
@@ -202,11 +202,12 @@ impl Identity {
         Ok(quinn::ClientConfig::new(Arc::new(config)))
     }
 
-    /// The settings with which quinn creates connection ids and the tokens for stateless resets. The ids and tokens are
-    /// signed with keys that are derived from the node's private key, so they stay valid across restarts. A restarted
-    /// node may still get packets of its former connections. It answers each with a *stateless reset*, the QUIC packet
-    /// that means "unknown connection". The peers accept these resets, because the tokens in them are still valid. The
-    /// peers then know immediately that those connections are gone.
+    /// The quinn settings that let peers notice a restart of this node immediately.
+    ///
+    /// A restarted node may still get packets of its former connections. It answers each with a *stateless reset*, the
+    /// QUIC packet that means "unknown connection". The peer accepts a reset only if it contains the connection's
+    /// token, which the node issued before the restart. The node can compute that token again, because it signs
+    /// connection ids and tokens with keys derived from its private key.
     pub(crate) fn quic_config(&self, rng: &Arc<RandomSource>, max_datagram_bytes: u16) -> quinn::EndpointConfig {
         let id_key = self.key_for(b"connection ids");
         let mut config = quinn::EndpointConfig::new(Arc::new(self.reset_key()));

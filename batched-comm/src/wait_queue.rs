@@ -9,9 +9,9 @@
 //! is *overdue*. Overdue waiters have priority: as long as there are any, no other sender may take room. The overdue
 //! waiters are ordered by the time at which they became overdue, and only the first [`WINDOW`] of them may take room.
 //!
-//! An overdue waiter whose future is no longer polled would block all other senders. So after an overdue waiter is
-//! woken, its future must be polled soon. Otherwise, the waiter stops being overdue. If its future is polled later and
-//! finds no room, the waiter gets the overdue status back.
+//! An overdue waiter whose future is no longer polled would block all other senders. So an overdue waiter loses its
+//! priority if it is not polled soon after being woken. If it is polled later and finds no room, it becomes overdue
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Waker;
@@ -31,7 +31,7 @@ pub(crate) struct WaitQueue {
     waiters: BTreeMap<u64, Waiter>,
     /// The waiters that are asleep (they have a waker) and are not overdue.
     sleepers: BTreeSet<u64>,
-    /// The numbers of the overdue waiters, in the order in which they became overdue.
+    /// The overdue waiters. Each value is a waiter's number. The keys count up in the order of becoming overdue.
     overdue: BTreeMap<u64, u64>,
     /// The number of the next waiter.
     next: u64,
@@ -139,9 +139,9 @@ impl WaitQueue {
         window.filter_map(|number| self.waiters.get_mut(number)?.waker.take()).collect()
     }
 
-    /// Takes the overdue status away from waiters that are no longer polled. Such a waiter was woken before the
-    /// previous call of `maintain`, and has still not been polled. Returns the wakers of the waiters that may take
-    /// room. Call this method regularly while the buffer has room.
+    /// Takes the overdue status away from stalled waiters. A waiter is *stalled* if it was woken before the previous
+    /// call of `maintain`, and has not been polled since. Returns the wakers of the waiters that may take room. Call
+    /// this method regularly while the buffer has room.
     pub(crate) fn maintain(&mut self) -> Vec<Waker> {
         let window: Vec<_> = self.overdue.iter().take(WINDOW).map(|(order, number)| (*order, *number)).collect();
         for (order, number) in window {

@@ -18,16 +18,14 @@ use crate::mailbox::{Answer, Arrived, GatheredMessages, Mailboxes, Registry, Rep
 use crate::message::Body;
 use crate::stats::DropReason;
 
-/// The number of bytes that the *reader* may decompress before it yields to other tasks. The reader is the task that
-/// reads a *lane*, the QUIC stream from a peer. Without this limit, a small input that decompresses to a huge output
-/// could block the thread for a long time.
+/// The task that reads the *lane* (the QUIC stream from a peer) yields after decompressing this many bytes. Without
+/// this limit, a small input that decompresses to a huge output could block the thread for a long time.
 const TURN_BYTES: usize = 1024 * 1024;
-/// After this many deliveries, the lane's reader finishes the current batch and then yields to other tasks. A message
-/// normally counts as one delivery; see `MAX_BATCH_DELIVERIES` for the exception.
+/// After this many *deliveries*, the lane's reader finishes the current batch and then yields to other tasks. A message
+/// normally counts as one delivery. A message for several mailboxes counts as one, plus one per mailbox.
 const TURN_DELIVERIES: usize = 16 * 1024;
 /// The maximum number of deliveries per batch. Making this many deliveries takes about 10 ms. A batch that needs more
-/// is a protocol error. A message that is addressed to a list of `n` mailboxes counts as `1 + n` deliveries. Any other
-/// message counts as one.
+/// is a protocol error.
 const MAX_BATCH_DELIVERIES: usize = MAX_BATCH_MESSAGES as usize + MAX_JOINED_NAMES;
 /// The maximum number of answers that are passed to their callers together.
 const MAX_GATHERED_ANSWERS: usize = 1024;
@@ -40,8 +38,7 @@ pub(super) struct Delivery {
     gathered: GatheredMessages,
     /// Answers that are waiting to be passed to their callers. The buffer is reused.
     answers: Vec<(u64, Answer)>,
-    /// The number of deliveries in the current call of `deliver`. [`MAX_BATCH_DELIVERIES`] explains how they are
-    /// counted.
+    /// The number of deliveries in the current call of `deliver`. `TURN_DELIVERIES` explains how they are counted.
     deliveries: usize,
     /// The arrival time of the current batch.
     now: Instant,
@@ -83,8 +80,8 @@ impl Delivery {
         Ok(Progress { bytes: consumed, interrupted: false })
     }
 
-    /// Delivers the *frames* of a batch, which are its messages with their headers. If one of them is invalid, the
-    /// frames before it are still delivered.
+    /// Delivers the frames of a batch. A *frame* is a message with its header. If a frame is invalid, the frames before
+    /// it are still delivered.
     fn deliver_batch(&mut self, frames: Frames<'_>) -> Result<(), FrameError> {
         let (registry, peer) = (self.registry.clone(), self.peer.clone());
         let mailboxes = registry.mailboxes();

@@ -1,6 +1,6 @@
-//! The *driver*, the task that manages the connection to one peer. It establishes the connection, monitors it, and
-//! closes its *lane*, the QUIC stream that carries messages. A *hello* is the first message on a connection. An *offer*
-//! is a connection that the peer has dialled; the driver must accept or refuse it.
+//! The *driver*, the task that manages the connection to one peer. It establishes, monitors and closes the connection.
+//! The *lane* is the connection's QUIC stream that carries messages. A *hello* is the first message on a connection. An
+//! *offer* is a connection that the peer has dialled; the driver must accept or refuse it.
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -453,8 +453,8 @@ impl Driver {
         let silence = now.saturating_duration_since(last_datagram.at);
         let config = &self.context.config;
         // The peer must be declared dead within `dead_after` of its last datagram. But this check runs only once per
-        // interval, which causes two delays. First, a check may notice a datagram up to one interval after its arrival.
-        // Second, the next check is one interval away. So add two intervals to the measured silence.
+        // interval, so add two intervals to `silence`. One interval is the time until the next check. The other makes
+        // up for measuring `silence` from the check that noticed the datagram, not from its arrival.
         if silence + self.watch_interval() * 2 > config.dead_after() {
             return Some(DownReason::Dead);
         }
@@ -482,9 +482,8 @@ impl Driver {
         self.fail_calls(&unsent);
         self.peer.stats.dropped(DropReason::NoConnection, unsent.messages);
         self.peer.stats.set_gauges(Backlog::default(), 0);
-        // Bulk transfers (streams of large data) use separate connections. Keep those connections only if the same peer
-        // process has replaced the lane's connection with a new one. In every other case, close them. For example, a
-        // peer that has restarted no longer knows them.
+        // Bulk transfers (streams of large data) use separate connections. Close those too, unless the peer has merely
+        // reconnected without restarting.
         let is_same_process = matches!(end, End::Replaced(offer) if offer.link.peer.instance == instance);
         if !is_same_process {
             self.peer.bulk.close(instance, close);
@@ -576,8 +575,8 @@ async fn expire_calls(peer: &Peer) {
     }
 }
 
-/// Converts the result of the lane's reader or writer into a [`ClosingEvent`]. Also returns a [`DownReason`]. The
-/// caller reports this reason only if the lane was not closing yet.
+/// Converts the result of the lane's reader or writer into a [`ClosingEvent`]. Also returns a [`DownReason`]. If the
+/// lane is already closing, the caller ignores this reason and keeps the original one.
 fn interpret_end(ended: Option<Result<Ended, Failed>>) -> (ClosingEvent, DownReason) {
     match ended {
         Some(Ok(Ended::Written)) => (ClosingEvent::OwnEnded, DownReason::ShutDown),

@@ -73,9 +73,8 @@ pub(super) async fn write(send: SendStream, peer: Arc<Peer>, lane: u64, supporte
     }
 }
 
-/// The sending half of the lane. Dropping this wrapper resets the stream, unless `finish` has already closed the stream
-/// gracefully. A plain `SendStream` closes gracefully when it is dropped. So without this wrapper, the peer would
-/// mistake a broken lane for a gracefully closed one.
+/// The sending half of the lane. A plain `SendStream` closes gracefully when it is dropped, so the peer would mistake a
+/// broken lane for a finished one. This wrapper resets the stream instead, unless `finish` was called.
 struct LaneStream {
     send: SendStream,
     finished: bool,

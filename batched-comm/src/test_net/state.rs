@@ -166,8 +166,8 @@ impl NetState {
         waker
     }
 
-    /// Returns the next datagram for a socket. If no datagram is due yet, returns the next arrival time and stores
-    /// `reader`. If a datagram with an earlier arrival time is then sent to the socket, `reader` is woken immediately.
+    /// Returns the next datagram for a socket. If no datagram is due yet, returns the next arrival time instead. In
+    /// that case, `reader` is woken as soon as a node sends a datagram that will arrive before that time.
     pub(super) fn receive(&mut self, now: Instant, socket: u64, address: SocketAddr, reader: &Waker) -> Received {
         let Some(node) = self.nodes.get_mut(&address).filter(|node| node.socket == socket) else {
             return Received::NothingBefore(None);

@@ -215,9 +215,9 @@ pub(super) fn read(path: &Path, hint: &'static str) -> Result<Vec<u8>, IdentityE
     Ok(text.unwrap_or(bytes))
 }
 
-/// Reads a key file. Like OpenSSH, this function refuses the file if anyone but its owner can access it. As an
-/// exception, a file that root owns may be readable by its group. A service in that group can then read the key, but
-/// cannot change it.
+/// Reads a key file. Like OpenSSH, this function accepts the file only if its owner alone has access. As an exception,
+/// a file that root owns may be readable by its group. A service in that group can then read the key, but cannot change
+/// it.
 fn read_secret(path: &Path, hint: &'static str) -> Result<Vec<u8>, IdentityError> {
     #[cfg(unix)]
     if let Ok(metadata) = fs::metadata(path) {

@@ -63,8 +63,8 @@ const MAX_IDLE_CONNECTIONS: usize = 2_048;
 /// of the maximum length.
 const MAX_ANSWER_BYTES: u64 = 64 << 20;
 
-/// A request can tell the nodes how long to remember its idempotency key. For a key that no later call will reuse, the
-/// client asks them to remember it for the call's timeout plus this margin.
+/// A request can tell the nodes how long to remember its idempotency key. If only one call uses a key, the client asks
+/// for the call's timeout plus this margin.
 const KEPT_AFTER_CALL: Duration = Duration::from_secs(300);
 
 /// The maximum number of entries in `Client::defects`.
@@ -211,9 +211,9 @@ impl<'a> Request<'a> {
             head = head.header("Idempotency-Key", key);
             if !is_reusable {
                 head = head.header("Idempotency-Keep-Ms", (deadline + KEPT_AFTER_CALL).as_millis().to_string());
-                // Ask the receiving agent to remember a refusal of this command. After a refusal, the caller assumes
-                // that the command has not run. An earlier attempt may still be on its way, so the agent must refuse
-                // that attempt, too.
+                // If the agent refuses this command, the caller assumes that the command has not run. But an earlier
+                // attempt may still be on its way. So ask the agent to remember the refusal, and to refuse that
+                // attempt, too.
                 head = head.header("Idempotency-Refusals", "keep");
             }
         }
@@ -358,8 +358,8 @@ impl Client {
     }
 
     /// Reads a stream of server-sent events until `on_event` returns `Break`. If the stream ends, reconnects to the
-    /// next node. A new stream begins by repeating the last event, so this method skips any event that has the same
-    /// content as the previous one.
+    /// next node. A new stream begins by repeating the last event. So for most kinds of streams, this method skips any
+    /// event that has the same content as the previous one.
     pub fn follow<T>(
         &self,
         request: &Request<'_>,
@@ -372,8 +372,8 @@ impl Client {
         // Two kinds of streams must keep repeated events. The first is an agent's stream of messages (`/listen`). The
         // agent may send the same message twice on purpose.
         let is_listener = request.path.split('?').next().is_some_and(|path| path.ends_with("/listen"));
-        // The second is a stream that watches keys. After a reconnect, it sends all keys again, and its reader needs
-        // the complete list.
+        // The second is a stream that watches the key-value store. After a reconnect, it sends all keys again, and its
+        // reader needs the complete list.
         let keeps_repeats = is_listener || request.path.starts_with("/v1/kv/");
         loop {
             pause(next.pause, &signals::interrupted);

@@ -280,8 +280,8 @@ pub fn script(text: &str, path: &Path) -> anyhow::Result<Vec<(usize, String, Com
     Ok(commands)
 }
 
-/// Removes a comment, which begins with `#` and is either a whole line or the end of a line. Some commands, such as
-/// `put`, end in a value. They cannot have a trailing comment, because the value may contain `#`.
+/// Removes a comment, which runs from `#` to the end of the line. After `put` and other commands whose last argument is
+/// a value, no comment is removed, because the value may contain `#`.
 fn strip_comment(line: &str) -> &str {
     if line.starts_with('#') {
         return "";

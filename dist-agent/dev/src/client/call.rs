@@ -33,8 +33,8 @@ pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum request timeout that a node accepts.
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Each request tells the node how long it may take. The node gets slightly less time than the client waits, so that
-/// the node's answer arrives in time. The difference is a tenth of the client's timeout, but at most this constant.
+/// Each request specifies how much time the node has to answer. That time is the client's timeout minus a margin, so
+/// that the node's answer arrives in time. The margin is 10% of the client's timeout, capped at this value.
 const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// The client starts a retry only if more than this time is left before the call's deadline.
@@ -121,7 +121,7 @@ pub enum Waits {
     /// Retry only while nodes are unavailable. If a limit is reached, end the call, because an interactive user should
     /// see that error immediately.
     ForNodes,
-    /// Do not wait: end the call after one round. Keep retrying only if a write's outcome is still unknown.
+    /// End the call after one round, unless the request is a write whose outcome is still unknown.
     Never,
 }
 
@@ -149,7 +149,7 @@ enum Retry {
     /// Do not retry. If an earlier attempt may have taken effect, the call's outcome is unknown.
     Never,
     /// Do not retry. This answer is the result of the whole call, even if an earlier attempt had an unknown outcome.
-    /// Nodes store one answer per idempotency key, so the earlier attempt cannot have had a different result.
+    /// The earlier attempt cannot have had another result, because nodes store only one answer per idempotency key.
     Settled,
 }
 
@@ -169,9 +169,8 @@ pub struct Call<'a> {
     round_pause: Duration,
     /// How many nodes were asked in this round.
     asked: usize,
-    /// How long to pause after this round: the shortest pause that any failed attempt of the round has asked for. An
-    /// attempt asks for the `retry_after` in the node's response. If the response has none, the attempt asks for the
-    /// normal backoff, `round_pause`.
+    /// How long to pause after this round: the smallest `retry_after` of the round's failed attempts. If an attempt has
+    /// no `retry_after`, the normal backoff (`round_pause`) takes its place.
     shortest_pause: Duration,
     /// The last problem with each node.
     by_node: Vec<Option<Problem>>,
@@ -324,9 +323,11 @@ fn classify(node: &str, outcome: Outcome, proof: Proof) -> Classified {
     Classified::Failed(problem, retry)
 }
 
-/// Describes a response that indicates a bug in the node, or returns `None` for any other response. A node answers
-/// `serial_too_old` if the sequence number in an idempotency key is far below the highest number that the client has
-/// used. This client uses increasing numbers, so it should never get that answer. The answer therefore counts as a bug.
+/// Describes a response that indicates a bug in the node, or returns `None` for any other response.
+///
+/// The error `serial_too_old` counts as such a bug. It means that the sequence number in an idempotency key is far
+/// below the highest number that the client has used. This client's numbers increase, so it should never get that
+/// error.
 pub fn defect(node: &str, answer: &Response) -> Option<String> {
     let error = || Some(read_error(node, answer)).filter(|error| DEFECTS.contains(&(answer.status, &*error.code)));
     // Check the status first, to avoid parsing the body of every response.

@@ -30,10 +30,11 @@ impl Event {
         None
     }
 
-    /// Whether this event has the same content as `last`. A client can *watch* an agent by subscribing to a query. Each
-    /// event of a watch contains the answer to that query, and the version of the agent's state. Each write to the
-    /// agent raises that version, even if the answer stays the same. So for the events of a watch, only the `answer`
-    /// field is compared.
+    /// Whether this event has the same content as `last`.
+    ///
+    /// If a client subscribes to a query of an agent, each event contains the query's answer and the version of the
+    /// agent's state. Each write raises that version, even if the answer stays the same. So for such events, only the
+    /// `answer` field is compared.
     pub(super) fn has_same_content(&self, last: &Event) -> bool {
         self.data == last.data || answer(&self.data).is_some_and(|own| answer(&last.data) == Some(own))
     }

@@ -33,9 +33,9 @@ pub enum Proof {
     Success,
     /// One of these statuses, with an empty body. Nodes answer most writes this way.
     NoBody(&'static [u16]),
-    /// Status 200 with an ETag, as in the response to a read of a key.
+    /// Status 200 with an ETag, as after a read from the key-value store.
     Tag,
-    /// Status 204 with a strong ETag, as in the response to a write of a key. Weak ETags do not count, because web
+    /// Status 204 with a strong ETag, as after a write to the key-value store. Weak ETags do not count, because web
     /// frameworks add them to their own pages.
     NewTag,
     /// Status 200 with a JSON object that has this field.
