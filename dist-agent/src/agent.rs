@@ -40,10 +40,10 @@ use crate::id::AgentId;
 /// An agent type. A value of the implementing type is the state of one agent.
 ///
 /// A *handler* is a method that runs a command or a timeout. It runs only on the leader of the agent's shard, and all
-/// replicas store its result. So a handler may read the clock and draw random numbers. A handler must have no side
-/// effects, because it may run more than once for the same command. The result of at most one run is committed. To act
-/// outside the agent, use [`Outcome::effect`]. If a handler panics, the caller gets an error, and the state stays as it
-/// was.
+/// replicas store its result. So a handler may read the clock and draw random numbers. But a handler may run more than
+/// once for the same command, and at most one of the results is committed. So a handler must not act outside the agent
+/// directly. Instead, it uses [`Outcome::effect`]. If a handler panics, the caller gets an error, and the state stays
+/// as it was.
 ///
 /// In two cases, every replica runs the handlers. A handler must then be deterministic:
 /// - The cluster was upgraded from an earlier release of the dist-agent library, and can still be rolled back to that
@@ -70,14 +70,13 @@ pub trait Agent: Wire {
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
     /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
     const QUERY_VERSION: u32 = 1;
-    /// The version of the cluster's data formats (*forms*) that this agent type (*module*) needs. An upgrade *releases*
-    /// new formats when it allows the cluster to write them. Until the needed formats are released, the module's
-    /// commands are refused. Only built-in modules set this.
+    /// The minimum version of the cluster's data formats that this agent type needs. The agent type's commands are
+    /// refused until an upgrade allows the cluster to write these formats. Only built-in agent types set this.
     #[doc(hidden)]
     const FORMS: u32 = Forms::FIRST;
-    /// The version of the cluster's data formats that the newest `Agent::VERSION` of the module needs. Until these
-    /// formats are released, the module still works, but its commands are sent in its previous version. A command that
-    /// needs the newest version is refused until then. Only built-in modules set this.
+    /// Like `FORMS`, but only the newest version of the agent type needs these data formats. Until the cluster may
+    /// write them, commands are encoded for the agent type's previous version. A command is refused if that version
+    /// cannot express it. Only built-in agent types set this.
     #[doc(hidden)]
     const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
     /// The type of commands, which can change an agent.
@@ -178,17 +177,17 @@ pub trait Agent: Wire {
         None
     }
 
-    /// While any node stores its maximum amount of data, the cluster refuses most commands. This method returns `true`
-    /// for a command that should run anyway. Such a command must add little data.
+    /// Whether `command` may run even while a node has reached its data limit. The cluster refuses most commands during
+    /// that time. Return `true` only for commands that add little data.
     #[doc(hidden)]
     fn runs_when_full(command: &Self::Command) -> bool {
         let _ = command;
         false
     }
 
-    /// Returns the sinks (connections to external systems) that `command` names as destinations. The node checks these
-    /// names, because an HTTP client may use only the sinks that the operator has configured for the node. Only
-    /// built-in modules implement this method.
+    /// Returns the names of the sinks that `command` delivers to. A sink is a connection to an external system. The
+    /// node checks these names, because an HTTP client may use only sinks that the operator has configured. Only
+    /// built-in agent types implement this method.
     #[doc(hidden)]
     fn named_sinks(command: &Self::Command) -> Vec<&str> {
         let _ = command;
@@ -260,9 +259,9 @@ impl Effect {
 }
 
 impl SinkAnswer {
-    /// Creates the answer that a sink (your code that talks to an external system) returns for a delivery. The answer
-    /// marks the delivery as done, and sends `command` to the agent that caused the delivery. `A` must be that agent's
-    /// type.
+    /// Creates a sink's answer to a delivery. A sink is your code that passes deliveries to an external system. This
+    /// answer marks the delivery as done, and sends `command` to the agent that caused the delivery. `A` must be that
+    /// agent's type.
     ///
     /// The command runs once, even if the sink was called several times. Its caller is [`Caller::Sink`]. If the command
     /// fails or is not allowed, the delivery becomes a *dead letter*: it is kept with the agent as permanently failed.
@@ -352,23 +351,22 @@ impl<S, R> Outcome<S, R> {
         Self::new(StateChange::Keep, reply)
     }
 
-    /// Keeps the state, and does not count the command as run. Normally, an agent remembers a command's idempotency
-    /// key, and a retry with that key only gets the first reply again. After a refusal, the key is not remembered, so a
-    /// retry runs the handler again. Use this if the command may succeed later, for instance after a rate limit has
-    /// refilled.
+    /// Keeps the state, and lets a retry run the handler again. Normally, an agent remembers a command's idempotency
+    /// key, and answers a retry by repeating the first reply. After a refusal, the agent does not remember the key. Use
+    /// `refuse` if the command may succeed later, for instance after a rate limit has refilled.
     ///
     /// A refusal cannot have effects, send messages to listeners, or set the timer.
     ///
-    /// For two kinds of commands, a refusal is final: commands from other agents, and commands with the HTTP header
-    /// `Idempotency-Refusals: keep`. For these commands, `refuse` acts like [`Outcome::keep`], so the key is
-    /// remembered. Early releases of dist-agent have no `refuse`. While the cluster can be rolled back to such a
-    /// release, `refuse` acts like `keep` for all commands.
+    /// In three cases, `refuse` acts like [`Outcome::keep`], so the key is remembered and the refusal is final:
+    /// - The command comes from another agent.
+    /// - The command has the HTTP header `Idempotency-Refusals: keep`.
+    /// - The cluster can still be rolled back to an early release of dist-agent that has no `refuse`.
     pub fn refuse(reply: R) -> Self {
         Self::new(StateChange::Refuse, reply)
     }
 
-    /// Sets the next state. If the agent does not exist, it is created, unless its tenant (its *quota*) already has the
-    /// maximum number of agents.
+    /// Sets the next state. This creates the agent if it does not exist. The creation fails if the agent's tenant,
+    /// called its *quota*, already has the maximum number of agents.
     pub fn set(state: S, reply: R) -> Self {
         Self::new(StateChange::Set(state), reply)
     }

@@ -58,8 +58,8 @@ pub struct Console<'a> {
     load: LoadGenerator<'a>,
     /// The implementation of `judge`, which only `cargo xtask cluster` provides.
     judge: Option<Judge>,
-    /// The console's input. Dropping the input restores the terminal's settings, so it must not be dropped until the
-    /// nodes have stopped. This field keeps the input alive after the console has read the last line.
+    /// The console's input, which is kept here after the last line has been read. Dropping the input restores the
+    /// terminal's settings one last time. That must happen after the nodes have stopped.
     lines: Option<Lines>,
 }
 
@@ -209,7 +209,8 @@ impl<'a> Console<'a> {
         Ok(Next::Continue)
     }
 
-    /// If at least half of the nodes are down, returns their names. Raft groups may then have no majority.
+    /// If at least half of the nodes are down, returns the names of those nodes. With so many nodes down, Raft groups
+    /// may have no majority.
     fn down_nodes(&mut self) -> Option<String> {
         let is_down = |status: &ProcessStatus| {
             matches!(status, ProcessStatus::Killed | ProcessStatus::Paused { .. } | ProcessStatus::Ended(_))
@@ -404,8 +405,7 @@ impl<'a> Console<'a> {
         Ok(View::new(&nodes, &groups, &shards))
     }
 
-    /// Returns a `Ctl`, which runs the command-line client. That client is the subcommand `ctl` of the nodes'
-    /// executable. It sends its requests to the running nodes.
+    /// Returns a `Ctl` that sends requests to the running nodes. It runs the subcommand `ctl` of the nodes' executable.
     fn ctl(&mut self) -> Ctl {
         let running = self.running();
         let http = self.nodes.http().into_iter().filter(|(name, _)| running.contains(name));

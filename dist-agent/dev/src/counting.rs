@@ -92,8 +92,8 @@ pub struct Counting<'a> {
 struct UnnumberedCounter {
     /// The counter's value in the last reply.
     last_value: u64,
-    /// The number of commands whose outcome is still unknown. Their increments have not appeared in the counter's value
-    /// so far. Each of these commands may have run since the last reply, or may run later.
+    /// The number of commands whose outcome is still unknown. Their increments are not part of `last_value`. Each of
+    /// these commands may have run since the last reply, may run later, or may never run.
     unresolved: u64,
 }
 
@@ -132,8 +132,8 @@ impl Tally {
         }
     }
 
-    /// Returns all anomalies found so far. `client` records each response that indicates a bug in a node, and these
-    /// responses count as anomalies, too.
+    /// Returns all anomalies found so far. They include the responses that `client` has recorded as signs of a bug in a
+    /// node.
     pub fn anomalies(&self, client: &Client) -> Vec<Anomaly> {
         for defect in client.take_defects() {
             self.record_anomaly(defect, "");

@@ -1,10 +1,9 @@
 //! Reads the console's input from a terminal, a pipe or a file. In a terminal, the user can edit lines, and recall
 //! earlier lines with the arrow keys.
 //!
-//! A blocking read cannot be interrupted, so reads run on their own thread, which ends with the process. The line
-//! editor keeps the terminal in raw mode during a read. To limit the time in raw mode, the thread reads from a terminal
-//! only when the console requests a line. So while a command runs, the terminal has its original settings, and Ctrl-C
-//! raises a signal.
+//! A blocking read cannot be interrupted, so reads run on their own thread, which ends with the process. During a read,
+//! the line editor puts the terminal in raw mode, in which Ctrl-C raises no signal. But Ctrl-C must be able to
+//! interrupt a running command. So the thread reads from a terminal only when the console requests a line.
 //!
 //! A signal may end the console while the terminal is in raw mode. So the console restores the original settings as
 //! soon as it stops reading lines. But the editor's thread may switch the terminal to raw mode again just afterwards.

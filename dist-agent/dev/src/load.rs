@@ -41,8 +41,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub struct LoadGenerator<'a> {
     client: &'a Client,
     record: Mutex<Record>,
-    /// The `CLIENT` part of the idempotency keys, which have the form `CLIENT:SERIAL`. It is random, so that it differs
-    /// in each session.
+    /// An idempotency key has the form `CLIENT:SERIAL`, and this name is the `CLIENT` part. The name is random, so that
+    /// each run of the console has a different one.
     name: String,
     serial: AtomicU64,
     fills: AtomicU64,

@@ -356,8 +356,8 @@ impl Nodes {
         index.ok_or_else(|| anyhow!("no node is named {name:?}: the nodes are {}", self.names().join(", ")))
     }
 
-    /// Returns the indexes of the selected nodes whose process satisfies `is_eligible`. If the selection names a single
-    /// node that is not eligible, returns an error. The parameter `otherwise` is the text of that error.
+    /// Returns the indexes of the selected nodes whose process satisfies `is_eligible`. If `which` names one node and
+    /// that node is not eligible, returns an error with the text `otherwise`.
     fn indexes(
         &mut self,
         which: &NodeSelection,

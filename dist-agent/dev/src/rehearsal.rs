@@ -54,15 +54,15 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum number of answered requests in each step.
 const MIN_REQUESTS_PER_STEP: u64 = 200;
-/// Some clients repeat the user's script. A step needs at least `MIN_ROUNDS_PER_STEP * clients` runs of that script.
+/// In each step, the clients that repeat the user's script must each run it this many times on average.
 const MIN_ROUNDS_PER_STEP: u64 = 2;
 
 /// The maximum time that a step waits to reach `MIN_REQUESTS_PER_STEP` and `MIN_ROUNDS_PER_STEP`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const STEP_POLL: Duration = Duration::from_millis(50);
 
-/// A node lists its problems at `/v1/health`. The problems with these codes count as anomalies. An upgrade can cause
-/// these problems, and they do not go away on their own.
+/// The problem codes in a node's `/v1/health` that count as anomalies. An upgrade can cause these problems, and they do
+/// not go away on their own.
 const PROBLEMS: [&str; 4] = ["state_form_changed", "replicas_stopped", "timeouts_fail", "effects_stuck"];
 
 /// The programs and requests of a rehearsal.
@@ -271,7 +271,7 @@ impl Rehearsal<'_> {
     }
 }
 
-/// Returns the modules in the program that `node` runs, with their versions. The request goes to the node `asked`.
+/// Returns the modules of `node`'s program, with their versions. Gets them from the node named in `asked`.
 fn modules_of(client: &Client, asked: &str, node: &str) -> Result<BTreeMap<String, Value>> {
     let nodes = client.list_of(asked, "/v1/nodes", "nodes")?;
     let found =

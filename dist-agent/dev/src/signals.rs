@@ -1,5 +1,5 @@
-//! Counts the termination signals, such as Ctrl-C, that this process receives. The child processes run in their own
-//! process groups, so the terminal does not send these signals to them.
+//! Counts the termination signals, such as Ctrl-C, that this process receives. The nodes run in their own process
+//! groups, so the terminal does not send these signals to the nodes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

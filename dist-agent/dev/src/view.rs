@@ -34,8 +34,8 @@ pub struct Shard {
     /// The hash range that the shard is sending or receiving.
     pub moving: Option<RangeInclusive<u32>>,
     pub keys: u64,
-    /// A running total of the work that commands and queries have caused on the shard. An ordinary command adds 1. All
-    /// commands so far are counted. Queries are counted only if the current leader has answered them. The value is
+    /// A running total of the work that commands and queries have caused on the shard. An ordinary command adds 1. The
+    /// total includes all commands so far, but only the queries that the current leader has answered. The value is
     /// `None` while the shard has no leader.
     pub load: Option<u64>,
     pub phase: String,

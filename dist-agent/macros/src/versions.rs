@@ -7,9 +7,9 @@
 //! type as it was before. For example, if `Ticket` gets a field in version 2, then `__TicketUntil1` is `Ticket` without
 //! that field.
 //!
-//! A type that changes also gets one marker type for each version except the newest, such as `__At1` for version 1. The
-//! marker implements the trait `Forms`, whose associated type `Form` names the type as it was in that version. In the
-//! example, the `Form` of `__At1` is `__TicketUntil1`.
+//! The macro also declares one marker type for each earlier version of `Ticket`, such as `__At1` for version 1. Each
+//! marker implements the trait `Forms`. The trait's associated type `Form` is `Ticket` as it was in that version. So
+//! the `Form` of `__At1` is `__TicketUntil1`. A type that never changes gets no markers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -220,7 +220,7 @@ impl<'a> Block<'a> {
         }
     }
 
-    /// Declares the type as it was in `version`, before `version + 1` changed it. Also generates its conversions.
+    /// Declares the type as it was in `version`, and generates its conversions. The type changes in `version + 1`.
     fn earlier_type(&self, item: &Item, version: u32, this: &Ident, older: &Ident) -> TokenStream {
         let (dist_agent, name) = (self.dist_agent, item.name());
         let earlier_type = format_ident!("__{name}Until{version}");

@@ -83,26 +83,28 @@ pub(crate) fn write_command<A: Agent>(version: u32, command: &A::Command) -> Opt
 /// for the command. Nodes compare a hash of these bytes to recognize a retry, even if the retry comes from another
 /// version of the program. Returns `None` if no earlier format can express the command.
 pub(crate) fn oldest_form<A: Agent>(command: &[u8]) -> Option<Vec<u8>> {
-    // Begin at `FIRST_VERSION`, even if `versions!` covers only later versions. The command type may not have changed
-    // since an uncovered version. Programs of that version then produce the same bytes.
+    // Begin at `FIRST_VERSION`, even if `versions!` covers only later versions. If the command type has not changed
+    // since an uncovered version, the bytes then match those from a program of that version.
     let versions = A::versions().filter(|_| A::VERSION > FIRST_VERSION)?;
     let command = decode(command).ok()?;
     (FIRST_VERSION..A::VERSION).find_map(|version| versions.command.write(version, &command))
 }
 
-/// The magic bytes at the start of a reply's header. The rest of the header is the reply's version. Replies of version
-/// 1 have no header. Earlier releases of dist-agent do not know the header, but can still read a reply that has one.
-/// Their decoder (rkyv) reads a value from the end of the buffer, and ignores the bytes in front of it.
+/// The start of a reply's header. The header consists of these magic bytes and the reply's version. Replies of version
+/// 1 have no header.
+///
+/// Earlier releases of dist-agent do not know the header, but can still read a reply that has one. They decode with
+/// rkyv, which reads a value from the end of the buffer, and ignores any bytes before the value.
 const REPLY_VERSION: &[u8; 12] = b"\0replyof\xFF\xFE\xFD\0";
 
 /// The size of the header. It is a multiple of 16, so that the value behind it stays aligned.
 const REPLY_HEAD_BYTES: usize = REPLY_VERSION.len() + size_of::<u32>();
 
-/// Encodes a reply in the format of `version`, the version in which the command was sent. The reply may be an enum
-/// variant that `version` does not have. The function then uses the newest format instead of failing, for two reasons.
-/// First, the sender may be able to read the newest format. An old `version` does not prove that the sender is old,
-/// because during an upgrade even a new program encodes its commands in an older format. Second, if another agent sent
-/// the command as an effect, nobody reads the reply.
+/// Encodes a reply in the format of `version`, the version in which the command was sent.
+///
+/// If the reply is an enum variant that `version` does not have, uses the newest format instead of failing. The sender
+/// may still be able to read the reply: during an upgrade, even a new program sends its commands in an older format.
+/// The sender may also be another agent, which never reads the reply.
 pub(crate) fn write_reply<A: Agent>(version: u32, reply: &A::Reply) -> Result<Vec<u8>, HandlerError> {
     let Some(versions) = A::versions() else { return encode_to_vec(reply).map_err(failed) };
     let older = Some(version).filter(|version| versions.cover(*version));
@@ -126,9 +128,8 @@ pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerErr
     });
     match head.unwrap_or((FIRST_VERSION, &reply)) {
         (version, encoded) if versions.cover(version) => newest(versions.reply.read(version, encoded)),
-        // Two kinds of replies need no conversion here: those of the newest version, and those that are older than all
-        // versions that `versions!` covers. The second kind includes replies from programs without `versions!`. Such
-        // replies have no header, and count as version 1.
+        // The reply either has the newest version, or is too old for the conversions of `versions!`. Return it
+        // unconverted. A reply from a program without `versions!` has no header, so it counts as version 1.
         (version, encoded) if version <= A::VERSION => Ok(encoded.to_vec()),
         (version, _) => Err(failed(format!("the reply has version {version}, but this program has {}", A::VERSION))),
     }

@@ -12,11 +12,11 @@
 //! the leader gives each new state a random id, called its *name*. The name is stored in the agent's *cell*, the record
 //! that also holds the state, the timer and the pending effects.
 //!
-//! Some states have no name: states that were restored from a backup, states that an older release of dist-agent wrote,
-//! and states that each replica computed by running the handler itself (see below). Replicas cannot detect that an
-//! unnamed state has changed, so two rules apply instead. First, the leader runs a handler on such a state only if no
-//! other command for the agent is in flight. Second, the decision is valid only in the leader's current Raft term. The
-//! state that such a decision stores has a name.
+//! A state has no name if it was restored from a backup, or written by an older release of dist-agent. It also has none
+//! if each replica computed it by running the handler (see below). Replicas cannot detect that an unnamed state has
+//! changed, so two rules replace the check. First, the leader runs a handler on an unnamed state only if no other
+//! command for the agent is in flight. Second, the decision is valid only in the leader's current Raft term. The next
+//! state gets a name as usual.
 //!
 //! In two cases, every replica still runs the handler, as in the first two releases of dist-agent:
 //! - The cluster was upgraded from one of those releases, and can still be rolled back to it.
@@ -61,8 +61,8 @@ impl StateName {
 }
 
 impl Decision {
-    /// Builds the decision for the log from a handler's result. `called` is the caller's encoded command, or empty if
-    /// the log entry omits the command. Its length counts towards the entry's size limit.
+    /// Builds the decision for the log from a handler's result. `called` is the caller's encoded command, which counts
+    /// towards the size limit of the log entry. `called` is empty if the entry omits the command.
     fn new(
         on: StateName,
         deciding: &Deciding<'_, AgentCell>,
@@ -268,17 +268,18 @@ fn run_handler(
     Ok(handled)
 }
 
-/// Checks whether the leader may write a state of this version to the log. This is always allowed if the whole cluster
-/// already uses that version. A state of a newer version is a risk, because the older program could not read it after a
-/// rollback. For such a state, the result depends on the module.
+/// Checks whether the leader may write a state of `version` to the log. This is always allowed if the whole cluster
+/// already uses `version`. Otherwise, the older program could not read the state after a rollback. The result then
+/// depends on whether the module uses `versions!()`.
 ///
 /// A module without `versions!()` may have been written for an early release of dist-agent. Those releases guaranteed
 /// that the upgrade of a module could always be rolled back. To keep that guarantee, the state is not logged, and each
 /// replica runs the handler instead.
 ///
 /// A module with `versions!()` was written for a later release, so its handler need not be deterministic. Replicas that
-/// each ran the handler could get different results. So the state of such a module is normally logged. But the operator
-/// can put upgrades on *hold* to keep a rollback possible. During a hold, the command is refused.
+/// each ran the handler could get different results. So the leader logs the state, even though the older program cannot
+/// read it. The exception is a *hold*, which the operator sets to keep a rollback possible. During a hold, the command
+/// is refused.
 fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Result<(), Undecided> {
     if version <= FIRST_VERSION {
         return Ok(());

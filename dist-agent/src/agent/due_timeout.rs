@@ -1,7 +1,8 @@
-//! Runs an agent's timeout when it is due. There are two modes. In one, each replica runs the handler. In the other,
-//! only the leader runs it, and all replicas store the leader's result, called the *decision* (`decision.rs`). An agent
-//! is stored as a *cell*, which holds its state, its timer and its pending effects. A timeout that fails is retried
-//! after [`TIMEOUT_RETRY_AFTER`].
+//! Runs an agent's timeout when it is due. A timeout that fails is retried after [`TIMEOUT_RETRY_AFTER`].
+//!
+//! Normally, only the leader runs the handler, and all replicas store the leader's result, called the *decision*.
+//! During some upgrades, each replica runs the handler instead (see `decision.rs`). In both cases, the result goes into
+//! the agent's *cell*, the record that holds its state, its timer and its pending effects.
 
 use raft_kv::{Outcome, written_version};
 use rafted_value::Context;

@@ -14,8 +14,8 @@ rafted_value::messages! {
     /// The kind of an effect, with its target.
     #[derive(Eq)]
     pub(crate) enum EffectKind {
-        /// A command to an agent. `module` is the target's agent type. `command` is encoded in the format that this
-        /// agent type has in `version`.
+        /// A command to an agent. `module` is the target's agent type. `version` is the version of that agent type for
+        /// which `command` is encoded.
         Command { quota: String, module: String, key: String, version: u32, command: Vec<u8> },
         /// A delivery to the sink that is registered under the name `sink`.
         Deliver { sink: String, payload: Vec<u8> },
@@ -105,8 +105,9 @@ pub enum NotDelivered {
 /// on every node under the same name. Use [`AgentsBuilder::sink`](crate::AgentsBuilder::sink), or `NodeBuilder::sink`
 /// if your nodes have the HTTP interface. The sink is called on the node that leads the sending agent's shard.
 ///
-/// By default, a call is cancelled and retried after 5 s. If your sink takes longer, sends an answer to the agent, or
-/// needs the cluster's agents, use [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn) instead of this trait.
+/// By default, a call that takes longer than 5 s is cancelled and retried. If your sink needs more time, use
+/// [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn) instead of this trait. That method also lets a sink answer
+/// the sending agent, and call other agents.
 pub trait Sink: Send + Sync + 'static {
     /// Handles a delivery. The same delivery may arrive more than once. If handling it twice would do harm, remember
     /// the ids of deliveries, and ignore duplicates.
@@ -118,7 +119,7 @@ pub trait Sink: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkAnswer(pub(crate) Option<Result<EncodedCommand, String>>);
 
-/// A command in the format that the agent type `module` has in `version`.
+/// A command for the agent type `module`, encoded in the format of `version`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EncodedCommand {
     pub(crate) module: String,
