@@ -104,8 +104,8 @@ pub(crate) use self::{
     feed_copy::CopiedMessage, listening::EncodedListener, query_all::PageRequest, querying::QueryOptions,
 };
 
-/// The pause between attempts to set up a new cluster. The setup creates the quota group, and the keyspace (a sharded
-/// key-value map) that stores the agents.
+/// The pause between attempts to set up a new cluster. The setup creates the quota group and the agents' keyspace (a
+/// sharded key-value map).
 const RETRY: Duration = Duration::from_millis(250);
 
 /// The timeout for returning unused slots to the quotas during a shutdown.
@@ -526,9 +526,9 @@ impl Agents {
     }
 
     /// Shuts down this process's part of the cluster; other nodes keep running. If this node was started with
-    /// [`Agents::builder`], the call stops the agents, the keyspaces and the fleet. In a process that is not a node, it
-    /// closes the connections. If this node was started with `NodeBuilder` or [`Agents::start`], the call stops only
-    /// the background tasks for quotas and effects.
+    /// [`Agents::builder`], the call stops the agents, the keyspaces and the fleet. If the node was started with
+    /// `NodeBuilder` or [`Agents::start`], the call stops only the background tasks for quotas and effects. In a
+    /// process that is not a node, the call closes the connections.
     pub async fn shutdown(&self) {
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;

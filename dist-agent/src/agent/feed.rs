@@ -14,8 +14,8 @@ pub(crate) const MAX_KEPT_MESSAGES: u64 = 1_000;
 pub(crate) const MAX_KEPT_BYTES: usize = 128 << 10;
 /// The maximum size of one encoded message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 10;
-/// How long the feed is kept after its agent has ended (was deleted), counted from its last message. This gives
-/// listeners time to receive that message.
+/// When an agent ends (is deleted), its feed is kept until the last message is this old. This gives listeners time to
+/// receive that message.
 pub(crate) const KEPT_AFTER_END: Duration = Duration::from_secs(60);
 
 /// The size of a record's header, which has the length and the format id of the message.

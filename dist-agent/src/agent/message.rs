@@ -73,8 +73,8 @@ rafted_value::messages! {
         /// this field is copied from the last command.
         pub(crate) tick_millis: u64,
         pub(crate) schedule: Schedule,
-        /// The encoded state, or `None` if the agent has ended (its state was removed). [`AgentCell::end_agent`]
-        /// decides how long the cell of an ended agent is kept.
+        /// The encoded state, or `None` if the agent has ended (its state was removed). The cell of an ended agent may
+        /// be kept for a while; see [`AgentCell::end_agent`].
         pub(crate) state: Option<Vec<u8>>,
         pub(crate) outbox: Option<Box<Outbox>>,
         /// A random number that identifies this state among all states that the agent ever has. It is 0 unless the
@@ -142,9 +142,9 @@ rafted_value::messages! {
         /// Deletes the agent if it belongs to the given `incarnation` of its quota, or to an older one.
         Drop { incarnation: u64 },
         /// Removes effects from the outbox, the agent's list of waiting effects. Each effect is identified by its
-        /// sequence number. `done` lists the effects that were carried out. `dead` lists the effects that failed
+        /// serial number. `done` lists the effects that were carried out. `dead` lists the effects that failed
         /// permanently, with the reasons; they become dead letters. The command applies only if `epoch` matches the
-        /// outbox's epoch, which changes whenever the sequence numbers restart from 1.
+        /// outbox's epoch, which changes whenever the serial numbers restart from 1.
         Settle { epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)> },
         /// Restores an agent from a backup. The command needs no slot, because the agent already had one when the
         /// backup was taken. Each shard regularly reports its number of agents to the Raft group that stores the
@@ -152,9 +152,8 @@ rafted_value::messages! {
         Restore(Restore),
         /// A command whose handler the leader has already run.
         Decided {
-            /// The outcome of the handler. This field must come first, because a different field order would make this
-            /// variant larger. That would enlarge every encoded `AgentCommand`, because each one takes as much space as
-            /// the largest variant.
+            /// The outcome of the handler. Keep this field first: another order would make this variant larger. The
+            /// size matters, because every encoded `AgentCommand` takes as much space as the largest variant.
             decision: Box<Decision>,
             /// The command as its caller sent it. Its `command` bytes are kept only if the module has a hook (user code
             /// that runs after the commit), because only a hook needs them.
@@ -231,8 +230,8 @@ rafted_value::messages! {
     /// One slot of a reservation.
     #[derive(Copy, Eq)]
     pub(crate) struct SlotGrant {
-        /// The id of the reservation, assigned by the Raft group that stores the quotas. A reservation is valid for one
-        /// range of key hashes, no matter which shard owns that range. The hash of the agent's key lies in this range.
+        /// The id of the reservation, assigned by the Raft group that stores the quotas. The reservation is valid for
+        /// the range of key hashes that contains the agent's key, no matter which shard owns that range.
         pub(crate) reservation: u64,
         /// The slot's expiry time, in ms of the shard's log time. The slot cannot be taken after this time.
         pub(crate) use_by: u64,
@@ -277,8 +276,9 @@ rafted_value::messages! {
         Malformed(String),
         /// With the command's new effects, the agent would have more waiting effects than allowed.
         TooManyEffects,
-        /// The command is an effect that arrived after its `use_by` time, so it may already have been carried out. A
-        /// sink's answer also gets this refusal if the effect that it answers is no longer waiting in the outbox.
+        /// The command is an effect that arrived after its `use_by` time. By then, the target may no longer detect
+        /// whether the effect is a duplicate. A sink's answer also gets this refusal if the effect that it answers is
+        /// no longer waiting in the outbox.
         TooLate,
     }
 
@@ -363,7 +363,7 @@ rafted_value::messages! {
 impl Origin {
     /// Marks a command whose refusal is final. Normally, if a handler refuses a command, a retry with the same
     /// idempotency key runs the handler again. With this mark, the agent remembers the refusal, and a retry gets the
-    /// same reply. Effects are treated in the same way. In all other respects, the command is an ordinary one.
+    /// same reply. The mark changes nothing else. An effect needs no mark, because its refusal is always final.
     pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };
 }
 

@@ -39,9 +39,8 @@ pub struct Registry {
     oldest_states: BTreeMap<&'static str, u32>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
-    /// The sinks (code that passes data to external systems) that a client may name in a command to a built-in module.
-    /// All other sinks are closed to clients, because those sinks assume that every payload comes from the program's
-    /// own handlers.
+    /// A *sink* is code that passes data to an external system. In a command to a built-in module, a client may name
+    /// only the sinks in this set. The other sinks assume that every payload comes from the program's own handlers.
     pub(crate) public_sinks: BTreeSet<String>,
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
@@ -346,9 +345,9 @@ rafted_value::messages! {
         pub(crate) version: u32,
         /// The id of the next state's format ([`state_format_id`]).
         pub(crate) form: u32,
-        /// Whether `version` is newer than usual. The next state is usually encoded in the command's version or in the
-        /// previous state's version, whichever is higher. If that version cannot represent the next state, a newer one
-        /// is used. Programs that lack the newer version then cannot read the state.
+        /// Normally, `version` is the command's version or the previous state's version, whichever is higher. If that
+        /// version cannot represent the next state, a newer version is used, and this field is `true`. Programs that
+        /// lack the newer version cannot read the state.
         pub(crate) is_newer: bool,
         pub(crate) reply: Vec<u8>,
         pub(crate) on_tick: OnTick,
@@ -381,8 +380,8 @@ pub(crate) trait Module: Send + Sync {
     fn runs_when_full(&self, command: &[u8]) -> bool;
     /// Returns an error unless the module allows this command from this caller. The process that sends the command
     /// makes this check, because it always knows the caller. Replicas do not repeat the check, because older log
-    /// entries do not record their caller. A check on the replicas could refuse such an entry during a replay, although
-    /// an earlier program has run it.
+    /// entries do not record their caller. If replicas did check, a replay of the log could refuse a command that has
+    /// already run.
     fn check_caller(
         &self,
         id: &AgentId,

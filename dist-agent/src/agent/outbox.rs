@@ -25,7 +25,8 @@ pub(crate) const MAX_EFFECT_BYTES: usize = 1 << 20;
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
-/// The maximum number of dead letters per agent. At this limit, a new dead letter evicts the oldest one.
+/// The maximum number of dead letters (permanently failed effects) per agent. At this limit, a new dead letter evicts
+/// the oldest one.
 const MAX_DEAD: usize = 256;
 /// The maximum total size of an agent's dead letters. The newest letter is kept even if it is larger.
 const MAX_DEAD_BYTES: usize = 1 << 20;
@@ -37,8 +38,8 @@ const FORMER_MAX_DEAD: usize = 16;
 pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
 /// How long an agent that has ended keeps its dead letters.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// Marks an outbox as *held*: its effects wait until a restore from a backup ends (`restoring.rs`). The mark is stored
-/// in `OutboxEpoch::index`, which normally is the index of a command. No real command reaches this value.
+/// Marks an outbox as *held*: its effects wait until a restore from a backup ends (`restoring.rs`). A held outbox has
+/// this value in `OutboxEpoch::index`. That field normally contains the index of a command, which is never this high.
 const HELD_INDEX: u64 = u64::MAX;
 /// In a held outbox, the effects from the backup have serial numbers up to this value. Newer effects have higher ones.
 const LAST_SAVED_SERIAL: u64 = MAX_EFFECTS as u64;
@@ -198,7 +199,7 @@ impl Outbox {
     }
 
     /// Ends the hold. The effects get a new epoch, so that no target confuses them with effects from before the
-    /// restore.
+    /// restore. If `sends_saved` is `false`, the effects from the backup become dead letters.
     pub(crate) fn released(mut self, context: &Context<'_>, sends_saved: bool) -> Option<Box<Self>> {
         self.give_up(context, |effect| !sends_saved && effect.serial <= LAST_SAVED_SERIAL);
         Self { epoch: OutboxEpoch::of(context), ..self }.unless_empty()

@@ -32,10 +32,10 @@
 //! that the nodes publish.
 //!
 //! One risk remains. A future program may be able to read a state that is too old for this program. If the future
-//! program replays the log, it runs the commands that this program skipped. But the callers of those commands have
-//! already received an error. To make this rare, a sender refuses a command unless all nodes can read the agent's state
-//! (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an older
-//! program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
+//! program replays the log, it runs the commands that this program skipped. Those commands then take effect, although
+//! their callers received an error. To make this rare, a sender refuses a command unless all nodes can read the agent's
+//! state (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an
+//! older program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
 
 use std::time::Duration;
 

@@ -117,11 +117,14 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
-    // In two cases, a refusal is treated as `Keep`, so that the command's idempotency key is remembered. The first case
-    // is a command with an `origin`, such as a command from another agent. Its sender takes a refusal as final, so a
-    // delayed copy must not run later. The second case is a log entry in an older format. Such an entry may also be
-    // applied by an earlier release of dist-agent, which remembers the key of every command. This replica must do the
-    // same.
+    // If the handler refuses a command, the command's idempotency key is normally not remembered, so a retry runs the
+    // handler again. In two cases the key must be remembered, so the refusal is treated as `Keep`.
+    //
+    // The first case is a command with an `origin`, such as a command from another agent. Its sender takes a refusal as
+    // final, so a delayed copy must not run later.
+    //
+    // The second case is a log entry in an older format. Another replica may apply that entry with an earlier release
+    // of dist-agent, which remembers the key of every command. This replica must do the same.
     if handled.next == StateChange::Refuse {
         if command.origin.is_none() && written_version(context) >= REFUSES_SINCE {
             return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });
@@ -167,11 +170,12 @@ pub(crate) fn take_outgoing(
 ) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
     let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
-    // Older formats of log entries cannot store messages, so the messages of such an entry are dropped. No listener
-    // misses them, because listening is refused until the shard has switched to the new format.
+    // Only the new format of cells has a feed. So if the log entry has an older format, the handler's messages are
+    // normally dropped. No listener misses them, because listening is refused until the shard has switched to the new
+    // format.
     //
-    // There is one exception. A command that was in flight during the switch can still have an older format, although
-    // listeners may exist by now. So if the agent already has a feed, keep the messages.
+    // But a command that was in flight during the switch can still have an older format, and listeners may exist by
+    // now. So if the agent already has a feed, keep the messages.
     let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
@@ -246,9 +250,8 @@ fn activate(
     Outcome::set(cell, AgentReply::Ran { reply: handled.reply, activated: true })
 }
 
-/// Records that this node ran a handler in the mode in which every replica runs it. Normally only the leader runs a
-/// handler, but during some upgrades every replica does. Operators see such runs in a metric, in the node's log and in
-/// `ctl upgrade status`.
+/// Normally only the leader runs a handler, but during some upgrades every replica does. This function records such a
+/// run on this node. Operators see these runs in a metric, in the node's log and in `ctl upgrade status`.
 pub(crate) fn report_on_replica(context: &Context<'_>, id: &AgentId, result: &Result<HandlerOutcome, HandlerError>) {
     let module = id.module();
     metrics::counter!("dist_agent_handlers_on_replicas_total", "module" => module.to_owned()).increment(1);

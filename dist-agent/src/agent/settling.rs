@@ -1,7 +1,7 @@
 //! The commands that change an agent's *outbox* without running a handler. The outbox holds the agent's *effects*
-//! (outgoing messages) and its *dead letters* (effects that have failed permanently). It is part of the agent's *cell*,
-//! the record that also holds the state. The commands remove finished effects, send dead letters again, or drop dead
-//! letters. They also *claim* effects. A claim records that a node is passing the effect to a *sink* (an external
+//! (outgoing messages) and its *dead letters* (effects that have failed permanently). The outbox is part of the agent's
+//! *cell*, the record that also holds the state. The commands remove finished effects, send dead letters again, or drop
+//! dead letters. They also *claim* effects. A claim records that a node is passing the effect to a *sink* (an external
 //! system).
 
 use raft_kv::{Next, Outcome};

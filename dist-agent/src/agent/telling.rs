@@ -1,7 +1,8 @@
 //! The messages that an agent sends to its listeners, and their encoding.
 //!
 //! A stored message carries the id of its format, not a version number. So if two programs define the message type
-//! differently, neither misreads the other's messages. The listener gets `Received::Missed` in place of such a message.
+//! differently, neither misreads the other's messages. If a message has an unknown format, the listener gets
+//! `Received::Missed` instead.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -54,8 +55,8 @@ impl<A: Tells, R> Outcome<A, R> {
     /// Sends a message to all listeners of this agent. Listeners get the message if and only if this outcome is
     /// committed. The agent never waits for a listener.
     ///
-    /// The agent keeps its last 1,000 messages, up to 128 KiB, for listeners that reconnect. If a message has more than
-    /// 32 KiB, the command is refused as [`Malformed`](crate::AgentError::Malformed), and changes nothing.
+    /// The agent keeps its last 1,000 messages, up to 128 KiB in total, for listeners that reconnect. If a message has
+    /// more than 32 KiB, the command is refused as [`Malformed`](crate::AgentError::Malformed), and changes nothing.
     #[must_use]
     pub fn tell(mut self, message: A::Message) -> Self {
         self.told.push(write(&message));

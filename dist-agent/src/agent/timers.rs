@@ -23,9 +23,8 @@ rafted_value::messages! {
     /// How an agent's timer changes after a handler has run.
     #[derive(Copy, Eq, Default)]
     pub enum OnTick {
-        /// Keeps the timer, so a pending timeout stays pending. If the timeout handler returns `Keep`, its timeout has
-        /// already fired, and does not fire again. If a deactivation is pending, each command restarts the countdown to
-        /// the deactivation.
+        /// Keeps the timer. After a command, a pending timeout stays pending, and the countdown to a pending
+        /// deactivation restarts. After the timeout handler, no timer is left, because a timeout fires only once.
         #[default]
         Keep,
         /// Cancels any pending timeout or deactivation.

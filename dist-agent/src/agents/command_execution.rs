@@ -58,9 +58,9 @@ pub(super) struct CommandExecution<'a> {
     began: Instant,
     timeout: Duration,
     deadline: Instant,
-    /// The input for `check_state`. The number is the oldest state version that all nodes can read. The string names
-    /// one of the nodes that cause this limit, for the error message. `None` if the agent's state needs no check, or
-    /// has already been checked.
+    /// The input for `check_state`. The number is the oldest state version that all nodes can read. The string names a
+    /// node that cannot read older versions, and is used in the error message. `None` if the agent's state needs no
+    /// check, or has already been checked.
     oldest_state: Option<(u32, String)>,
     /// When this command first hit the quota's limit.
     limit_reached: Option<Instant>,
@@ -71,9 +71,9 @@ pub(super) struct CommandExecution<'a> {
 /// detect duplicates, and rejects the effect after the deadline.
 #[derive(Debug, Clone)]
 pub(super) struct EffectName {
-    /// The first part of the idempotency key; `serial` is the second part. The name is derived from the sending agent's
-    /// id and from the *epoch* of its outbox. The outbox stores the agent's effects, and gives them serial numbers. A
-    /// new epoch begins whenever this numbering restarts.
+    /// The first part of the idempotency key; `serial` is the second part. The first part is derived from the sending
+    /// agent's id and from the *epoch* of its outbox. The outbox stores the agent's effects, and gives them serial
+    /// numbers. A new epoch begins whenever this numbering restarts.
     pub(super) client: String,
     pub(super) serial: u64,
     pub(super) origin: Origin,
@@ -309,9 +309,10 @@ impl<'a> CommandExecution<'a> {
 
     /// Refuses the command if some node cannot read the agent's state. Such a command must stay out of the log. The
     /// replicas would skip it, and the caller would be told that it failed. But a future program might be able to read
-    /// the state, and would then run the command when it replays the log. The check is needed only if the module has
-    /// dropped support for an old state version. The check is also omitted if the agent recently ran a command from
-    /// this process, because its state was readable then.
+    /// the state, and would then run the command when it replays the log.
+    ///
+    /// The check is skipped in two cases. Either all nodes can read every version of the module's state, or the agent
+    /// recently ran a command from this process, which shows that its state is readable.
     async fn check_state(&self, incarnation: u64, (oldest, node): (u32, String)) -> Result<(), AgentError> {
         let asked = self.agents.keyspace.query(self.id.as_stored(), AgentQuery::Cell).timeout(self.left()).await;
         // If the stored agent cannot be fetched, send the command anyway. The replicas also check the state.
