@@ -189,9 +189,10 @@ impl AgentsBuilder {
     }
 
     /// Declares that a module (an agent type) has no agents any more, and that its code is permanently removed. If the
-    /// log still contains commands for the module, they then have no effect. Without this call, a replica stops when it
-    /// reaches a command for an unknown module. Other nodes may still be able to run that command, so skipping it could
-    /// make the replicas diverge.
+    /// log still contains commands for the module, they then have no effect.
+    ///
+    /// Without this call, a replica stops when it reaches a command for an unknown module. The replica cannot simply
+    /// skip the command: other nodes may still run it, and their states would diverge.
     pub fn retire(mut self, module: &str) -> Self {
         self.modules.add(|registry| registry.retire(module));
         self

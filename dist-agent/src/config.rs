@@ -103,9 +103,10 @@ impl AgentsConfig {
     }
 
     /// Sets the minimum number of shards that store the agents, 1 to 4,096. It applies only when a new cluster is
-    /// created. By default, there are as many shards as the load needs ([`Policy::by_load`]). If you set a minimum, a
-    /// simpler rule applies instead: a shard is split when it gets more than 10,000 requests per second, counting both
-    /// commands and queries.
+    /// created.
+    ///
+    /// Setting a minimum also changes when shards are split. By default, [`Policy::by_load`] decides. With a minimum, a
+    /// shard is split at a fixed load: more than 10,000 requests per second, counting both commands and queries.
     pub fn with_shards(mut self, shards: u32) -> Result<Self, ConfigError> {
         if shards == 0 || shards > 4_096 {
             return Err(ConfigError { setting: "shards", given: shards.to_string(), allowed: "1 to 4096" });

@@ -7,10 +7,10 @@
 //! lane's effects.
 //!
 //! A target agent deduplicates effects by idempotency key, in the same way as it deduplicates HTTP requests. A key
-//! consists of a client name and a serial number. The outbox assigns the serial numbers. Each time this numbering
-//! restarts, the outbox begins a new *epoch*, which is identified by a log entry. The client name is derived from the
-//! sender and from the epoch, so the same key is never used for two effects. The target keeps a record for each client
-//! name, and *forgets* a sender by deleting that record.
+//! consists of a client name and a serial number. The outbox numbers its effects from 1. Each time it starts at 1
+//! again, a new *epoch* begins. The client name is derived from the sender and from the epoch, so the same key is never
+//! used for two effects. The target keeps a record for each client name, and *forgets* a sender by deleting that
+//! record.
 //!
 //! A former leader may still send an effect that the new leader has already recorded as done. If the target had
 //! forgotten the sender by then, the effect would run twice. To prevent this, an effect expires [`EFFECT_LIFETIME`]
@@ -44,8 +44,9 @@ const LANES_PER_STEP: usize = 1_024;
 /// How long a target keeps its record of a sender, counted from when the sender's last effect was done. This duration
 /// exceeds [`EFFECT_LIFETIME`] by more than the expected clock skew.
 const FORGET_AFTER: Duration = EFFECT_LIFETIME.saturating_mul(2);
-/// The maximum number of records in each of the two lists of [`TargetRecords`]. Records beyond this limit are not
-/// tracked. An untracked record expires automatically once its sender has sent no effects for a day.
+/// The maximum number of records in each of the two lists of [`TargetRecords`]. If a list is full, a new record is not
+/// tracked, so its target is never asked to delete it. Such a record expires once its sender has sent no effects for a
+/// day.
 const MAX_TO_FORGET: usize = 65_536;
 /// The maximum number of targets that are asked to forget a sender at the same time.
 const MAX_FORGETTING: usize = 256;
@@ -71,8 +72,8 @@ pub(super) struct EffectSender {
 /// Tracks the deduplication records that target agents keep about the sending agents on this node.
 #[derive(Default)]
 struct TargetRecords {
-    /// The records that may still be needed. The value is the last time at which the target accepts an effect from the
-    /// sender. It is in *log time*, the cluster's own clock.
+    /// The records that may still be needed. The value is the time at which the last effect sent to that target
+    /// expires. It is in *log time*, the cluster's own clock.
     needed: BTreeMap<RecordId, u64>,
     /// The records of finished epochs, ordered by the time at which their targets may delete them.
     to_forget: VecDeque<Forget>,

@@ -48,17 +48,18 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
 /// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
-/// A turn with a permanently failed effect ends once it has finished at least this many effects. The sender stores the
-/// failure only when the turn ends. If the sender crashes before that, it sends the failed effect again, and must get
-/// the same error. But a target remembers only the latest `WINDOW` effects of a sender, and treats older ones as done.
-/// This limit keeps the failed effect among the remembered ones.
+/// Limits the number of effects in a turn, once one of them has failed permanently.
+///
+/// The failure is stored only when the turn ends. After a crash before that point, the failed effect is sent again, and
+/// the target must repeat its error. But a target remembers only the latest `WINDOW` effects of a sender, and reports
+/// older ones as successful. So the turn must end while the target still remembers the failed effect.
 const MAX_EFFECTS_WITH_FAILURE: usize = raft_kv::WINDOW / 2;
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between the attempts to store a sink's *answer*, the command that the sink returns for the sending agent.
 const ANSWER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// How much longer a claim lasts than the sink's *patience*, which is the time limit for one call. The margin covers
-/// the rest of the turn: its earlier effects, the sink's answer, and the settling.
+/// How much longer a claim lasts than the sink's *patience*, which is the time limit for one call. The margin leaves
+/// time for the turn's other work: carrying out earlier effects, storing the sink's answer, and settling.
 const CLAIM_MARGIN: Duration = SETTLE_TIMEOUT.saturating_mul(3);
 /// The maximum length of the reason in a dead letter (a permanently failed effect), in characters.
 const MAX_REASON_CHARS: usize = 1_000;
@@ -71,7 +72,7 @@ pub(super) struct TurnReport {
     /// *epoch* of the sender's outbox, which changes whenever the numbering of its effects restarts. The second value
     /// is the last log time at which the target accepts the effects of this turn.
     pub(super) record: Option<(OutboxEpoch, u64)>,
-    /// All earlier epochs of the sender's outbox are finished: they have no waiting effects left.
+    /// The sender has no waiting effects left from epochs before this one.
     pub(super) over_before: OutboxEpoch,
 }
 
@@ -150,8 +151,8 @@ pub(super) async fn run_turns(
 }
 
 impl<'a> Sender<'a> {
-    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. No turn runs in that
-    /// case, so the error supplies two fields for each turn's report: `end` and [`TurnReport::over_before`].
+    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. Each lane still
+    /// needs a report then, so the error contains the values for `TurnReport::end` and [`TurnReport::over_before`].
     async fn read(
         agents: &'a Agents,
         config: &'a AgentsConfig,
@@ -349,9 +350,9 @@ impl<'a> Sender<'a> {
             }
             tokio::time::sleep(backoff.step()).await;
         };
-        // The answer may add effects, which need room in the outbox. If the outbox is full, and all its effects are in
-        // this lane, they all wait for this effect to finish. Then there will never be room, so the failure is
-        // permanent.
+        // The answer may add effects, which need room in the outbox. A full outbox gets room when effects of other
+        // lanes finish. The effects of this lane cannot finish, because they wait behind the current effect. So if
+        // there is no other lane, the failure is permanent.
         let is_full = matches!(&error, AgentError::Overloaded { reason, .. } if reason.ends_with(TOO_MANY_EFFECTS));
         Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
             true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),
@@ -366,10 +367,11 @@ impl<'a> Sender<'a> {
         outbox.waiting.iter().all(|effect| effect.kind.has_target(&lane.target))
     }
 
-    /// Settles the turn's finished effects, which all precede the effect `serial`. Call this before you send the sink's
-    /// answer for `serial`, because the answer removes that effect from the outbox. If the earlier effects were still
-    /// in the outbox then, a crash would make the sink get them again, after the effect `serial`. That would break the
-    /// order.
+    /// Settles the effects that the turn has finished before the effect `serial`. Call this before you send the sink's
+    /// answer for `serial`.
+    ///
+    /// The answer removes only the effect `serial` from the outbox. Without this call, the earlier effects would still
+    /// be there, and would be sent again after a crash. The sink would then get them out of order.
     async fn settle_before(&self, turn: &mut Unsettled, serial: u64) -> Result<(), NotDelivered> {
         if turn.done.is_empty() && turn.dead.is_empty() {
             return Ok(());

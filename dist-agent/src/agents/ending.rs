@@ -1,9 +1,10 @@
 //! Ends (deletes) one agent at a caller's request, without running the agent's code.
 //!
 //! A *quota* is a tenant. Its *incarnation* is a number that increases when the quota is deleted and created again. The
-//! agents of a deleted quota stay in their shards for up to a minute, but count as absent. The command `Drop` ends an
-//! agent. Its reply is the same for an existing agent and for a leftover of a deleted quota. So a query first checks
-//! whether the agent exists.
+//! agents of a deleted quota stay in their shards for up to a minute, but count as absent.
+//!
+//! The command `Drop` ends an agent. Its reply does not show whether the agent existed or was only left over from a
+//! deleted quota. So this module first sends a query to check whether the agent exists.
 
 use std::time::Duration;
 
@@ -60,8 +61,8 @@ impl Agents {
                 self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
                 Ok(())
             }
-            // Nothing was deleted. If an agent is still stored under this id, the quota was deleted and created again
-            // during this request. The stored agent then belongs to the new quota.
+            // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
+            // deleted and created again during this request.
             Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
             Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
         }

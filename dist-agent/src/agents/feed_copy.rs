@@ -58,9 +58,11 @@ impl FeedCopy {
         self.end() != before
     }
 
-    /// Returns the next step for a listener at `position`: its new position, and the message. If the copy does not
-    /// contain `position`, the listener may have missed messages. The step then has no message, and moves the listener
-    /// to just before the oldest message. Returns `None` if the listener is up to date.
+    /// Returns the new position and the next message for a listener at `position`. Returns `None` if the listener is up
+    /// to date.
+    ///
+    /// If the copy does not contain `position`, the listener may have missed messages. The result then has no message,
+    /// and the new position is just before the oldest message.
     pub(super) fn after(&self, position: Position) -> Option<(Position, Option<Arc<CopiedMessage>>)> {
         let position =
             if position == Position::START { Position { epoch: self.begin.epoch, number: 0 } } else { position };

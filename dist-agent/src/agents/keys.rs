@@ -97,9 +97,10 @@ pub enum KeysError {
         /// The current version of the value; `None` if the key does not exist.
         version: Option<u64>,
     },
-    /// The cluster refuses the write for now. This happens if a node has reached its limit for data. It also happens
-    /// after an upgrade from a release of dist-agent that has no watches and no expiring keys. Requests for these two
-    /// features are refused until the upgrade is final, and can no longer be rolled back.
+    /// The cluster refuses the write for now. This happens if a node has reached its limit for data.
+    ///
+    /// Watches and expiring keys also get this error while the cluster can still be rolled back to a release of
+    /// dist-agent that does not support them.
     #[error(transparent)]
     Refused(AgentError),
     /// The keyspace does not exist, has another value type, or did not answer.

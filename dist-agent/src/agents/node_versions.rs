@@ -40,9 +40,8 @@ const TICK_ATTRIBUTE: &str = "agents.tick";
 /// formats, so that an upgrade can be rolled back. The rest of the note lists the module versions that stay in use
 /// during the hold.
 const HOLD_NOTE_PREFIX: &str = "modules ";
-/// A placeholder for a node's name. `VersionRange::newest` has the newest usable version of a module, and normally
-/// names the node that supports no newer one. If an upgrade hold limits the version instead, the field contains this
-/// placeholder.
+/// A placeholder for the node name in `VersionRange::newest`. That field normally names the node that limits a module's
+/// version. If the limit comes from an upgrade hold, the field has this placeholder instead.
 pub(crate) const UPGRADE_HOLD: &str = "(the held upgrade)";
 
 /// How long attributes are cached. If a node with an older program joins the cluster, senders may not notice it for
@@ -80,8 +79,8 @@ pub(crate) enum Source {
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ClusterModules {
     modules: BTreeMap<String, VersionRange>,
-    /// For each module, the oldest state version that all nodes can read, and the name of a node that causes this
-    /// limit. A module has no entry if all of its state versions can be read. Computed by [`oldest_states`].
+    /// For each module, the oldest state version that all nodes can read, and the name of a node that cannot read older
+    /// ones. A module has no entry if all of its state versions can be read. Computed by [`oldest_states`].
     oldest_states: BTreeMap<String, (u32, String)>,
     /// The length of a tick. A process that is not a node takes it from the first node that publishes it.
     pub(crate) tick_interval: Option<Duration>,
@@ -274,8 +273,8 @@ impl ClusterModules {
         self.full.as_ref().map_or(Ok(()), |full| Err(full.refusal()))
     }
 
-    /// Returns the oldest version of the module's states that all nodes can read, and the name of a node that causes
-    /// this limit. Returns `None` if all state versions can be read. Computed by [`oldest_states`].
+    /// Returns the oldest version of the module's states that all nodes can read, and the name of a node that cannot
+    /// read older ones. Returns `None` if all state versions can be read. Computed by [`oldest_states`].
     pub(crate) fn oldest_state(&self, module: &str) -> Option<&(u32, String)> {
         self.oldest_states.get(module)
     }
@@ -320,12 +319,12 @@ fn versions(published: &str) -> BTreeMap<&str, (u32, u32)> {
     each.filter_map(|(name, text)| Some((name, versions(text)?))).collect()
 }
 
-/// Finds, for each module, the oldest state version that all nodes can read. Senders use the result to avoid commands
-/// that replicas would skip because of an unreadable state.
+/// Finds, for each module, the oldest state version that all nodes can read. A replica normally skips a command if it
+/// cannot read the agent's state. Senders use the result to avoid sending such commands.
 ///
-/// This function considers only the nodes whose own version of the module is the *version in use*: the newest version
-/// that all nodes support. Nodes with a newer version can be ignored, because they never skip such a command. If one of
-/// them cannot read the state, its replica stops. The other nodes still run the command, so the command is not lost.
+/// A module's *version in use* is the newest version that all nodes support. This function ignores nodes that already
+/// have a newer version. If such a node cannot read a state, its replica stops instead of skipping the command. The
+/// other nodes still run the command, so it is not lost.
 fn oldest_states(
     published: &[(&str, String, String)],
     known: &BTreeMap<String, VersionRange>,

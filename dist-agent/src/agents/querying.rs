@@ -17,7 +17,7 @@ use crate::id::AgentId;
 /// The options of a query that a user has sent.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueryOptions {
-    /// The rate limit that replaces the quota's rate limit.
+    /// If set, this rate limit applies instead of the quota's.
     pub(crate) rate: Option<Rate>,
     /// How old the answer may be. Zero means a linearizable read.
     pub(crate) max_age: Duration,

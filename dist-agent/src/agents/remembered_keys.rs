@@ -8,9 +8,8 @@ use raft_kv::{KeyedValue, Keyspace, KvError};
 use crate::error::{AgentError, IdempotencyKey, UNKNOWN_ROOM_WAIT};
 
 impl IdempotencyKey {
-    /// Whether the shard remembers a request with this idempotency key. The idempotency key is `self`. The parameter
-    /// `key` identifies the request's target in `keyspace`: an agent or a value. Returns `false` if the shard does not
-    /// answer.
+    /// Whether the shard remembers a request with the idempotency key `self`. The parameter `key` names the request's
+    /// target, an agent or a value in `keyspace`. Returns `false` if the shard does not answer.
     pub(crate) fn is_remembered<K: KeyedValue>(
         &self,
         keyspace: &Keyspace<K>,

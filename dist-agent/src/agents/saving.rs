@@ -1,9 +1,10 @@
 //! Reads agents for a backup.
 //!
 //! An *effect* is a message from an agent to a *target*, such as another agent. The sender still stores the effect for
-//! a short while after the effect has run at its target. A restore must not run such an effect again. A backup can be
-//! read from a *checkpoint*, a copy of all shards at one moment. Such a backup leaves out the effects that have already
-//! run. To find them, it asks the targets which effects had already run at that moment.
+//! a short while after the effect has run at its target. A restore must not run such an effect again.
+//!
+//! A backup can be read from a *checkpoint*, a copy of all shards at one moment. The checkpoint also shows which
+//! effects each target had run by that moment. The backup saves the senders without those effects.
 
 use std::time::Duration;
 

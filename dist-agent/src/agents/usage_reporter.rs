@@ -63,7 +63,8 @@ pub(crate) struct QuotaReporter {
 /// The last report on a shard, and the work that is pending there.
 #[derive(Debug, Default)]
 struct ReportState {
-    /// The command index of the last report, and the shard's counts per quota at that index.
+    /// The shard's command index (its position in the log) at the last report, and its number of agents per quota at
+    /// that index.
     reported: Option<(u64, BTreeMap<String, u64>)>,
     pending: PendingWork,
     /// When the shard may be counted again.
@@ -203,9 +204,12 @@ impl ReportState {
 
     /// Whether the shard needs a new log entry before a report can contain new information. Each report carries the
     /// shard's command index and the shard's *log time*, a clock that advances only with log entries. A new entry is
-    /// needed in two cases. If a reservation has expired, the quota group waits for a report whose log time is after
-    /// the expiry. If a quota was deleted, the group waits for a report with a higher index than the last one, because
-    /// the last report may predate the deletion.
+    /// needed in two cases.
+    ///
+    /// If a reservation has expired, the quota group waits for a report whose log time is after the expiry.
+    ///
+    /// If a quota was deleted, the shard's last report may be from before the deletion. So the quota group waits for a
+    /// report with a higher command index.
     fn waits_for_an_entry(&self, context: &Context<'_>, log_time: u64) -> bool {
         let mut use_bys = self.pending.reservations.iter().map(|(_, use_by)| *use_by);
         let passes = |use_by: u64| {

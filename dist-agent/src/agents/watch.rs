@@ -50,8 +50,8 @@ struct OlderQuery {
 /// One result of an [`AgentWatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentUpdate {
-    /// The encoded answer to the query, and the version of the agent's state. This version is a revision number that
-    /// changes with each write. `None` if the agent does not exist.
+    /// The encoded answer to the query, and the revision number of the agent's state, which changes with each write.
+    /// `None` if the agent does not exist.
     pub answer: Option<(Vec<u8>, u64)>,
 }
 

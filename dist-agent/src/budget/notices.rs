@@ -2,8 +2,8 @@
 //! percentage.
 //!
 //! A command only records a notice, and the budget's timeout handler sends it. This keeps commands working while a sink
-//! is down. The budget's queue of outgoing messages then fills up, and a command that sent a notice would be refused. A
-//! timeout handler that finds the queue full is simply retried later.
+//! is down. During such an outage, the budget's queue of outgoing messages fills up. If commands sent the notices
+//! themselves, a full queue would make them fail. A timeout handler that fails is simply retried later.
 
 use std::fmt::Write as _;
 
@@ -19,9 +19,9 @@ rafted_value::messages! {
         period_end: Option<u64>,
         /// The highest percentage that has caused a notice in this period.
         reached: u8,
-        /// The units that were used up before the last command `add`, which adds extra units to the limit. This is set
-        /// only for limits that never refill or reset. Percentages ignore these units. For example, a customer has used
-        /// 9,900 of 9,900 credits, and buys 100 more. The usage then counts as 0 of 100, not as 99 %.
+        /// The units that were already used when the command `add` last added extra units. Percentages ignore these
+        /// used units. For example, a customer has used 9,900 of 9,900 credits, and buys 100 more. The usage then
+        /// counts as 0 of 100, not as 99 %. The field is 0 for limits that refill or reset.
         used_up: u64,
         /// The notice that the timeout handler will send. A later notice replaces it.
         pub(super) unsent: Option<Notice>,

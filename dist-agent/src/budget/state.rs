@@ -47,8 +47,8 @@ rafted_value::messages! {
         limit: Limit,
         meter: Meter,
         /// When the command `set` last changed how this limit refills. Charges from before this time are never
-        /// refunded. A refill under the old rule may already have returned their units, and `meter`, which counts the
-        /// used units, cannot detect that.
+        /// refunded. A refill under the old rule may already have returned their units, so a refund could return them
+        /// twice.
         changed_at: u64,
         /// `None` if the limit names no sink.
         notices: Option<Box<Notices>>,
@@ -214,10 +214,11 @@ impl Account {
         self.at(now).charge(rule, units);
     }
 
-    /// Changes the amount of an earlier charge: the old amount is `before`, and the new amount is `units`. The charge
-    /// was made at the time `charged_at`. Returns the units that stay charged. If the new amount is lower, the
-    /// difference is normally refunded. But units that a refill may already have returned are not refunded. These units
-    /// stay charged, so the result can be more than `units`.
+    /// Corrects a charge that was made at the time `charged_at`. The old amount is `before`, and the new amount is
+    /// `units`. Returns the amount that stays charged.
+    ///
+    /// If the new amount is lower, the difference is normally refunded. There is no refund if a refill may already have
+    /// returned the units. The result is then more than `units`.
     fn correct(&mut self, (before, charged_at): (u64, u64), units: u64, now: u64) -> u64 {
         self.charge(units.saturating_sub(before), now);
         let too_many = if charged_at >= self.changed_at { before.saturating_sub(units) } else { 0 };
@@ -453,8 +454,10 @@ impl Books {
     }
 
     /// Returns the time at which a limit will have `asked` units left, assuming that no other command arrives. Returns
-    /// `None` if that never happens. Without commands, the number of units that are left can only grow. So for a
-    /// request that names several limits, take the maximum of their times.
+    /// `None` if that never happens.
+    ///
+    /// Without commands, a limit that has enough units keeps them. So a request for several limits can succeed once the
+    /// slowest limit has enough.
     fn fits_at(&self, position: usize, asked: u64) -> Option<u64> {
         let mut ends = BinaryHeap::new();
         for record in self.budget.holds.iter() {

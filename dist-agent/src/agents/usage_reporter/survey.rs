@@ -35,8 +35,8 @@ impl Survey {
     /// second count, the quota group would count a taken slot twice until the reservation expires: once as used, and
     /// once as reserved.
     ///
-    /// Slots are counted for only two kinds of reservations: those that the quota group listed as pending in its latest
-    /// answer, and those that it has granted since that answer.
+    /// The second count covers only the reservations that may still be open. The quota group has either listed them as
+    /// pending in its latest answer, or granted them after that answer.
     pub(super) fn of<'a>(
         cells: impl Iterator<Item = (&'a str, &'a AgentCell)>,
         context: &Context<'_>,
