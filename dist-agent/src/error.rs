@@ -36,8 +36,8 @@ pub(crate) const NOT_ALLOWED: &str = "may not send this command (see Agent::allo
 pub(crate) const REPLY_GONE: &str =
     "the request ran, and its reply is too large to send or is no longer kept: read the state to see the result";
 
-/// The retry delay that is suggested if an agent has no room for another idempotency key. It is used only if the real
-/// waiting time is unknown.
+/// The retry delay that is suggested if an agent has no room for another idempotency key, and the real waiting time is
+/// unknown.
 pub(crate) const UNKNOWN_ROOM_WAIT: Duration = Duration::from_secs(60);
 
 /// The error of a request to an agent, or of a request that reads or changes quotas.
@@ -247,8 +247,8 @@ impl IdempotencyKey {
         request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
     }
 
-    /// Builds a request that asks when the agent or value stored under `key` will have room to remember this
-    /// idempotency key. See [`Keyspace::time_until_room`].
+    /// Builds a request that asks when an agent or value will have room to remember this idempotency key. `key` is the
+    /// address of that agent or value in `keyspace`. See [`Keyspace::time_until_room`].
     pub(crate) fn ask_for_room<K: KeyedValue>(&self, keyspace: &Keyspace<K>, key: &str) -> Request<Option<Duration>> {
         keyspace.time_until_room(key, &self.name, self.serial)
     }

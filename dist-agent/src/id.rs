@@ -82,8 +82,8 @@ impl AgentId {
     }
 
     /// The agent's key in the keyspace that stores all agents: `QUOTA/MODULE/KEY`. Quota and module names never contain
-    /// `/`, so this stored key is unambiguous. The stored keys of a quota's agents all begin with `QUOTA/`. For the
-    /// agents of one module, they all begin with `QUOTA/MODULE/`.
+    /// `/`, so this stored key is unambiguous. The prefix `QUOTA/` matches all agents of a quota, and `QUOTA/MODULE/`
+    /// matches those of one module.
     pub fn stored(&self) -> String {
         self.as_stored().to_owned()
     }

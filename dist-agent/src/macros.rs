@@ -52,18 +52,19 @@ macro_rules! messages {
 /// assert_eq!(Ticket::VERSION, 3);
 /// ```
 ///
-/// The agent's version is the largest `since` in the [`messages!`](crate::messages!) that declares its types. So
-/// declare all types of an agent in one `messages!`. The agent can then read states, commands, replies, queries and
-/// answers of all earlier versions. It can also write these values in an earlier version, provided that no information
-/// is lost. Writing earlier versions is needed while some nodes still run an older program. When the agent reads a
-/// value of an earlier version, each newer field gets the `default` from the field's `since` attribute. If the
-/// attribute has none, the field gets the default of its type. The default must evaluate to the same value every time,
-/// so it must not depend on the clock or on random numbers.
+/// Declare all types of an agent in one [`messages!`](crate::messages!) block. The highest `#[since(N)]` in that block
+/// is the agent's version. With `versions!`, the agent can read states, commands, replies, queries and answers of all
+/// earlier versions. It can also write these values in an earlier version, provided that no information is lost.
+/// Writing earlier versions is needed while some nodes still run an older program.
 ///
-/// `versions!(4..);` generates these conversions only for version 4 and later. For earlier versions, dist-agent calls
-/// [`Agent::upgrade`](crate::Agent::upgrade) and the related methods, which you write by hand. Use this syntax after a
-/// change that `since` cannot express, such as renaming a field or changing its type. Use it also if an agent had
-/// handwritten conversions up to version 3, and uses `versions!` from version 4 on.
+/// A value of an earlier version lacks the newer fields. When the agent reads such a value, each missing field gets its
+/// default: 5 for `stars` above. If the `since` attribute sets no `default`, the default of the field's type is used.
+/// The default must evaluate to the same value every time, so it must not depend on the clock or on random numbers.
+///
+/// `versions!(4..);` converts automatically only between version 4 and later versions. For earlier versions, dist-agent
+/// calls [`Agent::upgrade`](crate::Agent::upgrade) and the related methods, which you write by hand. Use this syntax
+/// after a change that `since` cannot express, such as renaming a field or changing its type. Use it also if an agent
+/// had handwritten conversions up to version 3, and uses `versions!` from version 4 on.
 ///
 /// The handwritten methods do not convert queries. So during the upgrade to version 4, queries fail between an upgraded
 /// node and an older node, in both directions.

@@ -136,8 +136,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Adds a sink that is an async function, as [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn) does. The
-    /// flag `--sink-patience` overrides `patience`.
+    /// Adds a sink that is an async function, as [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn) does.
+    /// `patience` is the time limit for one call. The flag `--sink-patience` overrides it.
     pub fn sink_fn<F: Future<Output = Result<SinkAnswer, NotDelivered>> + Send + 'static>(
         mut self,
         name: &str,
@@ -155,8 +155,8 @@ impl NodeBuilder {
 
     /// Declares that a module has no agents any more, and that its code is permanently removed. If the log still
     /// contains commands for the module, they then have no effect. Without this call, a replica stops when it reaches a
-    /// command for an unknown module. The replica cannot simply skip such a command. Other nodes may still know the
-    /// module and run the command, and the replicas would then diverge.
+    /// command for an unknown module. Skipping the command could make the replicas diverge, because other nodes may
+    /// still know the module and run the command.
     pub fn retire(mut self, module: &str) -> Self {
         self.modules.add(|registry| registry.retire(module));
         self
@@ -199,8 +199,8 @@ impl NodeBuilder {
         if !self.modules.has_name(<modules::Topic as crate::agent::Agent>::MODULE) {
             self = self.agent::<modules::Topic>().show_state::<modules::Topic>().listeners::<modules::Topic>();
         }
-        // The node runs version 2 of the module `timer`. Its state type is `SinkTimer`, and `Timer` cannot read these
-        // states. So if the program has called `show_state::<Timer>()`, this call replaces that registration.
+        // The node runs version 2 of the module `timer`, whose state type is `SinkTimer`. The program may have called
+        // `show_state` with `Timer`, the type of version 1, which cannot read these states. So override that call.
         self.show_state::<modules::SinkTimer>()
     }
 

@@ -22,8 +22,7 @@ pub(crate) const HEAD_BYTES: usize = MAGIC.len() + 4;
 pub(crate) const BLOCK_HEAD_BYTES: usize = 8;
 
 /// The maximum size of a block. Most blocks are much smaller, because a node stops adding values once a block has a few
-/// hundred KiB. But the last value that it adds may be large. A block exceeds a few MiB only if it contains an agent
-/// with a very large state.
+/// hundred KiB. A block exceeds a few MiB only if its last value is an agent with a very large state.
 pub(crate) const MAX_BLOCK_BYTES: usize = 63 << 20;
 
 /// The maximum number of agents in one *release* request, which resumes the timers and effects of restored agents.

@@ -1,5 +1,5 @@
-//! Records which task is running on a monitored thread. A node that runs on a single thread monitors that thread. If a
-//! task blocks the thread, the node logs a message, and uses this record to name the task.
+//! A node that runs on a single thread monitors that thread, and logs a message if a task blocks it. This module
+//! records which task is running, so that the message can name the task.
 //!
 //! The record changes at each poll, so updating it must not lock or allocate. The record is therefore an atomic index
 //! into a table of task names. Names are never removed from that table.

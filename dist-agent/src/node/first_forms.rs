@@ -1,9 +1,10 @@
 //! Compatibility tests with samples of the data that earlier releases of dist-agent have stored. Each sample is
 //! decoded, and then encoded again in the data formats of the release that stored it. The result must equal the
 //! original bytes. This matters because an upgraded cluster keeps writing the old formats while a rollback is possible,
-//! and the earlier release must be able to read that data. Two kinds of data are not tested here: keyspace commands,
-//! and the metadata that the log stores with each command. Similar tests for them are next to the definitions of their
-//! types.
+//! and the earlier release must be able to read that data.
+//!
+//! Two kinds of data have similar tests next to their types instead: keyspace commands, and the metadata that the log
+//! stores with each command.
 
 use std::vec::IntoIter;
 

@@ -86,7 +86,7 @@ pub(crate) struct SharedState {
     metrics: Option<PrometheusHandle>,
     events: events::Events,
     measurements: Measurements,
-    /// Maps the times of other nodes' metric samples to this node's clock.
+    /// Converts the timestamps of other nodes' metric samples to this node's clock.
     time_line: Mutex<TimeLine>,
     /// The time and the result of the last call to `check_leaders`.
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
@@ -240,8 +240,8 @@ async fn common_layer(
 }
 
 /// Runs all steps of [`common_layer`] except admission. The program's own routes use these steps, too. `route` is the
-/// pattern of the request's path, for the metrics. Pass it only if the request has bypassed the routers, because a
-/// router attaches the pattern to the request.
+/// pattern of the request's path, for the metrics. A router attaches this pattern to the request, so pass `route` only
+/// if the request has bypassed the routers.
 async fn around<F: Future<Output = Response>>(
     shared: &SharedState,
     route: Option<&'static str>,
@@ -250,8 +250,8 @@ async fn around<F: Future<Output = Response>>(
 ) -> Response {
     let mut response = unread::read_rest(request, |request| count(route, request, answer)).await;
     // Make proxies and browsers revalidate every answer, because an answer may be outdated immediately. Without this
-    // header, they may decide on their own to cache an answer. Some of them decide by the status code. Others cache an
-    // answer if the path looks like a file name, and a path that ends in a key such as `logo.png` does.
+    // header, some of them cache an answer because of its status code. Others cache it if the path looks like a file
+    // name, as with the key `logo.png`.
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache"));
     if *shared.is_stopping.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         // The node is stopping, so close the connection. Proxies and load balancers already send new connections to

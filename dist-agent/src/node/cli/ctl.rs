@@ -77,7 +77,7 @@ enum CtlError {
         /// The idempotency key of the request.
         key: IdempotencyKey,
     },
-    /// The node runs an older program, which has ignored the HTTP header that makes a key expire.
+    /// A key was stored without its expiry time, because the node runs an older program that ignores the expiry header.
     #[error(
         "{0} is stored, but it will not expire, because the node runs an older program: delete the key, or upgrade \
          the cluster and store the key again"

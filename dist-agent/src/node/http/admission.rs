@@ -104,9 +104,9 @@ const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
 /// The routes that may answer with an event stream.
 const STREAMS: [&str; 4] = [LISTEN, "/v1/agents/{quota}/{module}/{key}/watch", "/v1/events", "/v1/kv/{keyspace}"];
 
-/// Returns the role that a request requires. A request with an unknown path or method requires only `Read`, the lowest
-/// role, so that every known client gets 404 or 405. If the router serves a path that is missing from [`ROUTES`], the
-/// request requires `Admin`.
+/// Returns the role that a request requires. If the router does not know the path or method, `Read` is enough. The
+/// client then gets 404 or 405 instead of 403. A path that was added to the router but forgotten in [`ROUTES`] requires
+/// `Admin`.
 fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
     let method = if *method == Method::HEAD { &Method::GET } else { method };
     let Some(path) = path.map(MatchedPath::as_str) else { return Some(Role::Read) };
@@ -115,9 +115,9 @@ fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
     of_path.find(|(its_method, _, _)| its_method == method).map_or(Some(otherwise), |(_, _, role)| *role)
 }
 
-/// `--max-open-requests` divided by this number is reserved for the node's built-in routes. The reserve is needed
-/// because the routes that the user's program adds are public. Anonymous clients could use these routes to fill the
-/// whole limit, and lock the operator out.
+/// Reserves a quarter of `--max-open-requests` for the node's built-in routes. The user's program can add its own
+/// routes, which are public. Without the reserve, anonymous requests to those routes could use up the whole limit, and
+/// lock the operator out.
 const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 
 /// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
@@ -205,8 +205,9 @@ impl Admission {
         Ok(permit)
     }
 
-    /// If the request may open an event stream, returns a future that completes when its client is removed from the
-    /// list of clients, or gets other rights. The stream must then end.
+    /// Returns a future that completes when the request's event stream must end. That happens when the client is
+    /// removed from the list of clients, or its rights change. Returns `None` if the route has no streams, or the node
+    /// has no such list.
     fn revocation(&self, request: &Request) -> Option<BoxFuture<'static, ()>> {
         let path = self.clients.as_ref().and(request.extensions().get::<MatchedPath>())?.as_str();
         let mut clients = self.clients.clone().filter(|_| STREAMS.contains(&path))?;
@@ -277,10 +278,11 @@ impl Admission {
 /// Answers a request if it is admitted.
 pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: Request, next: Next) -> Response {
     let path = request.extensions().get::<MatchedPath>();
-    // Offer Basic authentication only for `/`. The offer makes a browser ask for a password. The other routes do not
-    // need that, because they are for programs.
+    // Offer Basic authentication, which makes a browser ask for a password, only for `/`. The other routes are for
+    // programs.
     let is_page = path.is_some_and(|path| path.as_str() == "/");
-    // Loading the web page needs no authentication, because the page itself asks its user for a token.
+    // `/` serves either a plain page or the dashboard. Only the plain page needs authentication, because the dashboard
+    // itself asks its user for a token.
     let is_for_all = is_page && request.method().is_safe() && dashboard::is_requested(request.headers());
     let is_listener = path.is_some_and(|path| path.as_str() == LISTEN);
     let Some(needed) = needed(request.method(), path).filter(|_| !is_for_all) else {
@@ -330,9 +332,9 @@ fn require_one_host_header(request: &Request) -> Result<(), ApiError> {
 }
 
 /// Rejects writes from pages of other sites (cross-site request forgery). Such a page can make a visitor's browser send
-/// commands. The commands could succeed, because the browser adds the visitor's credentials. They could also succeed
-/// without credentials, if the browser can reach an internal node that has no authentication. Only browsers send the
-/// headers that are checked here, so other clients are not affected.
+/// commands. Without this check, the commands could succeed: the browser adds the visitor's credentials, and it may
+/// also reach internal nodes that have no authentication. Only browsers send the headers that are checked here, so
+/// other clients are not affected.
 fn refuse_cross_site_writes(request: &Request) -> Result<(), ApiError> {
     let headers = request.headers();
     let is_from_here = match headers.get("sec-fetch-site").map(|site| site.as_bytes()) {

@@ -102,9 +102,9 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
     Ok(Some(Answer { json, text, failure }))
 }
 
-/// Returns a handle to standard output if `file` is a path to standard output, such as `/dev/stdout`. The backup is
-/// then written through this handle, because standard output may be redirected to a file that already has content.
-/// Creating that file again by its path would discard the content.
+/// Returns a handle to standard output if `file` refers to it, as `/dev/stdout` does. The backup must then use this
+/// handle instead of the path. Standard output may be redirected to a file with earlier content, and writing by path
+/// would replace that file.
 #[cfg(unix)]
 fn own_output(file: &Path) -> io::Result<Option<File>> {
     use std::os::{fd::AsFd as _, unix::fs::MetadataExt as _};

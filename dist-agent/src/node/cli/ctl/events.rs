@@ -100,8 +100,8 @@ pub(super) fn exit_when_pipe_closes() {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn exit_when_pipe_closes() {}
 
-/// Formats an update of an agent for human-readable output: only the answer to the query. If the watch has no query,
-/// shows the agent's `version`, a revision number that changes with each write.
+/// Formats an event of `ctl watch` for human-readable output. Shows only the agent's answer to the query. If the watch
+/// has no query, shows the agent's `version`, a revision number that changes with each write.
 fn answer(data: &str) -> String {
     let agent: Members<'_> = serde_json::from_str(data).unwrap_or_default();
     let member = |name| agent.get(name).map(|value| value.get());

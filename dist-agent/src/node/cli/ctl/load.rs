@@ -46,8 +46,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// request.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A safety margin, because idempotency keys may expire early. An unsure line is repeated only while its key has at
-/// least this much time left.
+/// An unsure line is repeated only while its idempotency key has at least this much time left. The margin is needed
+/// because a key may expire up to a minute early.
 const KEEP_MARGIN: Duration = Duration::from_secs(90);
 
 /// The maximum number of line numbers in one message.
@@ -168,9 +168,9 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Adapts the timeout to the cluster's speed. If the last request was slow and no line got an outcome, the timeout
-    /// is doubled. Otherwise, the load could never advance on a cluster that always answers too late. If a line got an
-    /// outcome and the request took under 25 % of the timeout, the timeout is halved.
+    /// Adapts the timeout to the cluster's speed. The timeout doubles after a slow request in which no line got an
+    /// outcome, so that the load can advance even on a slow cluster. It is halved after a fast request in which at
+    /// least one line got an outcome.
     fn adapt_timeout(&mut self, took: Duration, has_advanced: bool) {
         let timeout = match self.request_timeout {
             timeout if !has_advanced && took > timeout / 2 => timeout * 2,
@@ -180,8 +180,8 @@ impl Load<'_> {
         self.request_timeout = timeout.min(self.client.timeout).clamp(FIRST_REQUEST_TIMEOUT, MAX_REQUEST_TIMEOUT);
     }
 
-    /// Handles the unsure lines whose idempotency keys may have expired. If there are such lines, fails unless the user
-    /// has passed `--unsure`.
+    /// Handles the unsure lines whose idempotency keys may have expired. `decision` is the user's choice (`--unsure`)
+    /// to repeat or to skip them. Without a decision, any such line stops the load with an error.
     fn settle_forgotten(&mut self, chunk: &mut Chunk, decision: Option<Unsure>) -> Result<(), CtlError> {
         let forgotten = chunk.forgotten(now());
         match decision {
@@ -257,8 +257,8 @@ impl Load<'_> {
         if is_quota_missing { Err(self.stopped(&obstacle.unwrap_or_default())) } else { Ok(obstacle) }
     }
 
-    /// Reports a failed line. This happens before the progress is saved, so that the failure is reported even if the
-    /// process is killed in between.
+    /// Reports a failed line. This happens before the progress is saved. In the opposite order, a process that is
+    /// killed between the two steps would never report the failure.
     fn fail(&mut self, chunk: &mut Chunk, row: usize, reason: &str) {
         self.bar.clear();
         lines::report(&self.args.file, chunk.line(row), reason);

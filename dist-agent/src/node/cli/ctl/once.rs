@@ -1,11 +1,12 @@
 //! Requests that are retried until their outcome is known, but run only once.
 //!
-//! Each request has an idempotency key, which consists of a client name and a serial number (*serial*). To recognize
-//! retries, an agent remembers each client name for a day. The agent can store only a limited number of names. While a
-//! cluster can still be rolled back to the first version of dist-agent, the limit is only 256. If each `ctl` process
-//! used its own client name, the agent could reach the limit, and would then reject other clients. So all `ctl`
-//! processes on one machine share a client name, and use different serials. A serial combines the current time with the
-//! process id, so it is unique on the machine.
+//! Each request has an idempotency key, which consists of a client name and a serial number (*serial*). All `ctl`
+//! processes on one machine share a client name. A serial combines the current time with the process id, so it is
+//! unique on the machine.
+//!
+//! The name is shared because an agent has room for only a limited number of client names, and remembers each for a
+//! day. With one name per process, `ctl` could fill that room, and the agent would then reject other clients. The limit
+//! is as low as 256 while the cluster can still be rolled back to the first version of dist-agent.
 
 use std::cell::Cell;
 use std::hash::{BuildHasher as _, RandomState};

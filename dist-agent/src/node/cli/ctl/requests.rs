@@ -128,8 +128,8 @@ pub(super) fn failed(problem: Problem, key: Option<&IdempotencyKey>) -> CtlError
         (Kind::NotHappened, status, _) if status != Some(429) => {
             CtlError::NoNode { message, answered: problem.by_node.iter().any(Problem::is_of_a_node) }
         }
-        // The answer came from a server that is not a node. The error message already ends with the advice to give the
-        // address of a node. Append the name of the flag that takes this address.
+        // The answer came from a server that is not a dist-agent node. The message ends with the advice to give a
+        // node's address, so append the flag for that address.
         _ if problem.code.starts_with("http_") => {
             CtlError::Refused { code: problem.code, message: format!("{message} by --http") }
         }

@@ -1,10 +1,11 @@
 //! `ctl restore`: restores a backup file, block by block.
 //!
 //! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
-//! timers and their effects (outgoing messages). The second pass releases the timers and effects. If the cluster
-//! already had agents that differ from the backup, an effect in the backup may already have run. To avoid running an
-//! effect twice, the restore then sends none of them. It keeps them as *dead letters*, which an operator can send or
-//! drop later.
+//! timers and their effects (outgoing messages). The second pass releases the timers and effects.
+//!
+//! The cluster may already have agents that differ from their saved copies. In that case, some saved effects may have
+//! run since the backup. The restore then sends no saved effect, so that none runs twice. It keeps the effects as *dead
+//! letters*, which an operator can send or drop later.
 
 pub(super) mod offline;
 
@@ -113,8 +114,8 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
 /// Releases the held agents (the second pass). Returns whether the saved effects are sent.
 fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
     let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
-    // The remaining `targets` are agents that saved effects are addressed to, but that are not in the backup. If such
-    // an agent exists in the cluster, a saved effect may already have run and created the agent.
+    // By now, `targets` holds only those recipients of saved effects that are missing from the backup. If such a
+    // recipient exists in the cluster, a saved effect may already have run and created it.
     for target in survey.targets.iter().filter_map(|target| AgentId::from_stored(target).ok()) {
         send_effects = send_effects && !exists(client, &target)?;
     }

@@ -1,6 +1,6 @@
-//! `ctl upgrade`: shows whether an upgrade can still be rolled back. It can also start or end a *hold*, during which a
-//! rollback stays possible. It can also *release* the upgrade, which makes the upgrade final. The cluster then switches
-//! to the new data formats, so a rollback is no longer possible.
+//! `ctl upgrade`: shows whether an upgrade can still be rolled back. It also starts or ends a *hold*, which keeps a
+//! rollback possible. `ctl upgrade release` makes the upgrade final: the cluster switches to the new data formats, and
+//! can no longer be rolled back.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -411,9 +411,9 @@ fn the_description_of_the_interface_names_these_routes_and_no_others() {
     }
     let routes: BTreeSet<String> = ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
     assert_eq!(paths, routes);
-    // The header `X-Rate-Limit` describes a token bucket, and its first number is the time to refill one token.
-    // `openapi.json` has a pattern for this header, and API gateways reject a header that does not match it. So the
-    // pattern must allow every valid refill time, including fractions of a millisecond and times of an hour or more.
+    // API gateways reject an `X-Rate-Limit` header that does not match its pattern in `openapi.json`. The header's
+    // first number is the time to refill one token of the rate limit. The pattern must allow every valid time,
+    // including fractions of a millisecond and times of an hour or more.
     let by_header = &described["components"]["parameters"]["rate"]["schema"]["pattern"];
     assert_eq!(by_header, r"^ *[0-9]+(\.[0-9]+)? *, *[0-9]+ *$");
 }

@@ -1,8 +1,9 @@
 //! `ctl load` sends the commands in a file, which has one command per line. This module holds a *chunk*, the part of
 //! the file that is in memory, and chooses the lines for each request.
 //!
-//! The commands for one agent run one after another. So a request is fast only if it has lines for many agents. A
-//! chunk is much larger than a request, so that it has many agents even if the file is sorted by agent.
+//! Commands for different agents run in parallel, but those for one agent run one after another. So a request should
+//! have lines for many agents. A chunk is much larger than a request, so that there are many agents to choose from even
+//! if the file is sorted by agent.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -19,8 +20,9 @@ use crate::node::settings::{MAX_BATCH_COMMANDS, MAX_BODY_BYTES};
 const MAX_LINES: usize = 50_000;
 const MAX_BYTES: usize = 32 << 20;
 
-/// The maximum number of lines for one agent in a request. An agent remembers this many idempotency keys of the form
-/// `CLIENT:SERIAL` per client. So if the request is repeated, the agent recognizes each of these lines as a retry.
+/// The maximum number of lines for one agent in a request. It equals the number of idempotency keys (`CLIENT:SERIAL`)
+/// that an agent remembers per client. So if the request is repeated, the agent recognizes each of these lines as a
+/// retry.
 const MAX_LINES_PER_AGENT: usize = 64;
 
 const BODY_START: &str = r#"{"commands":["#;
@@ -57,8 +59,8 @@ struct Item<'a> {
     command: &'a RawValue,
     idempotency_key: String,
     idempotency_keep_ms: u128,
-    /// Always `keep`, which makes the agent remember that it has refused a line, and refuse each retry too. Otherwise,
-    /// a retry could succeed, and the line would run out of order, after later lines for the same agent.
+    /// Always `"keep"`: once the agent has refused a line, it refuses each retry too. Otherwise, a retry could succeed
+    /// after the agent has run later lines, which would break the order of the file.
     idempotency_refusals: &'static str,
 }
 
