@@ -89,9 +89,11 @@ pub(super) async fn query(
     Ok(answer("answer", &found))
 }
 
-/// Ends one agent. The module must be one that accepts commands over HTTP. This rule protects the agents that store the
-/// states of live workers (supervised async tasks). Such an agent rejects writes from a worker that has been replaced.
-/// If the agent were deleted, the replaced worker could overwrite its successor's state.
+/// Ends (deletes) one agent. Its module must accept commands over HTTP.
+///
+/// This rule protects the internal agents that store the states of live workers (supervised async tasks). Their module
+/// accepts no commands over HTTP, so they cannot be ended here. Such an agent rejects writes from a worker that has
+/// been replaced. Without the agent, the replaced worker could overwrite its successor's state.
 pub(super) async fn end(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,

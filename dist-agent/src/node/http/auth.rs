@@ -18,8 +18,8 @@ use crate::node::settings::toml_file::FileError;
 
 pub(crate) use self::file::follow;
 
-/// The maximum number of clients in a file. It is limited because each request's token is compared with the tokens of
-/// all clients.
+/// The maximum number of clients in a file. There is a limit because each request's token is compared with the token of
+/// every client.
 const MAX_CLIENTS: usize = 1_000;
 /// The minimum length of a token. A shorter token could be guessed.
 const MIN_TOKEN_BYTES: usize = 16;

@@ -1,6 +1,7 @@
 //! The route that backs up all user data. A backup is a sequence of *blocks*, and each request transfers one block. The
-//! data consists of quotas (tenants) and keyspaces (sharded key-value maps). One of the keyspaces stores the agents. A
-//! node keeps no state between two requests, so any node can answer the next request, even after a failure.
+//! data consists of quotas (tenants) and keyspaces (sharded key-value maps). One of the keyspaces stores the agents.
+//! Each request has a *cursor* that says which block comes next. So any node can answer the request, even if the node
+//! that sent the previous block has failed.
 //!
 //! ```text
 //!   moment --> quotas --> for each keyspace: its policy --> its keys or agents, a few hundred KiB per block --> end
@@ -51,7 +52,8 @@ pub(super) struct BackupQuery {
     /// The keyspaces to leave out, separated by commas.
     #[serde(default)]
     without: String,
-    /// Whether to begin a backup of one moment. Older programs cannot read such a backup, so it is not the default.
+    /// Whether to begin a backup of one moment. It is not the default, because older versions of the program cannot
+    /// read such a backup.
     #[serde(default)]
     moment: bool,
 }
@@ -295,8 +297,8 @@ async fn scan_keys(
     options: &Options,
 ) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
     let (keyspace, nodes) = (serving.kv.keyspace::<Blob>(keyspace), serving.agents.nodes());
-    // During an upgrade, the cluster may still use older data formats, in which keys cannot expire. In that case, scan
-    // without expiry times (*deadlines*). The shard's leader may still run an older program, which cannot report them.
+    // During an upgrade, the cluster may still use older data formats, in which keys cannot expire. In that case, do
+    // not ask for expiry times (*deadlines*), because the shard's leader may be too old to report them.
     if !nodes.published().writes_forms(EXPIRY_FORMS) {
         let scan = keyspace.scan((), from.clone()).timeout(options.timeout()).await?;
         // Check again, because the cluster may have switched to the newer formats a moment ago. In that case, some of

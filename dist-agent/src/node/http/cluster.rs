@@ -114,8 +114,7 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The query parameter `force`, which drains or removes a node even if its data may be needed to recover groups that
-/// have lost their majority.
+/// The query parameter `force`. It skips the check in `refuse_if_needed` when a node is drained or removed.
 #[derive(Deserialize)]
 pub(super) struct Force {
     #[serde(default)]

@@ -1,5 +1,5 @@
-//! Answers `POST /v1/agents/QUOTA/MODULE/KEY/command` without axum's router, because it is the most frequent request.
-//! On each request, the router and its layers clone their services and box several futures.
+//! Answers `POST /v1/agents/QUOTA/MODULE/KEY/command` without axum's router. This is the most frequent request, and the
+//! router would slow it down: on each request, the router and its layers clone their services and box several futures.
 //!
 //! The router still has this route, and gets the unusual requests, such as those with a percent-encoded path. This
 //! module and the router call the same functions to admit, run and count a request.

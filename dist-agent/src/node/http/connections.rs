@@ -66,13 +66,14 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// The maximum number of open connections, including idle ones. Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 131_072;
 
-/// The number of file descriptors that connections must leave for the Raft log and for sinks. The node stalls if it
-/// cannot open a log file. If the process's limit on open files is low, the reserve shrinks to half of that limit.
+/// The number of file descriptors that are reserved for the Raft log and for sinks (calls to external services).
+/// Without this reserve, connections could use all descriptors, and the node would stall when it opens a log file. If
+/// the process's limit on open files is low, the reserve shrinks to half of that limit.
 #[cfg(unix)]
 const RESERVED_FILES: usize = 4_096;
 
 /// The number of connections that the kernel keeps until the node accepts them. When a node dies, thousands of its
-/// listeners connect to the other nodes at the same time. If the backlog is full, a client waits at least a second
+/// clients may reconnect to the other nodes at the same time. If the backlog is full, a client waits at least a second
 /// before its next attempt. The system may set a lower limit (`somaxconn`).
 const BACKLOG: i32 = 16_384;
 
@@ -134,9 +135,8 @@ pub(crate) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Returns how many listeners (clients that stream an agent's messages) the node accepts. This is `configured`, but at
-/// most three quarters of the maximum number of connections, which depends on the limit on open files. The last quarter
-/// remains for commands and health checks.
+/// Returns how many listeners (clients that stream an agent's messages) the node accepts. The result is `configured`,
+/// capped at three quarters of `max_connections()`. The last quarter remains for commands and health checks.
 pub(super) fn max_listeners(configured: u32) -> usize {
     (configured as usize).min(max_connections() / 4 * 3)
 }
@@ -176,8 +176,9 @@ async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, routes: Routes,
     let (socket, watch, dropped) = Socket::new(stream);
     let served = async {
         encrypt((socket, watch.clone()), tls, routes, stopping).await;
-        // After an upgrade, such as to a WebSocket, a handler owns the socket. Wait until the handler drops it, so that
-        // the connection counts towards the limit, and a stopping node waits for it.
+        // After a protocol upgrade, such as to a WebSocket, a handler owns the socket. Keep this task alive until the
+        // handler drops the socket. Otherwise the connection would not count towards the limit, and a stopping node
+        // would not wait for it.
         let _ = dropped.await;
     };
     tokio::select! {

@@ -50,9 +50,8 @@ impl Code {
     pub(crate) const NOT_REMOVABLE: Self = Self(StatusCode::CONFLICT, "not_removable");
     /// The request is not possible in the node's current state.
     pub(crate) const WRONG_STATE: Self = Self(StatusCode::CONFLICT, "wrong_state");
-    /// The request uses something that only the newer version of the program supports, and the upgrade to that version
-    /// is unfinished or on hold. Every node refuses the request. The status is not 503, because clients would then
-    /// retry in vain.
+    /// The request needs a feature of the program's new version, but the upgrade is unfinished or on hold. Every node
+    /// refuses the request. The status is not 503, because clients would then retry in vain.
     pub(crate) const UPGRADE_PENDING: Self = Self(StatusCode::CONFLICT, "upgrade_pending");
     pub(crate) const PRECONDITION_FAILED: Self = Self(StatusCode::PRECONDITION_FAILED, "precondition_failed");
     pub(crate) const TOO_LARGE: Self = Self(StatusCode::PAYLOAD_TOO_LARGE, "too_large");

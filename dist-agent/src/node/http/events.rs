@@ -13,8 +13,9 @@
 //! delay other readers. A reader that reconnects with the id of its last event gets all later events that are still in
 //! the backlog. If a change is both made and undone between two checks, it is not reported.
 //!
-//! The events that `raft-fleet` emits are not used, because they mostly concern only the local node. All streams share
-//! the backlog, because a queue per stream would miss the events that happen while no stream is open.
+//! The crate `raft-fleet` has its own events. This module does not use them, because most of them concern only the
+//! local node. All streams share the backlog, because a queue per stream would miss the events that happen while no
+//! stream is open.
 
 mod backlog;
 mod changes;
@@ -48,8 +49,8 @@ const MAX_STREAMS: usize = 64;
 /// The time between two checks of the node's view.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The time from the start of one check to the next check is at least this many times the first check's duration. So
-/// the node spends at most 5 % of the time on checks, even if the cluster has very many Raft groups.
+/// The node spends at most 1/20 of its time on checks, even with very many Raft groups. For example, if a check
+/// takes 50 ms, the next check is due 1 s after that check began.
 const MAX_CHECKING_SHARE: u32 = 20;
 
 /// The header in which a reconnecting reader sends the id of its last event.

@@ -126,10 +126,13 @@ async fn write(
 }
 
 /// Turns an `If-Match` with several ETags into a precondition on one version, because a shard can check only one
-/// version. Each ETag stands for a version of the key. This function reads the key's current version. If the header
-/// lists that version, the precondition requires it. Otherwise, the precondition requires `first`, the first version in
-/// the header, so that the shard refuses the write. If the value changes between this read and the write, the write is
-/// refused, even if the header also lists the new version.
+/// version. Each ETag stands for a version of the key; `first` and `others` are these versions.
+///
+/// This function reads the key's current version. If the header lists that version, the precondition requires it.
+/// Otherwise the write must fail, so the precondition requires `first`, which does not match.
+///
+/// If the value changes between this read and the write, the write is refused, even if the header also lists the new
+/// version.
 async fn one_of(
     keyspace: &Keyspace<Blob>,
     key: &str,

@@ -36,8 +36,10 @@ pub(super) struct StatsQuery {
 
 /// Returns the samples of all nodes, up to the last step that all nodes have sampled. Each response has that step in
 /// its field `next`. If a client passes this value as `after` in its following request, it gets each sample exactly
-/// once. If a node stops answering, this node waits a few seconds for it, and holds back the new samples of all nodes.
-/// Meanwhile, `next` does not advance.
+/// once.
+///
+/// If another node stops answering, `next` does not advance for a few seconds, and the responses contain no new
+/// samples. So the client misses none of that node's samples if the node answers again in time.
 pub(super) async fn stats(
     State(shared): State<Shared>,
     ApiQuery(StatsQuery { after }): ApiQuery<StatsQuery>,

@@ -70,8 +70,8 @@ pub(crate) struct ShardRow {
     /// The number of keys. This field and the following fields are unknown while the shard has no leader.
     pub(crate) keys: Option<u64>,
     pub(crate) bytes: Option<u64>,
-    /// The cumulative load of the shard's commands and queries. An ordinary command adds 1. Queries count only if the
-    /// current leader answered them, so the load drops when the leader changes.
+    /// The cumulative load of the shard's commands and queries. An ordinary command adds 1. A new leader does not know
+    /// how many queries its predecessor answered, so this total drops when the leader changes.
     pub(crate) load: Option<u64>,
     pub(crate) phase: &'static str,
     /// The range of hashes that is moving to or from the shard.

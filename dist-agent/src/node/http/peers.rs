@@ -57,9 +57,9 @@ pub(super) const MAX_HOT: usize = 20;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum NodeQuery {
-    /// Asks for the samples whose numbers are above `after`. A node's sample numbers begin at 0 again after each
-    /// restart. So `run` identifies the process that issued the number `after`. If the node is now a different process,
-    /// it ignores `after` and sends all its samples. If the samples exceed `max_bytes`, the oldest are left out.
+    /// Asks for the samples whose numbers are above `after`. `run` identifies the process that issued the number
+    /// `after`. If the node has restarted since then, its numbers have begun at 0 again, so it ignores `after` and
+    /// sends all its samples. If the samples exceed `max_bytes`, the oldest are left out.
     Samples { run: u64, after: Option<u64>, max_bytes: usize },
     /// Asks for the shards that the node leads.
     Shards,

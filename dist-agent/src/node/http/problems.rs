@@ -175,8 +175,7 @@ fn cut_off(node: &str) -> Problem {
 }
 
 /// Returns the problem for a group without a leader. `answering` is the number of its members whose nodes are
-/// reachable. The problem suggests recovering the group only if the reachable members are not a majority, because a
-/// recovery can lose data.
+/// reachable. A recovery can lose data, so it is suggested only if the reachable members are too few for a majority.
 fn leaderless_group(name: &str, members: &[&str], answering: usize, since: LogTime) -> Problem {
     let nodes = members.join(", ");
     let problem = |message| Problem::new(Severity::Critical, "group_leaderless", name, message).since(time(since));

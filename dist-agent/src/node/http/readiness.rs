@@ -6,8 +6,8 @@
 //! failures of other nodes must not make this node unready. Second, while shards split and merge, there may be no
 //! moment at which all groups pass the check.
 //!
-//! There is one exception: if a replica on this node stops, its group is checked again. The node then stays unready
-//! until the replica runs again.
+//! There is one exception: if a replica on this node stops, the node is unready until the replica runs again. After
+//! that, all groups must pass the check again.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -36,8 +36,8 @@ pub(crate) struct Readiness {
 struct CopyProgress {
     /// The lowest number of missing replicas so far.
     fewest: usize,
-    /// The highest total of log entries that the missing replicas have copied. Only the checks that found exactly
-    /// `fewest` missing replicas are considered.
+    /// Each check sums the log entries that the missing replicas have copied. This is the highest sum among the checks
+    /// that found exactly `fewest` missing replicas.
     most_entries: u64,
     /// When `fewest` or `most_entries` last changed.
     since: Instant,

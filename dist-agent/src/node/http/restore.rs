@@ -150,9 +150,9 @@ fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
     expired as u64
 }
 
-/// Counts the items of a block that can be restored, and lists those that cannot. Only two kinds of items are checked:
-/// agents, and expiring keys. Any version of the program can restore the other items. `has_forms` is an error if the
-/// cluster cannot yet store keys that expire.
+/// Counts the items of a block that can be restored, and lists those that cannot. Only agents, expiring keys and
+/// `Block::Moment` are checked. Any version of the program can restore the other items. `has_forms` is an error if the
+/// cluster does not yet use the data formats that the block needs.
 fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
     let mut counts = RestoreCounts::default();
     match block {
@@ -219,8 +219,8 @@ fn is_untouched(quota: &Quota) -> bool {
     quota.name == DEFAULT_QUOTA && quota.limit.is_none() && quota.rate.is_none() && quota.count == 0
 }
 
-/// Whether `policy` is one of the default sharding policies that a new cluster uses for its agents. The default depends
-/// on the number of nodes. This function returns `true` for the default of any cluster size.
+/// Whether `policy` is a default sharding policy for agents. There are several defaults: `Policy::default()`, and one
+/// policy for each number of nodes.
 fn is_untouched_policy(policy: &Policy) -> bool {
     *policy == Policy::for_nodes(*policy.shards().start()) || *policy == Policy::default()
 }
@@ -236,8 +236,8 @@ async fn restore_keyspace(
     let policy: Policy = from_json(policy)?;
     match serving.kv.keyspace_info(name).await {
         // The keyspace of agents exists in every new cluster. If it still has a default policy, the backup's policy
-        // replaces that policy even without `replace`. There is one exception: if the existing policy adapts to the
-        // cluster's size, another default policy does not replace it.
+        // replaces that policy even without `replace`. But if the backup has only a default policy too, keep an
+        // existing policy that adapts to the cluster's size.
         Ok(found) if name == AGENTS_KEYSPACE && is_untouched_policy(&found.policy) => {
             if found.policy.follows_cluster() && is_untouched_policy(&policy) {
                 return Ok(restored);

@@ -27,14 +27,14 @@ use crate::node::http::error::{ApiError, Code};
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
 use crate::node::settings::MAX_BATCH_COMMANDS;
 
-/// The maximum number of commands of one request that run on one shard at the same time. Each shard has its own limit,
-/// so that a shard without a leader cannot hold up the commands for other shards.
+/// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
+/// a leader cannot hold up the commands for other shards.
 const MAX_RUNNING_PER_SHARD: usize = 128;
 
-/// A reply of at most this size is always part of the answer.
+/// A command's reply is always included in the HTTP answer if it has at most this size.
 const MAX_SMALL_REPLY_BYTES: usize = 4 << 10;
 
-/// The maximum total size of the larger replies in one answer.
+/// The maximum total size of the large replies in one answer. A reply is large if it exceeds `MAX_SMALL_REPLY_BYTES`.
 const MAX_LARGE_REPLIES_BYTES: usize = 16 << 20;
 
 /// The length at which the message of a command's error is cut off.

@@ -3,9 +3,10 @@
 //!
 //! A client may shut down its write half after a request, as `nc` does, and still wait for the answer. So the end of
 //! the input does not prove that the client has disconnected. If the client really has disconnected, its kernel resets
-//! the connection when the answer arrives, and the socket then reports an error. An event stream may send nothing for a
-//! long time, so it cannot rely on such a reset. Instead, an event stream ends as soon as the client shuts down its
-//! write half.
+//! the connection when the answer arrives, and the socket then reports an error.
+//!
+//! Event streams are an exception: they end as soon as the client shuts down its write half. A stream may send nothing
+//! for a long time, so the reset would come too late.
 
 use std::io::{self, IoSlice};
 use std::net::Shutdown;

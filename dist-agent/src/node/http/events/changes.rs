@@ -96,8 +96,8 @@ impl View {
 
     /// If this view has no leader for a group, copies the leader from the previous view. This avoids false `LeaderLost`
     /// events after this node's process was briefly paused. During such a pause, the node receives no messages from the
-    /// leaders, so for a moment they seem to be gone. A leader is copied only once in a row. If it is missing from the
-    /// next view too, it counts as lost.
+    /// leaders, so for a moment they seem to be gone. If the leader is missing from the next view too, it is not copied
+    /// again, and counts as lost.
     pub(super) fn keep_leaders(&mut self, before: &Self) {
         for (name, group) in self.groups.iter_mut().filter(|(_, group)| group.leader.is_none()) {
             let known = before.groups.get(name).filter(|before| before.incarnation == group.incarnation);

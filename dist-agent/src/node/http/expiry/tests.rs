@@ -1,4 +1,4 @@
-//! Tests keys that expire through the routes of three nodes. The nodes use a simulated network and virtual time.
+//! Tests the expiry of keys, using the HTTP routes of three nodes. The nodes use a simulated network and virtual time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The stream of changes of the keys with a prefix, as server-sent events. Events need no ids for resuming, because
-//! each new stream begins by sending all keys.
+//! Watches all keys that have a given prefix, and streams their changes as server-sent events. Events need no ids for
+//! resuming, because each new stream begins by sending all keys.
 
 use std::time::Duration;
 
