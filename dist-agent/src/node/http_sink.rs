@@ -35,8 +35,8 @@ const MAX_ANSWER_BYTES: usize = MAX_BODY_BYTES;
 /// The maximum number of characters of a sink's answer that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 200;
 
-/// The statuses that reject the effect itself. The list omits statuses such as 401 and 404, which usually mean that the
-/// sink is misconfigured. The effect can then succeed once the configuration is corrected.
+/// The statuses with which a sink rejects an effect permanently. Statuses such as 401 and 404 are not listed, because
+/// they usually mean that the sink is misconfigured. A retry can succeed once the configuration is corrected.
 const REJECTIONS: [StatusCode; 4] =
     [StatusCode::BAD_REQUEST, StatusCode::GONE, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
 

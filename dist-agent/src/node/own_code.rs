@@ -180,7 +180,7 @@ pub(super) struct OwnTasks {
     is_stopping: watch::Sender<bool>,
 }
 
-/// The handle with which the node's startup task builds the program's routes and starts the program's tasks. If it is
+/// The node uses this handle at startup, to build the program's routes and start the program's tasks. If the handle is
 /// dropped before [`OwnStart::begin`], the tasks never begin.
 pub(super) struct OwnStart {
     routers: Vec<Box<dyn FnOnce(NodeHandle) -> Router + Send>>,

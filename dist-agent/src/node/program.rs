@@ -29,8 +29,7 @@ use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
 use super::threads;
 use super::traces::Traces;
 
-/// The timeout for stopping a node. The program's tasks and workers are stopped first, and the timeout starts only
-/// after that.
+/// The timeout for stopping a node. It starts only after the program's tasks and workers have stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default log filter. Third-party libraries log only problems. The library openraft warns about every late

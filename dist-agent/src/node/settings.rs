@@ -506,9 +506,9 @@ impl NodeArgs {
         }
     }
 
-    /// Returns the HTTP address that the node publishes. `listening` is the address that the server is bound to. If
-    /// that is a wildcard address, the host of `--advertise` or `--listen` is published instead. If `--advertise-http`
-    /// is given, it is always used.
+    /// Returns the HTTP address that the node publishes. If `--advertise-http` is given, that is the result. Otherwise,
+    /// the result is `listening`, the address that the server is bound to. A wildcard host in `listening` is replaced
+    /// with the host of `--advertise` or `--listen`.
     pub(crate) fn published_http(&self, listening: SocketAddr) -> String {
         if let Some(advertised) = &self.http.advertise_http {
             return advertised.clone();

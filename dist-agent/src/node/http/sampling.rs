@@ -23,9 +23,9 @@ pub(crate) async fn run(shared: Shared, files: WatchedFiles) {
     tokio::join!(follow_shards(&shared), sample(&shared, files));
 }
 
-/// Checks for events as soon as the node serves requests, and whenever shards have changed. The periodic checks are not
-/// enough, because a check sees only the difference from the previous check. If a keyspace was created and split
-/// between two checks, only its creation would be reported.
+/// Checks for events as soon as the node serves requests, and whenever shards have changed. The periodic checks in
+/// `sample` are not enough, because a check sees only the difference from the previous one. If a keyspace was created
+/// and then split between two checks, the split would never be reported.
 async fn follow_shards(shared: &Shared) {
     let mut turns = interval(CHECK_INTERVAL);
     turns.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -36,8 +36,8 @@ impl Serving {
         self.kv.fleet()
     }
 
-    /// Returns the groups that are assigned to this node, each with the problem of its replica here, if there is one.
-    /// Returns `None` if the groups could not be read in time.
+    /// Returns the names of the groups that are assigned to this node. If this node's replica of a group has a problem,
+    /// that problem is returned with the name. Returns `None` if the groups could not be read in time.
     pub(crate) async fn replicas_here(&self) -> Option<Vec<(String, Option<ReplicaProblem>)>> {
         let name = self.fleet().name().as_str();
         let mut groups = self.fleet().group_replicas(REPLICAS_TIMEOUT).await?;

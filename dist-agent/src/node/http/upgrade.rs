@@ -21,8 +21,8 @@ use crate::error::AgentError;
 /// A hold that lasts this long is reported as a problem, because the operator may have forgotten it.
 const LONG_HOLD: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Normally, only the leader runs an agent's handlers, but during some upgrades every replica runs them.
-/// `modules_on_replicas` in the response lists the affected modules (agent types). A module stays in that list for this
-/// long after one of its handlers last ran on every replica.
+/// `modules_on_replicas` in the response lists the affected modules (agent types). A module stays in the list for this
+/// long after it was last affected.
 const ON_REPLICAS_LISTED_MILLIS: u64 = 10 * 60 * 1_000;
 
 #[derive(Deserialize)]
@@ -97,9 +97,11 @@ fn long_hold(held: Option<Duration>) -> Option<String> {
     Some(format!("the upgrade has been held for {days} days: roll it back, or run `ctl upgrade hold --end`"))
 }
 
-/// Returns a warning if the log has reached half of `--max-kept-log`. After a rollback, the older program may be unable
-/// to read a Raft group's new snapshots. So while a rollback is possible, such a group takes no snapshots. Instead, it
-/// keeps its whole log for the older program to replay, and the log keeps growing.
+/// Returns a warning if the log that is kept for a rollback has reached half of `--max-kept-log`.
+///
+/// A rollback restarts the older program, which may be unable to read a Raft group's new snapshots. Such a group takes
+/// no snapshots while a rollback is possible. Instead, it keeps its whole log for the older program to replay, so the
+/// log keeps growing.
 fn long_log((bytes, most): (u64, u64), groups: usize) -> Option<String> {
     (groups > 0 && bytes >= most / 2).then(|| {
         format!(

@@ -32,8 +32,8 @@ use crate::node::settings::toml_file::{self, FileError};
 /// time limit for a whole call, so that an unreachable host is retried soon, even if calls may take an hour.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for connecting to one of a host's addresses. The limit leaves time to try the next address. The last
-/// address has no such limit.
+/// If one address of a host does not answer within this time, the next address is tried. For the last address, only
+/// `CONNECT_TIMEOUT` applies.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that has been idle for this long is not used again. Proxies usually drop idle connections after 60 s.
@@ -83,9 +83,9 @@ impl Connections {
         Self { url, tls, idle: Mutex::default(), lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)) }
     }
 
-    /// Sends a request, and reads the answer until its body exceeds `max_body_bytes`. Dropping the future closes the
-    /// connection. After any error, the caller must retry: the cause may simply be that the sink has closed an idle
-    /// connection.
+    /// Sends a request, and reads the answer. Stops reading early if the answer's body exceeds `max_body_bytes`.
+    /// Dropping the future closes the connection. After any error, the caller must retry: the cause may simply be that
+    /// the sink has closed an idle connection.
     pub(super) async fn send(&self, request: Request<Body>, max_body_bytes: usize) -> Result<Answer, String> {
         let mut connection = match self.take_idle() {
             Some(connection) => connection,

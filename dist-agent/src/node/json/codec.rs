@@ -59,7 +59,7 @@ pub(crate) struct CodecError(String);
 
 /// The codec of one module.
 pub(crate) trait Codec: Send + Sync {
-    /// The version of the module in which commands are encoded.
+    /// The module's version. Commands are encoded in this version.
     fn version(&self) -> u32;
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// The reply as JSON text.
@@ -194,7 +194,8 @@ fn error(error: impl std::fmt::Display) -> CodecError {
     CodecError(error.to_string())
 }
 
-/// Phrases that serde's errors put before the name of a Rust type, each with its replacement in JSON terms.
+/// Phrases in serde's errors, each with its replacement in JSON terms. In an error, the name of a Rust type follows the
+/// phrase, and is removed with it.
 const TYPES: [(&str, &str); 5] = [
     ("expected struct variant ", "expected an object"),
     ("expected tuple variant ", "expected a list"),

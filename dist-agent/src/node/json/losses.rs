@@ -104,16 +104,17 @@ fn unescaped(name: &[u8]) -> Cow<'_, [u8]> {
 /// Returns `None` if a 64-bit integer or a double can hold `number` without losing digits. Otherwise, returns the
 /// double to which `number` would be rounded.
 ///
-/// An integer beyond 64 bits is converted to the nearest double. It counts as lossless under two conditions. First,
-/// JavaScript must write that double with the same digits as the integer. This ensures that two different integers
-/// never become the same double. Second, the integer must equal the double exactly, because senders in languages such
-/// as Python mean exactly the integer that they write. The second condition is skipped if the integer may come from
-/// JavaScript. An integer of [`JAVASCRIPT_EXPONENT`] or more cannot come from JavaScript, which writes such numbers
-/// with an exponent.
+/// An integer beyond 64 bits is converted to the nearest double. The conversion counts as lossless only if printing
+/// that double with `to_string` gives the same integer again. So two different integers never become the same double.
+///
+/// That check is enough for JavaScript, whose numbers are doubles anyway. But `to_string` rounds: it prints 2^64 as
+/// 18446744073709552000. A sender in a language such as Python means exactly the integer that it wrote, so its integer
+/// must also equal the double exactly. This stricter check applies with `Integers::Exact`. It also applies to integers
+/// of [`JAVASCRIPT_EXPONENT`] or more, because JavaScript would have written those with an exponent.
 ///
 /// Most languages store fractions as doubles, and some write 17 digits even if fewer would be enough. So a fraction may
-/// have more digits than necessary. A fraction with N significant digits counts as lossless if rounding the nearest
-/// double to N digits gives the same fraction.
+/// have more digits than necessary. To check a fraction, convert it to a double, and print that double with as many
+/// significant digits as the fraction has. Nothing was lost if the digits are the same.
 fn rounds_to(number: &str, integers: Integers) -> Option<f64> {
     let is_whole = !number.contains(['.', 'e', 'E']);
     if is_whole && (number.parse::<i64>().is_ok() || number.parse::<u64>().is_ok()) {

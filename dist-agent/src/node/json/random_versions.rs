@@ -1,5 +1,6 @@
 //! Tests versioning with randomly generated types: each version of a type must read the data that every other version
-//! wrote. The expected values are computed through JSON, which matches fields by name.
+//! wrote. To get the expected result, a test writes the value as JSON, and parses it as the other version. This works
+//! because JSON identifies fields by name.
 
 mod generator;
 mod types;

@@ -30,8 +30,8 @@ pub(crate) struct Totals {
 /// A node's activity since the previous sample, and its current resource usage.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Sample {
-    /// When the sample was taken, in steps since the node started. In responses to clients, it counts steps since 1970
-    /// instead, by the clock of the responding node (see [`TimeLine`]).
+    /// When the sample was taken, in steps since the node started. Before a node sends samples to a client, it converts
+    /// this field to steps since 1970, using its own clock (see [`TimeLine`]).
     pub(crate) at: u64,
     /// The requests by module (agent type). Modules without requests are left out.
     pub(crate) types: BTreeMap<String, TypeSample>,
@@ -158,8 +158,8 @@ pub(crate) struct TimeLine {
 /// clients.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The maximum number of steps that are held back while a node does not answer. Each node keeps only `KEPT` samples. If
-/// more steps were held back, the other nodes could evict samples that have not been sent yet.
+/// While a node does not answer, the samples of at most this many steps are held back. Each node keeps only `KEPT`
+/// samples, so without a limit, samples could be evicted before they are sent.
 const MAX_WAITING: u64 = KEPT as u64 / 2;
 
 /// The offset that converts a node's sample numbers to steps on the time line. It is valid for one run of that node.
@@ -178,9 +178,10 @@ impl TimeLine {
     }
 
     /// Returns the offset that converts the sample numbers of `node` to steps on the time line. `taken` is when the
-    /// node took its sample `number`, as a duration since 1970. The offset is computed again in each call. If the
-    /// result differs from the previous offset by at most 1, the previous offset is kept. Without this tolerance,
-    /// samples near the boundary of two steps would jump between those steps.
+    /// node took its sample `number`, as a duration since 1970.
+    ///
+    /// Each call computes the offset again, but ignores a change by only one step. Otherwise, a sample that was taken
+    /// near the boundary of two steps would jump between those steps.
     pub(crate) fn align(&mut self, node: &str, run: u64, number: u64, taken: Duration) -> u64 {
         let steps = step_at(taken).saturating_sub(number);
         let known = self.nodes.get(node).filter(|known| known.run == run && known.steps.abs_diff(steps) <= 1);
@@ -190,9 +191,10 @@ impl TimeLine {
     }
 
     /// Returns the last step to send to a client that already has all steps up to `after`. The result is usually
-    /// `settled`, the last step that all nodes should have sampled by now. But if a node has only just stopped
-    /// answering, the result is `after`, so the new steps are held back. They are held back because each step is sent
-    /// only once: if they were sent now, the client would never get the silent node's samples for them.
+    /// `settled`, the last step that all nodes should have sampled by now.
+    ///
+    /// If a node has only just stopped answering, the result is `after`, so no new step is sent yet. The client gets
+    /// each step only once. If a step were sent without that node's sample, the client would never get the sample.
     pub(crate) fn last_step_to_send(
         &mut self,
         settled: u64,
@@ -213,8 +215,7 @@ impl TimeLine {
     }
 }
 
-/// Returns the step that contains `time`. `time` may be measured from 1970 or from the start of the node. Steps are
-/// counted from the same origin as `time`.
+/// Converts a duration to a number of whole steps, rounding down.
 pub(crate) fn step_at(time: Duration) -> u64 {
     u64::try_from(time.as_millis() / STEP.as_millis()).unwrap_or(u64::MAX)
 }

@@ -74,16 +74,16 @@ impl Mount {
 }
 
 impl Version {
-    /// Returns the cgroup's path from a line of `/proc/self/cgroup`. Each cgroup version has one hierarchy that can
-    /// limit memory. Returns `None` if the line describes another hierarchy or another version.
+    /// Returns the cgroup's path from a line of `/proc/self/cgroup`. Each line describes one hierarchy. Returns `None`
+    /// unless that hierarchy has this version and can limit memory.
     fn cgroup_in(self, line: &str) -> Option<&Path> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         let is_it = if self == Self::One { names_memory(controllers) } else { controllers.is_empty() };
         is_it.then(|| Path::new(path))
     }
 
-    /// Returns the limit of a cgroup. If there is no limit, the limit file of version 2 contains the word `max`, so the
-    /// result is `None`. In version 1, the file then contains a number that exceeds the memory of any machine.
+    /// Returns the limit of a cgroup. For a cgroup without a limit, the result depends on the version. Version 2
+    /// reports the word `max`, which gives `None`. Version 1 reports a number that exceeds the memory of any machine.
     fn limit_of(self, cgroup: &Path) -> Option<u64> {
         let number = |file: &str| read(&cgroup.join(file)).trim().parse().ok();
         match self {

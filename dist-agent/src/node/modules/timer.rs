@@ -2,9 +2,10 @@
 //! In version 2, a note that fires can be sent to a *sink* (an external system).
 //!
 //! The types of version 1, such as [`Timer`], are public, so adding fields to them would be a breaking change. Version
-//! 2 therefore has its own types. Both versions run the code in this file. Its behavior for notes without a sink must
-//! never change. During an upgrade, replicas with earlier releases of dist-agent run the same commands, and must get
-//! the same results.
+//! 2 therefore has its own types. Both versions run the code in this file.
+//!
+//! Never change how this code handles notes without a sink. During an upgrade, replicas with earlier releases of
+//! dist-agent run the same commands, and must get the same results.
 
 use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
@@ -20,9 +21,9 @@ use crate::node::json::Json;
 /// The maximum size of a note for a sink, as JSON. It is below the 100 kB that common web frameworks accept by default.
 const MAX_NOTE_BYTES: usize = 64 << 10;
 
-/// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The limit
-/// is half of the capacity of an agent's queue of outgoing messages. So the notes of the next tick fit into the queue
-/// while the previous notes are still being delivered.
+/// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The notes
+/// of one tick fill at most half of the agent's queue of outgoing messages. So the notes of the next tick fit, too,
+/// even if the previous ones are still being delivered.
 const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
 
 /// Like [`MAX_NOTES_PER_TICK`], but for the size of the notes.
@@ -87,8 +88,9 @@ fn payload(note: &Json) -> Vec<u8> {
 impl Agent for SinkTimer {
     crate::versions!();
     const MODULE: &'static str = Timer::MODULE;
-    /// Version 2 of this module is used only once the cluster writes version 3 of the data formats. Until then, the
-    /// cluster may be rolled back to an earlier release of dist-agent, which knows only version 1 of this module.
+    /// The cluster's data formats have their own version number. While that number is below 3, commands are encoded for
+    /// the old `Timer`. The reason is that the cluster may still be rolled back to a release of dist-agent that knows
+    /// only `Timer`.
     const NEWEST_VERSION_FORMS: u32 = 3;
     type Command = SinkTimerCommand;
     type Reply = ();

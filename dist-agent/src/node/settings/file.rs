@@ -1,8 +1,9 @@
 //! Reads the settings file of `--config FILE`.
 //!
-//! Each setting in the file is converted to a flag, unless a flag or an environment variable already sets it. These
-//! flags are inserted before the user's own flags. So clap validates all settings in the same way, and their names,
-//! defaults and checks are defined only once.
+//! The file's settings are converted to flags, and inserted before the user's own flags. A setting is skipped if the
+//! command line or an environment variable already has a value for it.
+//!
+//! Because all settings go through clap, their names, defaults and checks are defined only once.
 
 use std::any::TypeId;
 use std::ffi::OsString;

@@ -11,8 +11,8 @@ use raft_fleet::Seed;
 /// checks can always connect.
 const MAX_OPEN_REQUESTS: i64 = 16_000;
 
-/// The upper bound of `--max-listeners`. Listeners may take at most three quarters of the server's connections, and
-/// this bound is just below that.
+/// The upper bound of `--max-listeners`. Listeners are clients that receive the messages of agents. They may take at
+/// most three quarters of the server's 131,072 connections, and this bound is just below that.
 const MAX_LISTENERS: i64 = 98_000;
 
 /// The settings of a node's HTTP server.

@@ -45,9 +45,9 @@ impl SeedArgs {
         self.seeds.is_empty() && self.seed_file.is_none() && self.services.is_empty()
     }
 
-    /// Returns an error if it is unclear which node creates the cluster. That node must be named by `--bootstrap-node`,
-    /// or the first seed must be its IP address. A host name as the first seed is not enough, because DNS may resolve
-    /// it to different nodes at different times.
+    /// Returns an error if it is unclear which node creates the cluster. Either `--bootstrap-node` must name that node,
+    /// or the first `--seed` must be that node's IP address. A host name as the first seed is not enough, because DNS
+    /// may resolve it to different nodes at different times.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         let is_named = self.bootstrap_node.is_some() || matches!(self.seeds().next(), Some(Seed::Address(_)));
         if self.bootstrap_expect.is_some() && !is_named {

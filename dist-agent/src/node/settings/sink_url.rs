@@ -9,8 +9,8 @@ use hyper::header::HeaderValue;
 use hyper::http::uri::PathAndQuery;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// A single path segment or query value counts as a secret if it has at least this many bytes. Shorter ones, such as
-/// `v1`, are too common in ordinary text.
+/// A text may quote only one path segment or query value of the URL. Such a part is hidden if it has at least this many
+/// bytes. Shorter ones, such as `v1`, are too common in ordinary text.
 const MIN_SECRET_BYTES: usize = 6;
 
 /// The text that is shown in place of a secret.
@@ -62,8 +62,8 @@ impl SinkUrl {
 
     /// Removes the secrets of this URL from a text. A server's answer may repeat them, as in "Cannot POST /hook/3f9a".
     pub(crate) fn without_secrets(&self, text: &str) -> String {
-        // First replace each secret with a single marker character. If `HIDDEN` were inserted directly, a short secret
-        // could match inside it.
+        // First replace each secret with a single marker character. If `HIDDEN` were inserted directly, the search for
+        // the next secret could find a match inside `HIDDEN`.
         const MARK: &str = "\u{fffc}";
         self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, MARK)).replace(MARK, HIDDEN)
     }

@@ -35,8 +35,8 @@ pub(crate) struct SinkArgs {
     pub(crate) sink_ca: Option<PathBuf>,
 }
 
-/// Values of a setting, each with the name of its sink. A value without a name applies to each sink that has no value
-/// of its own.
+/// Pairs of a sink's name and the setting's value for that sink. A value without a name is the default for all other
+/// sinks.
 type PerSink<T> = Vec<(Option<String>, T)>;
 
 impl SinkArgs {
