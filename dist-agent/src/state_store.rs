@@ -30,17 +30,16 @@ const PAGE: u32 = 1_000;
 
 /// Stores the states of live workers in agents. When a state is saved, it is durable on a majority of nodes.
 ///
-/// The store works only when every node runs a program that includes it. In addition, if an
-/// [upgrade](https://github.com/dist-agent/dist-agent/blob/main/docs/upgrades.md) has added the store, that upgrade
-/// must not be on hold. (An operator sets a hold with `ctl upgrade hold`, so that the upgrade can still be rolled
-/// back.) Until both conditions are met, workers do not start, and registering a worker's name fails with
-/// [`StartFailed`](fleet_workers::NameError::StartFailed).
+/// The store works only when every node runs a program that includes it. If an
+/// [upgrade](https://github.com/dist-agent/dist-agent/blob/main/docs/upgrades.md) adds the store, that upgrade must
+/// also not be on hold (`ctl upgrade hold`). Until both conditions are met, workers do not start, and registering a
+/// worker's name fails with [`StartFailed`](fleet_workers::NameError::StartFailed).
 ///
 /// A worker is started by registering its name in a *registry*. Nodes keep these names only in memory. If all nodes
-/// were down at the same time, you must register the names again. Registering a name again deletes the worker's saved
-/// state. So the example below first reads each state, and then passes it to the new worker as an argument. After the
-/// registration, the state exists only in memory, and would be lost if all nodes went down again. So let each worker
-/// save its state at the beginning of its `run` method.
+/// were down at the same time, you must register the names again. Each registration then starts a new worker, and
+/// deletes the state that the old one saved. To keep that state, read it first, and pass it to the new worker as an
+/// argument, as in the example below. Let the new worker save the state at the beginning of its `run` method, because
+/// until then the state exists only in memory.
 ///
 /// The loop in the example registers names one after another, and each registration waits for the network and for
 /// disks. If there are thousands of names, register a few hundred concurrently.

@@ -109,8 +109,8 @@ impl TestAgents {
         self
     }
 
-    /// Takes the tick interval (the unit of agents' timers) from `config`, so that the test uses the same interval as
-    /// your nodes. The default is 1 s. The other settings have no effect in a test.
+    /// Copies the tick interval from `config`, so that timers run as they do on your nodes. A tick is the unit of
+    /// agents' timers, 1 s by default. The other settings have no effect in a test.
     #[must_use]
     pub fn config(self, config: &AgentsConfig) -> Self {
         self.shard.borrow_mut().tick_interval = config.tick_interval();

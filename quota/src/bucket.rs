@@ -83,10 +83,10 @@ impl Rate {
 pub struct Bucket {
     /// The rate that was last passed to `new` or `take`. Tokens accrue at this rate from `updated` on.
     rate: Rate,
-    /// The tokens that were missing from a full bucket at the time `updated` ([`Meter::parts`]). The first number
-    /// counts the used tokens. The second says how much of the next token had been refilled. The bucket stores only
-    /// these two numbers instead of a whole `Meter`. This saves memory, which matters because a limiter may have a
-    /// million buckets.
+    /// How far the bucket was from full at the time `updated`, as returned by [`Meter::parts`]. The first number counts
+    /// the missing tokens. The second says for how many nanoseconds the next token had been refilling. The bucket
+    /// stores only these two numbers instead of a whole `Meter`. This saves memory, which matters because a limiter may
+    /// have a million buckets.
     missing: (u64, u64),
     /// When `missing` was last brought up to date. This time never decreases.
     updated: Instant,

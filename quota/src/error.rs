@@ -107,10 +107,9 @@ pub enum GrantError {
         recalls: Vec<Recall>,
     },
     /// No slot is free, although the number of used slots is below the limit. The remaining slots are reserved, and
-    /// their holders have already been asked to release them. Even without a release, each reservation expires at a
-    /// time called `use_by`. Holders send usage reports, and each report carries a time. A report with a time after
-    /// `use_by` frees the unused slots of the holder's expired reservation. So try again after the `use_by` in this
-    /// error.
+    /// their holders have already been asked to release them. If a holder does not release its reservation, the
+    /// reservation expires at its `use_by`. The holder's next usage report then frees the unused slots. So try again
+    /// after the `use_by` in this error.
     #[error("{reserved} slots are reserved and were recalled: try again; the first reservation expires at {use_by:?}")]
     Held {
         /// The number of slots that are reserved and not used.

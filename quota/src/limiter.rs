@@ -34,9 +34,9 @@ const SHARD_COUNT: usize = 64;
 /// A shard's growth triggers a sweep only if the shard has at least this many buckets.
 const MIN_SWEEP_LENGTH: usize = 64;
 
-/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. A flood of new keys must not
-/// cause a sweep for each key. So a shard runs at most this many of these sweeps within `idle_after`, the time after
-/// which an unused bucket is dropped.
+/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. To keep a flood of new keys
+/// cheap, a shard runs at most this many such sweeps per `idle_after`. That is the time after which an unused bucket is
+/// dropped.
 const SWEEPS_PER_IDLE_TIMEOUT: u32 = 8;
 
 /// The behaviour when tokens are taken from an unknown bucket.

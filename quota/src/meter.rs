@@ -1,5 +1,6 @@
 //! The arithmetic of one limit: how many units are left, and when more will be available. A [`Rule`] defines the limit,
-//! and a [`Meter`] counts its use. A caller can grant extra units on top of the limit, which are called *added* units.
+//! and a [`Meter`] counts the used units. A caller can grant extra units on top of the limit, which are called *added*
+//! units.
 //!
 //! ```text
 //!   left = rule.units + added - used
@@ -48,7 +49,7 @@ impl Rule {
     }
 }
 
-/// Counts the use of one limit. Call [`Meter::advance`] with the current time before any other method.
+/// Counts the used units of one limit. Call [`Meter::advance`] with the current time before any other method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "rkyv", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
 pub struct Meter {
@@ -56,8 +57,8 @@ pub struct Meter {
     /// The progress of a steady refill: so far, `fraction / every` of the next unit has come back.
     fraction: u64,
     added: u64,
-    /// The number of added units that are *spent*, which means that they have been used. Spent units count in both
-    /// `used` and `added`, until a refill removes them from both.
+    /// The number of added units that have been used. These *spent* units are included in both `used` and `added`,
+    /// until a refill removes them from both.
     spent: u64,
     /// The latest time that was passed to `advance`. While a window is open, this is the start of the window instead.
     since: u64,
@@ -193,7 +194,7 @@ impl Meter {
         (self.used, self.fraction)
     }
 
-    /// Returns the number of used units that neither the limit nor the spent added units cover.
+    /// Returns the number of units that were used beyond the limit, and are not yet paid for with added units.
     fn excess(&self, rule: Rule) -> u64 {
         (self.used - self.spent).saturating_sub(rule.units)
     }
@@ -203,7 +204,7 @@ impl Meter {
         self.spent += self.excess(rule).min(most).min(self.added - self.spent);
     }
 
-    /// Removes the spent added units from `used` and `added`, so that a refill does not bring them back.
+    /// Removes the `spent` units from `used` and `added`, so that a refill does not bring them back.
     fn remove_spent(&mut self) {
         (self.used, self.added, self.spent) = (self.used - self.spent, self.added - self.spent, 0);
         if self.used == 0 {

@@ -18,12 +18,13 @@
 //! ```
 //!
 //! A hash of the group's name and the nodes' names determines which nodes should hold a group's replicas. These are the
-//! group's *assigned* nodes. The *founders* of a group are the nodes that create its first replicas. The command
-//! `Found` (from "to found") records these replicas. Only the recorded replicas may be initialized as the group's first
-//! Raft members. Before `Found`, the group has only empty replicas, so `Reform` can choose other founders. After
-//! `Found`, `Reform` is allowed only if all founders have lost their data, because then nothing is left of the group. A
-//! new group waits in `Forming` until it has enough founders. A group with N assigned nodes needs more than N / 2
-//! founders, for example three if N is five.
+//! group's *assigned* nodes. The *founders* of a group are the nodes that create its first replicas. A new group waits
+//! in `Forming` until it has enough founders: more than half the number of its assigned nodes. The command `Found`
+//! (from "to found") then records the founders' replicas. Only these may be initialized as the group's first Raft
+//! members.
+//!
+//! The command `Reform` chooses other founders. It is always safe before `Found`, because the replicas are still empty.
+//! After `Found`, it is allowed only if all founders have lost their data, because then nothing is left of the group.
 //!
 //! A group's *value* is the state that it replicates. A client can add a group with an initial value. The client may
 //! crash before the new replicas have received this value, so the cluster group stores the value for them. Once the new
@@ -51,10 +52,9 @@ use crate::cluster::replica_report::Recovery;
 /// The name of the cluster group. No other group can have this name. A hash of this name determines which nodes hold
 /// the cluster group's replicas, just as it does for other groups.
 pub(crate) const CLUSTER_GROUP: &str = "cluster";
-/// The incarnation number of the cluster group, which never changes. A recovery of the whole cluster may *set aside*
-/// some replicas of this group: they stay on disk, but are not used. To mark such a replica, the recovery sets the
-/// replica's incarnation number to the cluster's new *generation*. The generation is a counter that increases with each
-/// such recovery.
+/// The incarnation number that the cluster group's replicas normally have. A recovery of the whole cluster may *set
+/// aside* some replicas of this group: they stay on disk, but are not used. The recovery marks them with a different
+/// incarnation number: the cluster's new *generation*, a counter that increases with each such recovery.
 pub(crate) const CLUSTER_INCARNATION: u64 = 0;
 
 /// Whether a recovery of the whole cluster has set this replica of the cluster group aside. Such a replica stays on
@@ -69,8 +69,8 @@ messages! {
     pub(crate) struct Cluster {
         /// The log index of the last command that changed anything.
         pub(crate) changed_at: u64,
-        /// The field `forgotten` lists only the latest removals of nodes and groups, and drops older ones. `horizon` is
-        /// the log index of the last removal that it has dropped.
+        /// The log index of the last entry that was dropped from `forgotten`, the bounded list of recently removed
+        /// nodes and groups.
         horizon: u64,
         nodes: BTreeMap<String, Arc<NodeRecord>>,
         groups: BTreeMap<String, Arc<GroupRecord>>,
@@ -91,8 +91,8 @@ messages! {
         pub(crate) node_id: u64,
         pub(crate) boot: u64,
         /// Each start of a node gets a random number, which the node records in its data directory. This field holds
-        /// the number of the latest start that the node has registered. If this number is missing from the node's
-        /// directory at a later start, the directory was *rolled back*: it was replaced by an older copy.
+        /// the latest such number that the node has registered. If the directory later lacks this number, the directory
+        /// was *rolled back*: it was replaced by an older copy.
         pub(crate) number: u64,
         /// The random id of the node's process. The process sends this id on its connections.
         pub(crate) start: u64,
@@ -200,7 +200,7 @@ messages! {
 
     /// A command that changes the state.
     pub(crate) enum Command {
-        /// Registers a start of a node. Idempotent.
+        /// Records that a node has started. Idempotent.
         Register(Registration),
         /// Records whether the leader of the cluster group can reach a node. Idempotent.
         SetReachable { node: String, node_id: u64, reachable: bool },
@@ -216,10 +216,10 @@ messages! {
         RemoveNode { node: String },
         /// Adds a group. If `value` is `None`, the group starts with the default value of its type.
         AddGroup { group: String, type_name: String, replicas: u32, value: Option<EncodedValue> },
-        /// Chooses other founders for a group that is forming. In the phase `Founded`, this is allowed only if all
-        /// founders have lost their data. `without` lists the nodes that failed to create a replica. They are not
-        /// chosen as founders, but get their replicas later. In the phase `Forming`, the command succeeds even if too
-        /// few founders are available. The group then waits for more nodes.
+        /// Chooses other founders for a new group. `without` lists the nodes that failed to create a replica. They are
+        /// not chosen as founders, but get their replicas later. In the phase `Forming`, the command succeeds even if
+        /// too few founders are available. The group then waits for more nodes. In the phase `Founded`, the command is
+        /// allowed only if all former founders have lost their data.
         Reform { group: String, incarnation: u64, without: Vec<String> },
         /// Records the replicas that the founders have created, as `(node, directory number, replica id)`. They become
         /// the group's first members.
@@ -428,9 +428,8 @@ impl Cluster {
         self.nodes().filter(|(_, node)| node.phase == NodePhase::Active)
     }
 
-    /// Returns a log index after which no node has changed. The last change to a node may be earlier than this index.
-    /// The reason is that the state forgets old removals, and keeps only the index `horizon` of the last forgotten one.
-    /// That removal may have concerned a node or a group, so this function assumes a node. Copies of the same state
+    /// Returns an upper bound on the log index of the last change to any node. The bound is at least `horizon`, because
+    /// the entries that were dropped from `forgotten` may include the removal of a node. Copies of the same state
     /// return the same index.
     pub(crate) fn nodes_changed_at(&self) -> u64 {
         let removed = self.forgotten.iter().rev().find(|(_, forgotten)| matches!(forgotten, Forgotten::Node(_)));

@@ -44,9 +44,9 @@ impl NodeBuilder {
     /// nodes.
     ///
     /// Do not register named workers in `begin` itself. Spawn a task that registers them and retries after an error.
-    /// The reason is that workers with a [state store](AgentStateStore) cannot start until every node runs a program
-    /// that includes the store. Suppose that a rolling upgrade adds the store. If `begin` registered the workers, it
-    /// would fail on the first upgraded node, and that node would stop.
+    /// Workers with a [state store](AgentStateStore) cannot start until every node runs a program that includes the
+    /// store. Suppose that a rolling upgrade adds the store. If `begin` registered the workers, it would fail on the
+    /// first upgraded node, and that node would stop.
     ///
     /// When a node stops, it first moves its workers to other nodes, which takes at most 10 seconds.
     ///

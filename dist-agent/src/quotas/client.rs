@@ -60,9 +60,9 @@ struct QuotasInner {
 pub struct QuotaLimits {
     /// The maximum number of agents; `None` means unlimited.
     pub agents: Option<u64>,
-    /// The rate limit, as a token bucket. Each process that sends requests has its own bucket for each agent. A command
-    /// costs 3 tokens, and a query costs 1. A request may set its own rate, which is then used instead of this limit. A
-    /// change of the limit takes effect within a second.
+    /// The rate limit, as a token bucket. The limit applies separately to each agent and to each process that sends
+    /// requests. A command costs 3 tokens, and a query costs 1. A request may set its own rate, which is then used
+    /// instead of this limit. A change of the limit takes effect within a second.
     pub rate: Option<Rate>,
 }
 
@@ -184,8 +184,8 @@ impl Quotas {
     }
 
     /// Like [`Quotas::terms`], but also accepts cached terms that are up to `max_age` old. The cache is still refreshed
-    /// in the background, at the usual interval. Without this refresh, a client that passes a high `max_age` would keep
-    /// an outdated rate limit for that long.
+    /// in the background, at the usual interval. Otherwise, an outdated rate limit could stay in force for all of
+    /// `max_age`.
     pub(crate) async fn terms_within(
         &self,
         quota: &str,
@@ -317,9 +317,9 @@ impl Quotas {
         }
     }
 
-    /// Releases all slots except those that are attached to a command in flight. If requests for more slots are
-    /// pending, waits for them, and releases the granted slots, too. Does not wait for requests that begin during this
-    /// call. The slots of such requests may stay reserved until they expire.
+    /// Releases the unused slots. Skips a grant if one of its slots is attached to a command in flight. Then waits for
+    /// the pending requests for more slots, and releases the new slots too. If a new request begins during this call,
+    /// its slots may stay reserved until they expire.
     pub(crate) async fn release_all(&self) {
         let later = || Instant::now() + RELEASE_AFTER;
         self.release_unused(later()).await;

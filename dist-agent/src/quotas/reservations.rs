@@ -47,9 +47,9 @@ pub(crate) struct Grants {
     low: Arc<Notify>,
 }
 
-/// Identifies a pool: the quota and the hash range for which its slots are valid. The range is the one that the pool's
-/// shard owns, as far as this node knows. `incarnation` is a number that distinguishes the quota from deleted quotas
-/// with the same name.
+/// Identifies a pool. Its slots are valid for one quota, and for the key hashes in `range`. As far as this node knows,
+/// one shard owns exactly this range. `incarnation` is a number that distinguishes the quota from deleted quotas with
+/// the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PoolName {
     pub(crate) quota: String,

@@ -24,10 +24,9 @@
 //! `usage_by_hash.rs` finds the latest report for each hash.
 //!
 //! A quota's *incarnation* is a number that distinguishes it from other quotas that have had the same name. A deleted
-//! quota leaves a tombstone for its incarnation. When a shard reports that it has no agents of that incarnation, the
-//! tombstone marks the shard's hashes as *clean*. Such a report counts only if all reservations of the deleted quota
-//! had expired by the report's log time. Otherwise, a remaining slot could still be used to create an agent. When all
-//! hashes are clean, the tombstone is removed.
+//! quota leaves a tombstone for its incarnation. The quota's remaining slots can still create agents until they expire.
+//! If a shard reports after that expiry that it has no agents of the incarnation, the tombstone marks the shard's
+//! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
 mod usage_by_hash;
 mod hash_set;
@@ -165,9 +164,9 @@ rafted_value::messages! {
         pub(crate) reservations: Vec<(u64, u64)>,
         /// Deleted quotas that may have agents in the shard: incarnation and name.
         pub(crate) deleted: Vec<(u64, String)>,
-        /// Whether the shard must report even if it has no agents. This is needed if an earlier report on some of the
-        /// shard's hashes may be out of date. The agents in that earlier report count against their quotas until a new
-        /// report replaces it.
+        /// Whether the shard must report even if it has no agents. An earlier report may still list agents in the
+        /// shard's range. They count against their quotas until a new report replaces that one. The flag is also set
+        /// after a split or merge, until the shard's new range is included in the usage.
         pub(crate) is_awaited: bool,
         /// The last id that the ledger has assigned to a reservation or an incarnation. Future reservations get higher
         /// ids.

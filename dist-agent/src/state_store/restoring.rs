@@ -23,10 +23,11 @@ pub(crate) fn is_state(key: &str) -> bool {
 /// Restores a state from a backup, and returns whether it was written.
 ///
 /// Each time a worker starts, it gets a *fencing token* that is higher than its earlier tokens. The state store refuses
-/// a command whose token is lower than the highest token that it has seen for that worker. The tokens in the backup are
-/// ignored, because they come from the cluster that was backed up. Workers in another cluster may get lower tokens than
-/// those in the backup, and the store would then refuse them. If the worker already has a state in this cluster, the
-/// token of that state is kept. So the store still refuses commands from earlier starts of the worker.
+/// a command whose token is lower than the highest token that it has seen for that worker.
+///
+/// The tokens in the backup are dropped. They may come from another cluster, and be higher than this cluster's tokens.
+/// The store would then refuse the worker's commands. If this cluster already has a token for the worker, that token is
+/// kept. So the store still refuses commands from earlier starts of the worker.
 pub(crate) async fn restore(
     agents: &Agents,
     key: &str,
@@ -57,10 +58,10 @@ pub(crate) async fn restore(
     Err(AgentError::NotHappened { reason: format!("the worker of {id} keeps restarting: restore it later") })
 }
 
-/// Removes the fencing tokens from `cell`, an encoded agent from a backup. Returns `(cell, state)`. The returned cell
-/// is the whole agent, with its tokens set to 0. `state` is only the worker's saved state, and is empty if the worker
-/// saved nothing. `restore` writes `state` if the agent already exists in this cluster, and the cell otherwise. Returns
-/// `None` if the cell's version is not `WorkerState::VERSION`, or if the cell cannot be decoded.
+/// Removes the fencing tokens from `cell`, an encoded agent from a backup. Returns two results. The first is the whole
+/// cell, with its tokens set to 0; `restore` uses it to create a missing agent. The second is only the worker's saved
+/// state, or empty if there is none; `restore` uses it to update an existing agent. Returns `None` if the cell's
+/// version is not `WorkerState::VERSION`, or if the cell cannot be decoded.
 fn without_tokens(cell: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut cell = AgentCell::from_saved(cell).ok().filter(|cell| cell.version == WorkerState::VERSION)?;
     let WorkerState { saved, .. } = decode(cell.state.as_ref()?).ok()?;

@@ -384,8 +384,8 @@ fn the_search_finds_planted_bugs() {
 
 /// Shows that `expect` should be larger than the smallest majority. With five nodes, `expect = 3` can lead to two
 /// clusters, but `expect = 4` cannot. Suppose that the initiator loses its disk, and is cut off from the cluster that
-/// it created. It then does not know that this cluster exists. With `expect = 3`, two nodes may still be outside the
-/// first cluster. Their promises and the initiator's own are enough to create a second cluster.
+/// it created. It then does not know that this cluster exists. With `expect = 3`, two nodes may not have joined the
+/// first cluster yet. Their promises and the initiator's own are enough to create a second cluster.
 #[test]
 fn a_wiped_initiator_can_create_a_second_cluster_if_it_expects_only_a_bare_majority() {
     let lost = |expect| Setting { expect, wipes: 1, ..FIVE_OF_FIVE };

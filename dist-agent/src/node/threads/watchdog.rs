@@ -20,9 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of failed checks after which the thread counts as blocked. The watchdog counts checks instead of
 /// measuring time, because a pause of the whole process would otherwise look like a blocked thread.
 const MAX_FAILED_CHECKS: u32 = 5;
-/// The length of the quiet period that follows each logged *block* (a time during which the thread is blocked). Blocks
-/// in the quiet period are counted, but not logged. If the thread is still blocked when the period ends, that block is
-/// logged.
+/// A *block* is a time during which the thread is blocked. Each logged block is followed by a quiet period of this
+/// length, in which blocks are counted but not logged. A block that outlasts the period is logged.
 const QUIET: Duration = Duration::from_secs(10);
 
 /// A change of the thread's state that must be logged.

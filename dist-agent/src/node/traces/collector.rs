@@ -26,8 +26,8 @@ use crate::node::https_client;
 
 /// The environment variables for the collector's address. If neither is set, no traces are sent.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
-/// The crates whose spans are sent. The spans of other libraries are left out. They would be useful only together with
-/// their log events, and log events are never sent.
+/// The crates whose spans are sent. The spans of other libraries are left out, because they are useless without log
+/// events, which are never sent.
 const SENT: [&str; 2] = ["dist_agent", "raft_kv"];
 /// The environment variables for the timeout of sending one batch of spans, in milliseconds. If both are set, the first
 /// takes precedence.

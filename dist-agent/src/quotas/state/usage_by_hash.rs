@@ -12,9 +12,9 @@
 //! ```
 //!
 //! After a split, the old shard's report no longer includes the agents that moved to the new shard. These agents must
-//! still be counted exactly once. So if a new report cuts the range of a counted report, the new report waits until the
-//! rest of that range is reported too. For each hash, a later report replaces an earlier one. Reports are ordered by
-//! their [`Tenure`], and then by their index in the shard's log.
+//! still be counted exactly once. So a new report that cuts a counted range waits until other reports cover the rest of
+//! that range. For each hash, a later report replaces an earlier one. Reports are ordered by their [`Tenure`], and then
+//! by their index in the shard's log.
 
 use std::collections::BTreeMap;
 
@@ -95,16 +95,16 @@ impl Coverage {
         if left == 0 { earliest } else { 0 }
     }
 
-    /// Whether the shard that owns this range must report even if it has no agents. This is the case if a counted
-    /// report overlaps the range and may be out of date. That report may be out of date for two reasons: its range
-    /// differs from `range`, or it lists agents, which may have been deleted since.
+    /// Whether the shard that owns this range must report even if it has no agents. This depends on the counted reports
+    /// that overlap `range`. The result is `true` if one of them lists agents, or if its range differs from `range`.
     pub(super) fn is_awaiting(&self, range: HashRange) -> bool {
         self.overlapping(range).any(|report| report.tenure.range != range || !report.used.is_empty())
     }
 
     /// Finds the waiting reports that must be counted together with the report for `tenure`. A counted report can be
-    /// replaced only as a whole. So if any report of this set overlaps a counted range, the set must cover all of that
-    /// range. Returns their tenures, including `tenure`. Returns `None` if a needed report has not arrived yet.
+    /// replaced only as a whole. So the new reports together must fully cover each counted range that they overlap.
+    /// Returns the tenures of the new reports, including `tenure`. Returns `None` if a needed report has not arrived
+    /// yet.
     fn connected_reports(&self, tenure: Tenure) -> Option<Vec<Tenure>> {
         let (lower, upper) = boundaries(tenure.range);
         let below = self.find_chain(lower, |range| (boundaries(range).1, boundaries(range).0))?;
