@@ -67,9 +67,8 @@ impl Default for FleetConfig {
             request_timeout: Duration::from_secs(5),
             // Longer than the pause that most clients make between two commands.
             sleep_after: Some(Duration::from_secs(5)),
-            // An upgrade becomes irreversible after this time. Bugs in the new program should show within a day.
-            // Operators were at work when they installed the upgrade, so they are probably at work again exactly 24
-            // hours later.
+            // An upgrade becomes irreversible after this time. Bugs in the new program should show within a day. The
+            // period also ends at about the hour at which the upgrade was installed, so operators are probably at work.
             release_after: Duration::from_secs(24 * 3_600),
             // Less than the free space on the disk of a small node.
             max_kept_log_bytes: 10 << 30,
@@ -81,8 +80,8 @@ impl Default for FleetConfig {
 /// `GroupConfig::default()`.
 ///
 /// Idle groups *hibernate*: they send no messages until they are woken. But hundreds of groups on a node may wake at
-/// the same time. Heartbeats are then most of the node's work, and an overloaded node delays heartbeats before any
-/// other messages. With shorter timeouts, the groups would miss heartbeats and hold one election after another.
+/// the same time. Heartbeats are then most of the node's work, and they are the first messages to be late if the node
+/// is overloaded. With shorter timeouts, the groups would miss heartbeats and hold one election after another.
 ///
 /// The long timeouts rarely delay a failover. If a whole node dies, the other nodes detect the failure before the
 /// timeouts expire (`failover/leader_failover.rs`). A group waits for its timeout only if a replica fails while its
@@ -247,8 +246,8 @@ impl FleetConfigBuilder {
     ///
     /// While an upgrade can be rolled back, nodes write data in the older program's format. The maximum matters if a
     /// group's state cannot be written in that format. Such a group takes no snapshots, because the older program could
-    /// not read them. It retains its log entries instead, so the log grows. If the log exceeds the maximum, the group
-    /// takes snapshots in the new format.
+    /// not read them. It retains its log entries instead, so the log grows. Once the log exceeds the maximum, the group
+    /// resumes taking snapshots, now in the new format.
     ///
     /// On disk, the log may take about twice as much space as `bytes`. See
     /// [`Forms::with_max_kept_log_bytes`](rafted_value::Forms::with_max_kept_log_bytes).

@@ -57,9 +57,10 @@ pub enum FleetError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeFailure {
     /// This node's data directory and its seeds belong to different clusters. The *seeds* are the nodes through which
-    /// this node is configured to find its cluster. The two cluster ids `own` and `other` can be equal. In that case,
-    /// the directory and the seeds belong to different *generations* of one cluster. Each recovery or restore of the
-    /// whole cluster begins a new generation.
+    /// this node is configured to find its cluster.
+    ///
+    /// Each recovery or restore of a whole cluster begins a new *generation*, which counts as a different cluster but
+    /// keeps the id. So `own` and `other` can be equal.
     #[error(
         "this node belongs to cluster {own:032x}, but its seeds belong to {}; correct the seeds, or wipe the data \
          directory so that the node joins as a new member",
@@ -471,8 +472,8 @@ pub enum UpgradeRefused {
         /// The names of these nodes.
         nodes: Vec<String>,
     },
-    /// Another request has undone this request's change at the same time. For example, this request set a hold, and the
-    /// other request lifted the hold.
+    /// A concurrent request has undone this request's change. For example, this request set a hold, and the other
+    /// request lifted the hold.
     #[error("another request changed the upgrade at the same time; check its state and try again")]
     Overtaken,
     /// While this request ran, other nodes were trying to release the upgrade. They have not reported the outcome. So

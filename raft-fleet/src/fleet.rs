@@ -47,9 +47,8 @@ pub const MAX_GROUP_NAME_BYTES: usize = 255;
 /// takes memory on every voter of the cluster group.
 pub const MAX_INITIAL_VALUE_BYTES: usize = 1 << 20;
 /// How long [`Fleet::reaches_cluster`] keeps returning `true` after an answer from the cluster group. Health checks
-/// call that method periodically, and get no answer while the cluster group holds an election. This duration is long
-/// enough that the previous check's answer still counts then. Otherwise, one election would make all nodes appear cut
-/// off.
+/// call that method periodically, and get no answer while the cluster group holds an election. The previous check's
+/// answer must stay valid during the election. Otherwise, all nodes would appear cut off.
 const REACHED_FOR: Duration = Duration::from_secs(15);
 /// The timeout for a change to groups or nodes. Such changes are rare. A change is retried until this timeout, and is
 /// applied only once.
@@ -573,8 +572,8 @@ impl fmt::Debug for Fleet {
 }
 
 /// Returns the result of adding a group, or `None` if the caller should keep waiting for the group's first leader.
-/// Unreachable nodes may return soon, so the caller waits for them. But waiting does not help if too few nodes know the
-/// group's type, because these nodes must first be restarted. The result is then an error.
+/// Unreachable nodes may return soon, so the caller waits for them. If too few nodes know the group's type, the result
+/// is an error: the nodes that lack the type must first be restarted with another program.
 fn settled(cluster: &Cluster, name: &str, added_at: u64) -> Option<Result<(), GroupError>> {
     if cluster.changed_at < added_at {
         return None;

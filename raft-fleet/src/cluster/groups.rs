@@ -2,12 +2,14 @@
 //! nodes and groups exist.
 //!
 //! The *founders* of a group are the nodes that create its first replicas. A group is *founded* once the cluster group
-//! has recorded these replicas. A group that should have N replicas needs more than N / 2 founders. Otherwise,
+//! has recorded these replicas. A group that is assigned to N nodes needs more than N / 2 founders. Otherwise,
 //! acknowledged commands would be on fewer disks than users expect. A node can be a founder only if its program has
 //! registered the group's type. If there are too few founders, the group waits, and `Fleet::groups` shows which nodes
-//! lack the type. A *draining* node (one that moves its replicas away in order to leave) is never chosen as a founder,
-//! even if too few other nodes are left. As a founder, the node would hold an empty replica while the group waits, and
-//! a node cannot leave while it holds a replica.
+//! lack the type.
+//!
+//! A *draining* node is one that moves its replicas away in order to leave the cluster. It is never chosen as a
+//! founder, even if too few other nodes are left. A founder holds an empty replica while the group waits, and that
+//! replica would keep the node from leaving.
 //!
 //! When a group has elected its first leader, it reports this to the cluster group. But the new group may acknowledge
 //! commands before that report. So a founded group is assumed to have data, even if it has never reported a leader. If
@@ -73,8 +75,9 @@ impl Cluster {
         let group = self.group_of(name, incarnation)?.clone();
         let founders = self.eligible_founders(name, group.replicas, &group.type_name, without);
         match &group.phase {
-            // Accept even an empty list of new founders. The former founders may delete their empty replicas only after
-            // this command has succeeded. The command `Found` checks later that there are enough founders.
+            // Accept even an empty list of new founders. A refusal could block a drain, because a former founder must
+            // keep its empty replica until this command succeeds. The command `Found` checks later that there are
+            // enough founders.
             GroupPhase::Forming { .. } => {}
             GroupPhase::Founded { founders: lost } if self.are_all_lost(lost) => {
                 self.check_founder_count(name, group.replicas, founders.len())?;
@@ -175,8 +178,8 @@ impl Cluster {
     ///
     /// `absent` lists the nodes that did not answer when the recovery was planned. The recovery abandons their
     /// replicas. If one of these nodes is reachable again, the command is refused, because the group may have its
-    /// majority back. The command is refused even if that node has lost its replica, because the cluster group cannot
-    /// see such a loss.
+    /// majority back. The cluster group cannot see whether that node still has its replica, so it assumes that the node
+    /// does.
     pub(super) fn recover(
         &mut self,
         index: u64,

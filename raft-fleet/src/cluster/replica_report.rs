@@ -169,11 +169,12 @@ impl Recovery {
     /// entries applied after the plan was made. `term` is the term of the survivor's last vote. `last` is the current
     /// end of the survivor's log. This end must not have changed since the plan was made.
     ///
-    /// If the survivor's log ends in the same term as the chosen log, it is a prefix of the chosen log. If it ends in
-    /// an earlier term, it may have entries that the chosen log lacks. A new leader may have committed these extra
-    /// entries since the reports were made, and the plan would then be unsafe. `last` cannot reveal such a commit,
-    /// because committing an entry does not move the end of the log. But a new leader would have raised the survivor's
-    /// term. So the plan is safe if `term` is at most the highest term in the reports.
+    /// If both logs end in the same term, the survivor's log is a prefix of the chosen log, so the plan is safe.
+    ///
+    /// If the survivor's log ends in an earlier term, it may have entries that the chosen log lacks. The plan is unsafe
+    /// if a new leader has committed these entries since the reports were made. A commit does not change `last`, but a
+    /// new leader would have raised `term`. So the plan is safe if `term` is at most the highest term in the reports.
+    /// The plan's own term is that highest term plus `RECOVERY_TERM_STEP`.
     pub(crate) fn is_as_planned(&self, replica: u64, term: u64, last: Option<LogEnd>) -> bool {
         let planned = self.survivors.iter().find(|survivor| survivor.member.replica == replica);
         if planned.is_none_or(|planned| planned.last != last) {

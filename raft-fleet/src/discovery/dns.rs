@@ -8,7 +8,7 @@
 //! ```
 //!
 //! `dns/message.rs` writes and reads the messages, and `dns/system.rs` finds the name servers. This module looks up
-//! only services and their hosts. Plain host names in a node's configuration go to the system's resolver instead,
+//! only services and their hosts. A host name that is given directly as a seed goes to the system's resolver instead,
 //! because that resolver also knows names that are not in DNS.
 //!
 //! This module exists because a full resolver crate would add about forty dependencies. Such a crate would also lack

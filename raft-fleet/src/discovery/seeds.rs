@@ -78,8 +78,8 @@ impl Seeds {
         self.found.borrow().seeds.clone()
     }
 
-    /// Waits until every discovery has finished its first search. A search that has timed out counts as finished.
-    /// Returns `false` if some search is still running after `timeout`.
+    /// Waits until every discovery has finished its first search, successfully or not. Returns `false` if that takes
+    /// longer than `timeout`.
     pub(crate) async fn are_known(&self, timeout: Duration) -> bool {
         self.wanted.notify_one();
         let mut found = self.found.subscribe();

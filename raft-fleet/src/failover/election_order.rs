@@ -30,9 +30,8 @@ fn electors(members: &Members, places: &[&str], can_elect: impl Fn(&str) -> bool
     able
 }
 
-/// Whether the node `name` is unreachable. Normally, this node's own connection to `name` decides. But this node may
-/// know nothing about that connection yet. The function then returns whether the cluster's state marks `name` as
-/// unreachable.
+/// Whether the node `name` is unreachable. Normally, this node judges by its own connection to `name`. If that
+/// connection has neither succeeded nor failed yet, this node relies on the cluster's state instead.
 pub(crate) fn is_unreachable(node: &Node, name: &str) -> bool {
     let is_marked = |record: &cluster::NodeRecord| record.unreachable_since.is_some();
     let is_missing = || !node.peers.was_met(name) && node.view.get().node(name).is_some_and(is_marked);

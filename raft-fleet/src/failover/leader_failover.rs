@@ -11,10 +11,10 @@
 //!     --> if that member is not elected, the next one asks
 //! ```
 //!
-//! A node first asks the other nodes whether they have lost contact, too. Without this step, the loss of a single
-//! connection would make a node replace leaders that all other nodes still reach. This step is Raft's pre-vote
-//! (Ongaro's dissertation, 9.6), run once per failed node instead of once per group. If the fast elections fail, the
-//! groups' own election timeouts start new elections later.
+//! A node that loses contact with another node first asks the remaining nodes whether they have lost contact, too.
+//! Without this step, the loss of a single connection would make a node replace leaders that all other nodes still
+//! reach. This step is Raft's pre-vote (Ongaro's dissertation, 9.6), run once per failed node instead of once per
+//! group. If the fast elections fail, the groups' own election timeouts start new elections later.
 //!
 //! Members vote even if the old leader has just sent a heartbeat. That would be unsafe if leaders answered reads on the
 //! basis of a lease, but they do not.
@@ -48,7 +48,7 @@ const TIMEOUT: Duration = Duration::from_millis(100);
 /// The maximum number of elections that this node runs at the same time.
 const MAX_CONCURRENT_ELECTIONS: usize = 25;
 
-/// Elects new leaders whenever a node stops answering. Runs until the node stops.
+/// Elects new leaders whenever another node stops answering. Runs until this node stops.
 pub(crate) async fn fail_over_silent_nodes(node: Arc<Node>) {
     let mut changes = node.peers.subscribe();
     let mut silent: Arc<HashSet<String>> = changes.borrow_and_update().clone();
@@ -68,8 +68,8 @@ pub(crate) async fn fail_over_silent_nodes(node: Arc<Node>) {
 
 async fn fail_over(node: &Node, failed: String) {
     // An *orphan* is a local replica whose group had its leader on the failed node, and has not elected a new leader
-    // yet. For each orphan, the map counts the checks in which a majority of the group's voters could not reach the
-    // failed node.
+    // yet. The map has a counter for each orphan. A check increments the counter if a majority of the group's voters
+    // cannot reach the failed node.
     let mut orphans: HashMap<ReplicaId, usize> = HashMap::new();
     for _ in 0..CHECKS {
         if !node.peers.is_silent(&failed) {
@@ -131,8 +131,8 @@ fn is_election_due(check: usize, rank: usize) -> bool {
 }
 
 /// Whether the group is awake, was led by the node `failed`, and has had no leader since. After a failed election, the
-/// replica no longer knows its former leader. The function then looks the replica up in `orphans`, which lists the
-/// replicas for which it returned `true` in the previous check.
+/// replica no longer knows its former leader. Such a replica is an orphan if it was one in the previous check, that is,
+/// if it is in `orphans`.
 fn is_orphan(hosted: &Hosted, failed: &str, orphans: &HashMap<ReplicaId, usize>) -> bool {
     let is_led_by_it = match hosted.replica.leader_node() {
         Some(leader) => leader == failed,

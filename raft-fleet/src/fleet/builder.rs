@@ -141,9 +141,9 @@ impl FleetBuilder {
         }
     }
 
-    /// Keeps all data in memory. After a restart, the node joins as a new node. At first, its name still belongs to the
-    /// previous process. As with [`FleetBuilder::replace`], the new node takes over the name as soon as the cluster
-    /// marks the previous process as unreachable.
+    /// Keeps all data in memory. After a restart, the node joins as a new node. Its name still belongs to the previous
+    /// process until the cluster marks that process as unreachable. The new node then takes over the name, as with
+    /// [`FleetBuilder::replace`].
     pub fn in_memory(mut self) -> Self {
         self.storage = Some(Storage::Memory);
         self
@@ -203,19 +203,20 @@ impl FleetBuilder {
 
     /// Sets the number of nodes that create a new cluster together; at least 1.
     ///
-    /// One node creates the cluster: the node that listens on the first of the [`FleetBuilder::seeds`]. It does so once
-    /// the given number of nodes, including itself, have agreed to take part. No other node ever creates a cluster. The
-    /// first seed may be the creating node's advertised address, or another address of the same machine. Seeds from a
-    /// discovery have no fixed order. So if you use a discovery, call [`FleetBuilder::bootstrap_node`] to name the
-    /// creating node.
+    /// One of them, the *creating node*, takes the initiative. It creates the cluster once the given number of nodes,
+    /// including itself, have agreed to take part. No other node ever creates a cluster.
+    ///
+    /// The creating node is the one that listens on the first of the [`FleetBuilder::seeds`]. That seed may be the
+    /// node's advertised address, or another address of the same machine. Seeds from a discovery have no fixed order.
+    /// So if you use a discovery, call [`FleetBuilder::bootstrap_node`] to name the creating node.
     ///
     /// Without this setting, a node joins an existing cluster if it has seeds, a discovery or a
     /// [`FleetBuilder::bootstrap_node`]. Otherwise, it creates a single-node cluster.
     ///
-    /// If N nodes have this setting, pass a number greater than `(N + 1) / 2`. For example, pass 3 on three nodes, and
-    /// at least 4 on five nodes. With a smaller number, you risk a second cluster. If the creating node loses its disk,
-    /// it forgets the first cluster. If it is also cut off from that cluster, it may find enough other nodes to create
-    /// a new one.
+    /// If you call this method on N nodes, pass a number greater than `(N + 1) / 2`. For example, pass 3 on three
+    /// nodes, and at least 4 on five nodes. With a smaller number, you risk a second cluster. If the creating node
+    /// loses its disk, it forgets the first cluster. If it is also cut off from that cluster, it may find enough other
+    /// nodes to create a new one.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self
@@ -403,9 +404,9 @@ impl FleetBuilder {
 
     /// Decides from the settings alone whether this node may create a cluster.
     fn role(&self, listen: SocketAddr, advertise: SocketAddr) -> BootstrapRole {
-        // A node that expects no other nodes creates a cluster without asking anyone. If such a node mistook the first
-        // seed for its own address, it would create a second cluster. So it skips the heuristic
-        // `seed_reaches_this_node`: the first seed must exactly match its listen address or its advertised address.
+        // The heuristic `seed_reaches_this_node` may mistake the first seed for this node's address. A node that
+        // expects no other nodes would then create a second cluster without asking anyone. So such a node skips the
+        // heuristic: the first seed must exactly match its listen address or its advertised address.
         let needs_others = self.bootstrap_expect.is_some_and(|expect| expect > 1);
         let is_first = match (&self.bootstrap_node, self.seeds.first()) {
             (Some(initiator), _) => *initiator == self.name,
@@ -527,9 +528,8 @@ impl FleetBuilder {
     }
 }
 
-/// Whether `seed` is an address of this node, other than the one that the node advertises. That is the case if the
-/// address belongs to this machine, and the node listens on it. The check sends no packets, so no other machine can
-/// influence the result.
+/// Whether this node listens on all addresses of its machine, and `seed` is one of the addresses that it listens on.
+/// The check sends no packets, so no other machine can influence the result.
 fn seed_reaches_this_node(seed: SocketAddr, listen: SocketAddr, advertise: SocketAddr) -> bool {
     let is_heard = listen.ip().is_unspecified() && listen.port() == seed.port() && (listen.is_ipv6() || seed.is_ipv4());
     // Every machine has the loopback address, so a loopback seed identifies a node only if all nodes are on one

@@ -76,8 +76,8 @@ impl<'a, V: Value> GroupCommand<'a, V> {
     }
 
     /// Sends the command under a request id that you obtained earlier from `ClientSession::open`. If the outcome is
-    /// unknown, you can send the command again with the same id, and it still runs only once. This also holds if the
-    /// command's key has meanwhile moved to another group (see `key_hash`).
+    /// unknown, you can send the command again with the same id, and it still runs only once. If you divide keys among
+    /// groups, this holds even after the key that the command affects has moved to another group (see `key_hash`).
     pub fn open<'b>(self, open: &'b RequestId) -> GroupCommand<'b, V> {
         let Self { group, command, timeout, key_hash, .. } = self;
         GroupCommand { group, command, timeout, open: Some(open), key_hash }
@@ -149,10 +149,11 @@ impl<V: Value> LedReplica<V> {
         self.hosted.replica.status().role == Role::Leader
     }
 
-    /// The group's log time or this node's clock, whichever is later. The *log time* is the group's own clock: the
-    /// timestamps in its log advance it, and it never goes back. This method returns the highest timestamp that a
-    /// command could get now. Use the result to decide whether a deadline has passed. This node's clock alone is not
-    /// enough for that, because it may be behind the log time.
+    /// The group's log time or this node's clock, whichever is later. The *log time* is the group's own clock. It
+    /// follows the timestamps in the group's log, and never goes back.
+    ///
+    /// The result is the highest timestamp that a command could get now, so use it to decide whether a deadline may
+    /// have passed. This node's clock alone is not enough for that, because it may be behind the log time.
     pub fn latest_log_time(&self) -> LogTime {
         self.hosted.replica.latest_log_time()
     }

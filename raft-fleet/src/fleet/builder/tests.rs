@@ -333,7 +333,7 @@ impl Lone {
     }
 
     /// Adds a group and *founds* it: records the group's first replicas. The nodes of these replicas are the group's
-    /// *founders*. For the nodes that never ran, the recorded replicas do not exist.
+    /// *founders*. If a founder is x1 or x2, which never ran, its replica is recorded but does not exist.
     async fn found(&self, group: &str, replicas: u32) {
         self.pass_for_reachable().await;
         self.done(Command::AddGroup { group: group.into(), type_name: TYPE.into(), replicas, value: None }).await;

@@ -224,9 +224,9 @@ impl Search {
         }
         drop(asked);
         // Forget the seeds' addresses, which were needed only for these requests. The cluster's state contains the
-        // addresses of all its nodes. Keeping a seed's address could do harm if the seed belongs to another cluster,
-        // but has the same name as a node of this cluster. Addresses are stored by name, so that node's requests would
-        // go to the seed.
+        // addresses of all its nodes. Addresses are stored by node name, and a seed from another cluster may have the
+        // same name as a node of this cluster. If the seed's address were kept, requests for that node would go to the
+        // seed.
         let contacts = &self.connections.locator.contacts;
         contacts.get().keys().for_each(|node| contacts.forget(node));
         answers.is_untrusted = !seeds.is_empty() && distrusted == seeds.len();
