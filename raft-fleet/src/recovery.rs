@@ -31,9 +31,9 @@
 //! the node from deleting old segments of that log. Second, the node could never be drained (emptied of replicas). To
 //! avoid these problems, an operator would have to remove the replicas by hand on each node.
 //!
-//! The printed plan warns of the deletion, and advises copying the data directory to keep the data. Only abandoned
-//! replicas of the cluster group stay on disk, where they are no longer used. They are few and small, and an operator
-//! recovers that group by hand anyway (`cluster_recovery.rs`).
+//! The printed plan warns of the deletion, and advises copying the data directory to keep the data. The cluster group
+//! is an exception: its abandoned replicas stay on disk, unused. They are few and small, and an operator recovers that
+//! group by hand anyway (`cluster_recovery.rs`).
 
 pub(crate) mod executor;
 pub(crate) mod survey;
@@ -134,9 +134,9 @@ pub struct LeaderlessGroup {
     /// The members, according to the most up-to-date replica that answers. Each item has the name of the member's node.
     /// If the member does not answer, the item also has the reason. The list is empty if no replica answers.
     pub members: Vec<(String, Option<AbsenceReason>)>,
-    /// Whether the group has lost its majority permanently: it would lack a majority even if all unreachable nodes
-    /// returned. Nodes that were declared dead count as lost. If so, the group needs a recovery before it can elect a
-    /// leader.
+    /// Whether the group has lost its majority permanently, and so needs a recovery before it can elect a leader. This
+    /// is true if the group would lack a majority even after all unreachable nodes had returned. Nodes that were
+    /// declared dead are not expected to return.
     pub is_majority_lost: bool,
 }
 

@@ -112,7 +112,7 @@ pub(crate) struct Replicas {
     awake: Arc<Mutex<BTreeSet<ReplicaId>>>,
     awake_calls: AtomicU64,
     watchers: Mutex<JoinSet<()>>,
-    /// Why each failed replica is not running. An entry stays until its replica starts or is removed.
+    /// The replicas that have failed, each with the reason. An entry stays until its replica starts or is removed.
     failures: Mutex<BTreeMap<ReplicaId, ReplicaFailure>>,
 }
 
@@ -276,8 +276,8 @@ impl Replicas {
         self.store.create_replica(group, incarnation, bytes).await.map_err(failed)
     }
 
-    /// Starts a stored replica, unless it is already running. Different replicas can start concurrently, because each
-    /// one may have a lot of data to read.
+    /// Starts a stored replica, unless it is already running. A start may have to read a lot of data, so different
+    /// replicas are allowed to start concurrently.
     pub(crate) async fn start(&self, id: ReplicaId) -> Result<Hosted, ReplicaError> {
         let _permit = self.changing.acquire().await.map_err(failed)?;
         let _guard = self.starting[(id.get() % START_LOCKS as u64) as usize].lock().await;

@@ -5,8 +5,8 @@
 //!
 //! Each node reports its own upgrade state in one of its attributes, which are key-value pairs that all nodes can read.
 //! A node with an older program may report no upgrade state. It still stores the other nodes' attributes, without
-//! interpreting them. One part of the state, `Agreed`, is common to all nodes. Each node copies this part into its own
-//! attribute, so that the part is not lost when a node is removed.
+//! interpreting them. One part of the state, `Agreed`, is common to all nodes. Each node copies `Agreed` into its own
+//! attribute, so that `Agreed` survives the removal of any node.
 //!
 //! One node may get a request for a release while another node gets a request for a hold. The two nodes take the
 //! following steps, so that only one request wins:
@@ -23,8 +23,8 @@
 //!
 //! The cluster agrees on a single *format number*, which controls the formats of all commands and snapshots. Each
 //! command in a group's log has a version, and the format number limits the version of new commands
-//! (`Value::version_in`). A snapshot has the highest version of any command that its group has run. So the same limit
-//! applies to snapshots.
+//! (`Value::version_in`). A snapshot is written in the highest version among the commands that its group has run. So
+//! the format number also limits the version of snapshots.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -82,7 +82,7 @@ pub(crate) struct Hold {
 /// The time since which all nodes have been running the newest program. A countdown starts at this time, and the new
 /// formats are released automatically when it expires. `turn` counts how often the countdown has been started or reset.
 /// When the nodes' states are merged, the `Complete` with the highest `turn` wins. If the turns are equal, the later
-/// time wins. So a new or newly upgraded node can reset the countdown by incrementing `turn`.
+/// time wins. A new or newly upgraded node resets the countdown by incrementing `turn`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Complete {
     pub(crate) turn: u64,
@@ -90,7 +90,7 @@ pub(crate) struct Complete {
     pub(crate) since: u64,
 }
 
-/// The upgrade state and reachability of a node. This covers every node that holds replicas or may get replicas later.
+/// The upgrade state and reachability of a node that holds replicas or may get replicas later.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeProgram {
     pub(crate) name: String,
@@ -220,9 +220,8 @@ pub(crate) fn node_programs(cluster: &Cluster) -> Vec<NodeProgram> {
     alive.map(program).collect()
 }
 
-/// Whether the programs of all nodes support `Fleet::prefer_leaders`, which chooses the node that should lead a group.
-/// Dead nodes are ignored. A program without this support would transfer the leadership away from the chosen node
-/// again.
+/// Whether the programs of all nodes, except dead ones, support `Fleet::prefer_leaders`. That method chooses the node
+/// that should lead a group. A program without this support would move the leadership away from the chosen node.
 pub(crate) fn all_prefer_leaders(cluster: &Cluster) -> bool {
     let supports_it = |node: &NodeRecord| {
         let text = node.attributes.get(ATTRIBUTE).map_or("", String::as_str);

@@ -31,8 +31,8 @@ const MAX_IN_FLIGHT: usize = 1_024;
 /// How long a request waits for this node's copy of the cluster's state to catch up with the sender's copy.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long `exclude` waits for a group to commit its current membership again. Another node is waiting for the answer
-/// to its `Membership` request meanwhile, and that node's timeout is slightly longer.
+/// How long `exclude` waits for a group to commit its current membership again. This is slightly shorter than the
+/// timeout of the `Membership` request that is being answered.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers other nodes until the mailbox closes.
@@ -163,8 +163,8 @@ fn last_start(node: &Node, from: &str, request: LastStart) -> KnownStart {
     KnownStart { known: known.filter(|start| *start != NodeStart::default()) }
 }
 
-/// Handles the message that another node has lost its replica of a group. Wakes the group's leader if it is on this
-/// node. A hibernating (idle) leader sends no heartbeats, so it would not notice that the replica is gone.
+/// Handles the message that another node has lost its replica of a group. If the group's leader is on this node, wakes
+/// the leader. A hibernating (idle) leader sends no heartbeats, so it would not notice that the replica is gone.
 fn wake(node: &Node, lost: &Lost) {
     let hosted = node.replicas.all_of_group(&lost.group).into_iter();
     let led = hosted.filter(|hosted| hosted.incarnation() == lost.incarnation);
@@ -206,10 +206,11 @@ async fn try_create(node: &Node, request: CreateReplica) -> Result<Created, Stri
     Ok(Created::Replica { node_id: node.start.node_id, replica: id.get() })
 }
 
-/// Makes sure that a stray replica (one that was created but never added to its group) cannot become a member later. A
-/// replica can be added only by the first membership change after its creation. So the group commits its current
-/// membership again. This commit counts as that first change, and leaves the replica out. Returns the resulting
-/// members, which include the stray replica if it was added in the meantime.
+/// Makes sure that a stray replica cannot become a member later. A replica is *stray* if it was created but never added
+/// to its group. Only the first membership change after a replica's creation can add that replica. So this function
+/// uses up that change: it makes the group commit its current membership again, without the stray replica.
+///
+/// Returns the resulting members. They include the stray replica if another change has added it first.
 async fn exclude(view: &View, hosted: &Hosted, members: Members, stray: &Stray) -> Members {
     let is_named = members.replicas.keys().any(|id| id.get() == stray.replica);
     let is_open = members.position.is_none_or(|position| position.index <= stray.after.index);

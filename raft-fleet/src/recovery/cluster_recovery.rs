@@ -132,7 +132,7 @@ pub enum OfflineError {
 }
 
 /// Reads the state of the cluster group from the directory of a stopped node. This call also writes to the directory:
-/// opening it adds an entry to its history of the node's starts.
+/// it adds an entry to the list of the node's starts.
 pub async fn cluster_report(directory: impl AsRef<Path>) -> Result<ClusterReport, OfflineError> {
     let opened = StoppedNode::open(directory.as_ref()).await?;
     let report = opened.report().await;
@@ -155,9 +155,9 @@ pub fn plan_cluster_recovery(reports: &[ClusterReport]) -> Result<ClusterRecover
     let replicas: Vec<_> = reports.iter().flat_map(|report| &report.replicas).filter_map(Report::to_report).collect();
     let mut plan = plan_recovery(&replicas)?;
     let lost = plan.lost.values().map(|member| member.name.clone()).collect();
-    // Keep only the chosen copy. After a restart, a copy must contact a majority of the voters that it knows before it
-    // takes part in Raft (see `replicas/rollback_gate.rs`). Any other surviving copy would still know the old voters. A
-    // majority of these voters no longer exists, so that copy would wait forever.
+    // Make the chosen copy the group's only member. After a restart, a copy must contact a majority of the voters that
+    // it knows before it takes part in Raft (see `replicas/rollback_gate.rs`). Any other surviving copy would still
+    // know the old voters. A majority of these voters no longer exists, so that copy would wait forever.
     plan.members.retain(|id, _| *id == plan.chosen);
     let chosen = plan.members.values().map(|member| member.name.clone()).collect();
     Ok(ClusterRecoveryPlan {
@@ -185,9 +185,9 @@ pub async fn recover_cluster(
 }
 
 /// Deletes the unused copies of the cluster group from the directory of a stopped node, and returns how many it
-/// deleted. These are the copies that earlier recoveries have set aside. First check that the cluster works again, and
-/// that no change to its nodes or groups was lost. As a side effect, this call adds an entry to the directory's history
-/// of the node's starts.
+/// deleted. These are the copies that earlier recoveries have set aside. Before you call this, check that the cluster
+/// works again, and that no change to its nodes or groups was lost. This call also adds an entry to the directory's
+/// list of the node's starts.
 pub async fn discard_set_aside(directory: impl AsRef<Path>) -> Result<u64, OfflineError> {
     let opened = StoppedNode::open(directory.as_ref()).await?;
     let discarded = opened.discard_set_aside().await;

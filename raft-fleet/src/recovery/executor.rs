@@ -13,9 +13,9 @@
 //! ```
 //!
 //! If the node of a survivor learns of the recovery late, the survivor may meanwhile have followed a leader of the old
-//! incarnation. It may then have applied entries that are missing from the *chosen* log, which is the log that the
-//! recovered group keeps. The new leader would correct the survivor's log, but not its value (the state machine), so
-//! such a survivor must not continue.
+//! incarnation. The survivor may then have applied entries that are missing from the recovered group's log. The new
+//! leader would correct the survivor's log, but not its value (the state machine), so such a survivor must not
+//! continue.
 //!
 //! Every step is safe to retry: `Store::recover` writes a replica's recovery atomically, and that same write moves the
 //! replica to the new incarnation.
@@ -194,8 +194,8 @@ mod tests {
     }
 
     /// Returns a recovery that was planned from the reports of four replicas. The highest term in these reports is 9.
-    /// Replica 1 has the chosen log, replica 2 has a prefix of it, replica 3 has a diverging branch, and replica 4 has
-    /// an empty log.
+    /// The recovery chooses the log of replica 1. Replica 2 has a prefix of that log, replica 3 has a diverging branch,
+    /// and replica 4 has an empty log.
     fn recovery() -> Recovery {
         let survivor = |(replica, last)| {
             let member = MemberRecord {

@@ -13,8 +13,8 @@ use crate::messages::{MembersSeen, StoppedAt};
 pub struct GroupReplicas {
     /// The name of the group. The cluster's own group is named `cluster`.
     pub name: String,
-    /// The nodes that are assigned a replica of the group. A node whose program lacks the type of the group's value
-    /// cannot run the replica. Such a node is omitted, unless it already stores a replica.
+    /// The nodes that are assigned a replica of the group. A node cannot run the replica if its program does not know
+    /// the group's type. Such a node is listed only if it already stores a replica.
     pub places: Vec<String>,
     /// The members of the group; empty if no leader has reported them.
     pub replicas: Vec<ReplicaInfo>,
@@ -97,7 +97,8 @@ impl GroupReplicas {
     }
 
     /// Whether the group may need the data on `node` to regain its majority. This is true if `node` holds a voting
-    /// replica, and at most half of all voters answer. If the members are unknown, it is true for every assigned node.
+    /// replica, and at most half of all voters answer. If the group's members are unknown, this is true for every node
+    /// that is assigned a replica.
     pub fn needs(&self, node: &str) -> bool {
         if self.replicas.is_empty() {
             return self.places.iter().any(|place| place == node);
@@ -127,8 +128,8 @@ impl fmt::Display for ReplicaProblem {
 pub(crate) struct MemberSurvey {
     /// The members of each group, as its latest leader sees them.
     groups: BTreeMap<String, MembersSeen>,
-    /// The nodes that answered. Each time a node starts, its new process registers with the cluster. An answer counts
-    /// only if it comes from that process, and not from another process with the same node name.
+    /// The nodes that answered. Several processes may claim the same node name. Only the answer of the process that is
+    /// registered in the cluster counts.
     pub(crate) answering: BTreeSet<String>,
     /// The stopped replicas, each with the name of its node. Each node reports its own stopped replicas.
     pub(crate) stopped: BTreeSet<(String, StoppedAt)>,
@@ -153,8 +154,7 @@ impl MemberSurvey {
         }
     }
 
-    /// Whether some voter answers its leader, but lags behind. `earlier` is a previous set of reports. A voter lags if
-    /// it is still missing entries that its leader had in those reports.
+    /// Whether some voter answers its leader, but is still missing entries that the leader had in the survey `earlier`.
     pub(crate) fn is_behind(&self, earlier: &Self) -> bool {
         let entries = |group: &str| earlier.groups.get(group).map_or(0, |group| group.entries);
         let lacks = |group: &MembersSeen| {

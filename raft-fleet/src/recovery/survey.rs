@@ -1,6 +1,6 @@
-//! Surveys all nodes, and answers the surveys of other nodes. One kind of survey names some groups, and asks each node
-//! for the state of its replicas of these groups. The other kind asks each node which groups it leads, and which
-//! members these groups have.
+//! Surveys all nodes, and answers the surveys of other nodes. There are two kinds of survey. `survey` asks each node
+//! for the state of its replicas of the given groups. `ask_members` asks each node for the members of the groups that
+//! it leads.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -84,8 +84,8 @@ const GROUPS_PER_ANSWER: usize = 1_000;
 /// answer. Stopped replicas are queried separately, because a node knows immediately that one of its replicas has
 /// stopped, while the group's leader notices only after a while.
 ///
-/// A node that runs an older version of the program does not understand these requests, but may still lead groups. If
-/// this node has a replica of such a group, the result lists the members that this replica knows.
+/// A node that runs an older version of the program does not understand these requests, but may still lead groups. For
+/// such a group, the result lists the members that the local replica knows, if there is a local replica.
 pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey {
     let view = node.view.get();
     let is_connected = |name: &str| node.is_here(name) || (node.peers.was_met(name) && !node.peers.is_silent(name));
@@ -110,7 +110,7 @@ pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey 
             Err(CallError::Unanswered { .. }) => {
                 seen.answering.insert(name.clone());
                 // The node runs an older program, so fall back on the members that the local replicas know. Give these
-                // entries term 0, so that any leader's report overrides them.
+                // member lists term 0, so that any leader's report overrides them.
                 let own = observe_members(&node.replicas, |_| true);
                 own.into_iter().for_each(|group| seen.learn(MembersSeen { term: 0, ..group }));
             }

@@ -2,22 +2,23 @@
 //! rolled back, for instance to a backup. A restarted node must first rule out a rollback. Until then, a gate keeps its
 //! replica of the cluster group from taking part in Raft.
 //!
-//! A rolled-back directory has lost votes and entries that other replicas rely on. The replicas of all other groups
-//! therefore start only after the node has registered its start with the cluster group. The cluster group's own replica
-//! cannot wait for the registration: when all nodes restart, the group must elect a leader before it can register any
-//! node.
+//! A rolled-back directory has lost votes and entries that other replicas rely on. So a node normally starts a replica
+//! only after the node has registered with the cluster group, which detects a rollback. But the node's replica of the
+//! cluster group cannot wait for the registration: when all nodes restart, the group must elect a leader before it can
+//! register any node.
 //!
 //! For that replica, the node rules out a rollback in a different way. At each start, a node adds a new random number
 //! to a list in its directory, and sends the number with its registration. If the restarted node is a voter of the
-//! cluster group, it first asks every other voter: which number did I register last? The gate
-//! opens when a majority of the voters (counting the restarted one) has answered, and the directory contains every
-//! number in the answers. A backup lacks the numbers of all later starts. The check also works if two processes were
-//! started from copies of one directory: each copy lacks the random number of the other's start.
+//! cluster group, it first asks every other voter: which number did I register last? The node waits for answers from a
+//! majority of the voters, and counts itself as one of them. If its directory contains every number in the answers, the
+//! gate opens. A restored backup fails this check, because it lacks the numbers of all later starts. The check also
+//! works if two processes were started from copies of one directory: each copy lacks the random number of the other's
+//! start.
 //!
 //! Each voter stores the registered numbers in its list of nodes. It answers from that list, even while its own gate is
-//! closed. Otherwise a restart of all nodes would deadlock. A registration reaches every voter within milliseconds of
-//! its commit, and each voter stores it. So the check can miss a registration only if all other voters that stored it
-//! are down.
+//! closed. Otherwise a restart of all nodes would deadlock. Every running voter stores a registration within
+//! milliseconds of its commit. So the check can miss a registration only if all the other voters that
+//! stored it are down.
 //!
 //! The gate cannot detect a copy of the directory that was made after the node's last registered start, because the
 //! copy contains the latest number. A separate check stops a node that starts from such a copy (see

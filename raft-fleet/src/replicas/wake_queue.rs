@@ -1,6 +1,6 @@
 //! The queue of sleeping (hibernating) replicas that are waiting to be woken. It has many producers and one consumer. A
-//! replica is called "demanded" if a request is waiting for its group. A demanded replica is "deferred" if it waits so
-//! that another member can start the election first.
+//! replica is called "demanded" if a request is waiting for its group. The wake-up of a demanded replica can be
+//! "deferred" (delayed), so that another member can start the election first.
 
 mod queue;
 

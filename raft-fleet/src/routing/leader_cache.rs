@@ -14,8 +14,8 @@ use crate::messages::Led;
 pub(crate) struct LeaderHint {
     incarnation: u64,
     pub(crate) term: u64,
-    /// A term that is later than the leader's `term`, but had no leader as far as this process knows. A replica reports
-    /// such a term after it has failed to win an election.
+    /// The term of a failed election that came after `term`. A replica has reported this later term, but the leader of
+    /// `term` still leads.
     leaderless_term: u64,
     pub(crate) leader: Option<String>,
     /// The nodes that have a voter of the group.
@@ -58,8 +58,8 @@ impl Leaders {
         let entry = cached.entry(led.group).or_default();
         let is_later = (led.incarnation, led.term) >= (entry.incarnation, entry.term);
         // Normally, a report is ignored if its term is earlier than the cached term. But the cached term may come from
-        // a failed election, whose candidate may even have left the group since. The leader of an earlier term then
-        // still leads. So accept a leader's report with an earlier term, unless the cache names another leader.
+        // a failed election, which has not deposed the leader. (The candidate may even have left the group since.) So
+        // accept a leader's report with an earlier term, unless the cache names another leader.
         let is_other = entry.leader.as_deref().is_some_and(|leader| leader != node);
         let overrides_term = led.leads && !is_other && led.incarnation >= entry.incarnation;
         if !is_later && !overrides_term {

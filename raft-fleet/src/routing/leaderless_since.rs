@@ -7,7 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rafted_value::LogTime;
 
-/// How long a group may be without a leader before this node reports it. This is much longer than an election takes.
+/// How long a group may be without a leader before this node reports it with a warning. This is much longer than an
+/// election takes.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// Like [`REPORT_AFTER`], but for a new group, which has never had a leader. One of a new group's members must
 /// initialize the group, but that member may fail. The longer time lets another member take over.

@@ -30,8 +30,8 @@ pub(crate) struct Peers {
     met: RwLock<Met>,
 }
 
-/// The nodes that have ever been connected or marked as silent. [`Peers::set_removed`] evicts the oldest removed node
-/// when there are too many.
+/// The nodes that have ever been connected or marked as silent. If `removed` gets too long, [`Peers::set_removed`]
+/// forgets its oldest node.
 #[derive(Debug, Default)]
 struct Met {
     nodes: HashSet<String>,
@@ -95,8 +95,8 @@ impl Peers {
         drop(self.subscribe().wait_for(|silent| silent.contains(node)).await);
     }
 
-    /// Waits until every other node of the cluster has been connected or marked as silent. The wait has a timeout.
-    /// Without it, the wait could hang during a shutdown, when this node no longer marks other nodes as silent.
+    /// Waits until every other node of the cluster has been connected or marked as silent. The wait has a timeout,
+    /// because this node stops marking other nodes as silent when it shuts down.
     pub(crate) async fn wait_until_all_met(&self, here: &str, view: &View) {
         let (mut silent, end) = (self.subscribe(), Instant::now() + 2 * CONNECT_TIMEOUT);
         while Instant::now() < end && view.get().nodes().any(|(name, _)| name != here && !self.was_met(name)) {

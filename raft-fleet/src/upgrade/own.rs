@@ -9,8 +9,8 @@ use super::{Agreed, UpgradeState};
 
 /// The upgrade state of this process.
 pub(crate) struct OwnUpgradeState {
-    /// The state that the node reports. This state depends on the last state that the node reported before its restart.
-    /// The field is `None` until the node has read that earlier state from the cluster.
+    /// The state that the node reports. Its initial value depends on the node's last report before the restart. So the
+    /// field is `None` until the node has read that report from the cluster.
     state: Mutex<Option<UpgradeState>>,
     /// If true, the node is treated as if it had been upgraded from an older program, regardless of what it has
     /// reported. Tests set this.

@@ -53,7 +53,8 @@ impl<W: Worker> Route<W> {
         }
     }
 
-    /// Whether the message may go to another worker if the chosen worker stops without taking it from the queue.
+    /// Whether the message may go to another worker. This matters if the chosen worker stops before it takes the
+    /// message.
     fn has_others(&self) -> bool {
         !matches!(self, Self::One(_))
     }

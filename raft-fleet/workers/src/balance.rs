@@ -27,9 +27,9 @@ pub enum Balance {
 
 /// Your own rule that chooses the member for a message.
 pub trait Choose<M>: Send + Sync + 'static {
-    /// Returns the index of the member that gets this message. If that member's inbox is full, the sender waits. The
-    /// message goes to another member only if the chosen one leaves the group. An index beyond the last member is taken
-    /// modulo the number of members.
+    /// Returns the index of the member that gets this message. The index is taken modulo the number of members. If the
+    /// chosen member's inbox is full, the sender waits. The message goes to another member only if the chosen one
+    /// leaves the group.
     ///
     /// This is called for each message, so it must be quick. The group is locked during the call, so your
     /// implementation must not call the group's methods.

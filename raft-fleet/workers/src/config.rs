@@ -27,8 +27,8 @@ pub const HANDOFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long `Workers::shutdown` gives workers to drain their inboxes and stop, unless `.grace(..)` sets another time.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
-/// During a shutdown, workers first handle their queued messages. When only `grace / SHUTDOWN_END_SHARE` of the grace
-/// period is left, they take no further messages and must stop.
+/// During a shutdown, workers first handle their queued messages. When the remaining time falls to
+/// `grace / SHUTDOWN_END_SHARE`, they take no further messages and must stop.
 pub(crate) const SHUTDOWN_END_SHARE: u32 = 4;
 
 /// How long the supervisor waits for an aborted task to end. Such a task keeps running if it blocks its thread. This
@@ -36,15 +36,15 @@ pub(crate) const SHUTDOWN_END_SHARE: u32 = 4;
 /// because the old and the new task must never run at the same time.
 pub const BLOCKED_GRACE: Duration = Duration::from_secs(1);
 
-/// The backoff before a restart, as a range from the first pause to the maximum pause, unless `.back_off(..)` sets
-/// another range.
+/// The backoff before a restart, unless `.back_off(..)` sets another. The range goes from the first pause to the
+/// maximum pause.
 pub const DEFAULT_BACK_OFF: Range<Duration> = Duration::from_millis(10)..Duration::from_secs(30);
 
 /// The minimum backoff after two or more consecutive failures. It prevents a busy loop if `back_off` begins at zero.
 pub const MIN_BACK_OFF: Duration = Duration::from_millis(1);
 
-/// The buffer size of the stream `Workers::undelivered`, which yields the messages that no worker handled. Further
-/// messages are dropped and counted.
+/// The buffer size of the stream `Workers::undelivered`, which yields the messages that no worker handled. When the
+/// buffer is full, further messages are dropped and counted.
 pub const MAX_UNDELIVERED: usize = 1024;
 
 /// The maximum number of attempts for a repeatable request, including the first attempt. `.repeatable()` marks a

@@ -123,9 +123,9 @@ impl Context {
     }
 
     /// Stops the attached inboxes first, and then all groups and registries. The groups and registries stop one at a
-    /// time, newest first, because a newer one may depend on older ones. The inboxes, and then each group or registry,
-    /// may use half of the grace period that remains at that point. The last one to stop may use all of the remaining
-    /// time. So if one group or registry hangs, the others still have time to stop.
+    /// time, newest first, because a newer one may depend on older ones. Each step may use half of the time that is
+    /// left of `grace`. Only the last step may use all of it. So if one group or registry hangs, the others still have
+    /// time to stop.
     pub(crate) async fn shut_down(&self, grace: Duration) {
         let until = Instant::now() + grace.min(MAX_WAIT);
         {

@@ -47,7 +47,8 @@ pub enum NotHappened {
          restarts with `restart`"
     )]
     Empty,
-    /// The group still did not exist after this timeout: no process had created it, and no worker had joined it.
+    /// The group still did not exist after this timeout. A group exists once a process has created it or a worker has
+    /// joined it.
     #[error("the group was not made or joined within {0:?}: check its name and its kind, and call `make_group` first")]
     NoGroup(Duration),
     /// The inbox had no room within this time.

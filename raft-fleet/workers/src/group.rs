@@ -86,16 +86,18 @@ impl<W: Worker> Group<W> {
     }
 
     /// Removes a worker that joined the group. The worker continues to run. Returns `false` if the worker is not a
-    /// member, or if the group itself started it. To remove a member that the group itself started, use
-    /// [`Group::resize`] or [`Ref::stop`].
+    /// member.
+    ///
+    /// This method cannot remove a member that the group itself started, and returns `false` for it. Use
+    /// [`Group::resize`] or [`Ref::stop`] instead.
     pub fn leave(&self, worker: &Ref<W>) -> bool {
         self.0.leave(worker)
     }
 
     /// Starts or stops members until the group has `count` members. Workers that were added with `join` do not count.
-    /// Returns when each new member has finished its first attempt to start, and the surplus members have stopped. Idle
-    /// members are stopped first. If a busy member must stop, it has the group's grace period to finish its current
-    /// message.
+    /// Idle members are stopped first. If a busy member must stop, it has the group's grace period to finish its
+    /// current message. Returns when each new member has finished its first attempt to start, and the surplus members
+    /// have stopped.
     ///
     /// An error means that none of the new members started. The group retries these starts according to its `restart`
     /// policy. If you drop this future, the group still gets the new size.
@@ -170,8 +172,8 @@ impl<W: Worker> ShutdownTarget for LocalGroup<W> {
 }
 
 impl<W: Worker> WorkerContext<W> {
-    /// Adds this worker to a group. The membership ends at the next restart, unless the worker joins again in its
-    /// `start` method. When the worker stops permanently, it leaves the group.
+    /// Adds this worker to a group. The membership ends when the worker restarts, so call this in the worker's `start`
+    /// method to stay a member. When the worker stops permanently, it leaves the group.
     pub fn join(&self, group: &str) -> bool {
         LocalGroup::of(&self.core.context, group).join(&self.myself(), true)
     }

@@ -111,7 +111,7 @@ impl<W: Worker> Paused<W> {
     }
 
     /// After a network partition, two instances may have the same name. This method resolves that conflict by giving
-    /// this instance the other one's state. Returns `None` if the instance ended before it had taken the state.
+    /// this instance the other one's state. Returns `None` if this instance ends before it takes the state.
     pub(crate) async fn resolve_conflict(&self, theirs: W::State) -> Option<()> {
         self.command(|done| Command::ResolveConflict(theirs, done)).await
     }

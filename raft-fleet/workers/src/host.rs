@@ -37,9 +37,8 @@ pub(crate) fn start<W: Worker>(
 
 type Startup<W> = (W, Option<oneshot::Receiver<()>>);
 
-/// The data of an instance's task. The field `report` must be dropped last, because dropping it tells the supervisor
-/// that the next instance may start. Rust drops fields in order, even if the task is aborted, so `report` is the last
-/// field.
+/// The data of an instance's task. Keep `report` as the last field: dropping it signals to the supervisor that the next
+/// instance may start. Rust drops fields in order, even if the task is aborted.
 struct InstanceTask<W: Worker> {
     /// The future that starts the instance. `None` as soon as the task has taken it.
     startup: Option<BoxFuture<Result<Startup<W>, StopReason>>>,
@@ -127,9 +126,9 @@ async fn startup<W: Worker>(
         let me = WorkerContext { core: core.clone(), token, state_saver };
         let late = |_| format!("it did not start within {START_TIMEOUT:?}");
         let mut worker = timeout(START_TIMEOUT, W::start(&args, &me)).await.map_err(late)??;
-        // Fetch the saved state only after `start` has succeeded. After the fetch, the store refuses all saves by the
-        // previous instance. But that instance may still be running on another node, and it must be able to continue if
-        // `start` fails here.
+        // Fetch the saved state only after `start` has succeeded, because the fetch makes the store refuse all further
+        // saves by the previous instance. That instance may still be running on another node, and must be able to
+        // continue if `start` fails here.
         let state = match (state, &me.state_saver) {
             (None, Some(state_saver)) => state_saver.clone().last(token).await?.map(|state| (state, Origin::Crashed)),
             (state, _) => state,

@@ -1,5 +1,4 @@
-//! A registry is a set of workers that all nodes can find by name. This module runs those of its workers that are on
-//! this node.
+//! A registry is a set of workers that all nodes can find by name. This module runs a registry's workers on this node.
 
 use std::sync::Arc;
 use std::time::Duration;

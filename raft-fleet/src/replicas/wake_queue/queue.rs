@@ -71,7 +71,7 @@ impl Queue {
     pub(crate) fn demand(&mut self, replica: ReplicaId) {
         if self.is_demanded.insert(replica) {
             // The demand normally replaces a scheduled wake-up. But a demand wakes only a replica without a leader. So
-            // keep a wake-up with `is_needed`, which must wake the replica in any case.
+            // keep the scheduled wake-up if it has `is_needed` set: it must also wake a replica that has a leader.
             if self.waiting.get(&replica).is_some_and(|scheduled| !scheduled.is_needed) {
                 self.remove(replica);
             }
