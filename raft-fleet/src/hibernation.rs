@@ -50,8 +50,8 @@ use crate::routing::peer_liveness::Peers;
 const BACKUP_AFTER: Duration = Duration::from_secs(1);
 /// The minimum time that a replica sleeps after it starts. This gives an existing leader time to contact the replica.
 const AFTER_START: Duration = Duration::from_millis(500);
-/// How long the function `retry` waits for a leader to accept its request. That request asks the leader to contact its
-/// lagging members immediately. If the request times out, the leader contacts them later, at its next regular attempt.
+/// The timeout for the request in `retry`, which asks a leader to contact its lagging members immediately. If the
+/// request times out, the leader contacts them later, at its next regular attempt.
 const TIMEOUT: Duration = Duration::from_millis(100);
 /// The maximum number of woken replicas that run elections concurrently. Without a limit, the elections would slow each
 /// other down so much that none finishes. A replica is exempt from the limit if a request is waiting for its group.
@@ -201,7 +201,8 @@ async fn on_node_lost(node: &Node, name: &str) {
     }
 }
 
-/// Records in a sleeping member that its leader is gone. Queues the member, so that it wakes and starts an election.
+/// Marks the leader of a sleeping member as gone. Adds the member to the wake queue, so that it wakes and starts an
+/// election.
 fn queue_election(node: &Node, hosted: &Hosted, failed: Option<&str>) {
     hosted.replica.set_leader_gone(true);
     node.waking.push(hosted.id(), Instant::now() + election_delay(node, hosted, failed), true);
@@ -218,8 +219,8 @@ fn elects_first(node: &Node, hosted: &Hosted, failed: Option<&str>) -> bool {
 }
 
 /// Handles the return of the node `name`. For each group that this node leads, contacts the group's member on `name`.
-/// If `name` has not restarted, it may still lead its own groups, so the elections queued for those groups are
-/// cancelled.
+/// If `name` has not restarted, it may still be the leader of other groups. In that case, cancels the elections that
+/// were queued to replace it.
 async fn on_node_back(node: &Node, name: &str, restarted: bool) {
     for hosted in node.replicas.all().into_iter().filter(|hosted| !hosted.is_cluster()) {
         if hosted.replica.leads() {

@@ -104,8 +104,8 @@ pub struct GroupInfo {
     pub incarnation: u64,
     /// The number of replicas that the group should have.
     pub replicas: u32,
-    /// The nodes that should have a replica, but whose programs have not registered the group's type. Such a node gets
-    /// its replica when it restarts with a program that registers the type.
+    /// The nodes that should have a replica, but cannot, because their programs have not registered the group's type.
+    /// Such a node gets its replica when it restarts with a program that registers the type.
     pub unable: Vec<String>,
     /// The nodes with a voting replica, according to the leader's latest report.
     pub members: Vec<String>,
@@ -170,8 +170,8 @@ pub struct UpgradeInfo {
     /// The data formats that each node's program can read. Dead nodes are omitted.
     pub nodes: Vec<NodeUpgrade>,
     /// The groups on this node that keep their whole log instead of taking snapshots. Their state cannot be written in
-    /// the older program's format, so that program could not read a snapshot. Keeping the log keeps a downgrade
-    /// possible.
+    /// the older program's format. After a downgrade, the older program could not read a snapshot of that state, but it
+    /// can replay the log.
     pub keeping_log: Vec<String>,
     /// The size in bytes of the log that all groups on this node share. It is reported as 0 if `keeping_log` is empty.
     pub kept_log_bytes: u64,

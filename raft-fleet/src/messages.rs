@@ -1,6 +1,6 @@
-//! The messages that nodes send to each other's mailbox `fleet`, either as calls (with a reply) or as casts (without
-//! one). Clients send only `PollState`, to the mailbox `clients`. This file does not define the Raft messages, or the
-//! commands and queries that are sent to individual groups.
+//! The messages that nodes send to each other. They go to the mailbox `fleet`, either as calls (with a reply) or as
+//! casts (without one). Clients send only `PollState`, to the mailbox `clients`. This file does not define the Raft
+//! messages, or the commands and queries that are sent to individual groups.
 //!
 //! A *start* is one run of a node's process. The *initiator* is the node that creates a new cluster. A *promise* is
 //! another node's agreement to be one of that cluster's first members (see `bootstrap.rs`). A group's *incarnation* is
@@ -72,14 +72,13 @@ messages! {
         pub(crate) taken: bool,
     }
 
-    /// Asks the receiver which start of the sender it has recorded last. If that start is missing from the sender's
-    /// data directory, the directory was replaced by an older copy.
+    /// Asks for the sender's latest start, according to the receiver's records. The sender's data directory also
+    /// records each start. If the start in the reply is missing there, the directory was replaced by an older copy.
     pub(crate) struct LastStart {
         pub(crate) address: String,
     }
 
-    /// The reply to `LastStart`: the latest registered start that the replying node has recorded for the requesting
-    /// node.
+    /// The reply to `LastStart`: the requesting node's latest registered start, as far as the replying node knows.
     pub(crate) struct KnownStart {
         pub(crate) known: Option<NodeStart>,
     }
@@ -175,7 +174,7 @@ messages! {
     }
 
     /// The reply to `AskHeld`. It lists the requested replicas that are in the node's data directory, whether they are
-    /// running or not. The other requested replicas are lost permanently.
+    /// running or not. A requested replica that is not listed is lost permanently.
     pub(crate) struct Held {
         pub(crate) node_id: u64,
         pub(crate) replicas: Vec<u64>,

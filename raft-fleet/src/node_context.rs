@@ -46,7 +46,7 @@ pub(crate) enum Progress {
 }
 
 /// The latest confirmation that this node's replica of the cluster group is a voter. The cluster group is the Raft
-/// group that stores which nodes and groups exist, and confirmations come from its leader. This type stores the
+/// group that stores which nodes and groups exist. Confirmations come from that group's leader. This type stores the
 /// replica, its term, and the time of the confirmation.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmed {
@@ -77,8 +77,8 @@ pub(crate) struct Profile {
     pub(crate) zone: String,
     /// The address at which other nodes reach this one.
     pub(crate) address: SocketAddr,
-    /// The attributes that the node will send with its next registration. The registration contains one more attribute,
-    /// which is generated from the field `upgrade_state`.
+    /// The attributes that the node will send with its next registration. In addition to these, the registration
+    /// contains an attribute that is generated from the field `upgrade_state`.
     pub(crate) attributes: Mutex<BTreeMap<String, String>>,
     /// The names of the value types that this node's program has registered.
     pub(crate) types: BTreeSet<String>,
@@ -173,8 +173,8 @@ pub(crate) struct Lifecycle {
     pub(crate) was_drained: AtomicBool,
 }
 
-/// The preferred leader of each group that has one. Each group also has an ordered list of nodes that are assigned to
-/// hold its replicas. A group without a preferred leader should be led by the first node in that list.
+/// The leaders that the program has chosen with `Fleet::prefer_leaders`, by group. Any other group should be led by the
+/// first of the nodes that are assigned to hold its replicas.
 #[derive(Debug, Default)]
 pub(crate) struct PreferredLeaders {
     by_group: Mutex<BTreeMap<String, String>>,
@@ -303,9 +303,9 @@ impl Node {
         self.fail(failure);
     }
 
-    /// Whether this node's data directory was replaced by an older copy. The directory records every start of the
-    /// node's process, and `seen` is a start that another node remembers. If `seen` has this directory's `node_id`, the
-    /// directory must have a record of it. A missing record shows that the directory is an older copy.
+    /// Whether this node's data directory was replaced by an older copy. `seen` is a start of this node's process that
+    /// another node remembers. The directory records every start. If it has no record of `seen`, it is an older copy. A
+    /// start with another `node_id` is ignored, because it used a different directory.
     pub(crate) fn is_rolled_back(&self, seen: NodeStart) -> bool {
         seen.node_id == self.start.node_id
             && self.store.starts().lack(DirectoryStart { boot: seen.boot, number: seen.number })

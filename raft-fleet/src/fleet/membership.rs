@@ -47,8 +47,9 @@ impl Fleet {
     /// Watches the list of nodes.
     ///
     /// All nodes see the same versions of the list in the same order, although a node may skip versions. A new version
-    /// reaches the returned receiver before this node acts on the change, and before [`Fleet::events`] reports it. If
-    /// you pass the list to [`place`](crate::place), all nodes compute the same placement for your program's work.
+    /// reaches the returned receiver before this node acts on the change, and before [`Fleet::events`] reports it. To
+    /// distribute your program's own work over the nodes, pass the list to [`place`](crate::place). Given the same
+    /// list, all nodes compute the same placement.
     pub fn watch_nodes(&self) -> watch::Receiver<Arc<NodeList>> {
         self.node().view.watch_nodes()
     }

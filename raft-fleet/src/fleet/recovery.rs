@@ -29,9 +29,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Fleet {
-    /// Lists the groups that have had no leader for a while. Each entry shows the state of those replicas whose nodes
-    /// are reachable. The list is sorted by group name, and has at most [`MAX_PLANNED_GROUPS`] entries. A group is not
-    /// listed if any node reports a leader for it.
+    /// Lists the groups that have had no leader for a while. Each entry shows the state of the group's replicas on
+    /// reachable nodes. The list is sorted by group name, and has at most [`MAX_PLANNED_GROUPS`] entries. A group is
+    /// not listed if any node reports a leader for it.
     pub fn leaderless_groups(&self) -> impl Future<Output = Vec<LeaderlessGroup>> + Send {
         async move {
             let node = self.node();
@@ -53,9 +53,9 @@ impl Fleet {
         .boxed()
     }
 
-    /// Returns the groups that, as far as this node knows, have been without a leader for longer than an election
-    /// takes. Each group comes with the time when this node noticed that the leader is missing. This method asks no
-    /// other node, so a listed group may already have a new leader.
+    /// Returns the groups whose leader has been missing for longer than an election takes, as far as this node knows.
+    /// Each group comes with the time when this node noticed that the leader is missing. This method asks no other
+    /// node, so a listed group may already have a new leader.
     pub fn known_leaderless(&self) -> BTreeMap<String, LogTime> {
         self.node().leaderless.reported()
     }

@@ -96,15 +96,16 @@ impl Fleet {
         .boxed()
     }
 
-    /// Whether the group has no leader now, and its former leader listed `node` as a member in its last report.
+    /// Whether `node` may hold a replica of a group that has no leader. The answer comes from the last list of members
+    /// that this node has cached.
     fn may_hold(&self, group: &GroupReplicas, node: &str) -> bool {
         let cached = || self.node().leaders.get(&group.name).unwrap_or_default();
         group.replicas.is_empty() && cached().members.iter().any(|member| member == node)
     }
 
     /// Whether `node` was left out of a recovery of the whole cluster. After such a recovery, the cluster refuses
-    /// connections from the nodes that were left out. So the function assumes that `node` was left out if the cluster
-    /// has been recovered, and `node` has never connected to this process.
+    /// connections from the nodes that were left out. So if the cluster has been recovered and `node` has never
+    /// connected to this process, the function assumes that `node` was left out.
     ///
     /// This assumption is wrong if `node` took part in the recovery, but has been unreachable ever since this process
     /// started.

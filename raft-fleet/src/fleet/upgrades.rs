@@ -55,9 +55,9 @@ impl Fleet {
     /// Puts upgrades on hold if `is_held` is `true`, and lifts the hold otherwise.
     ///
     /// During the hold, no node starts to write a new data format, so you can still downgrade to the older program.
-    /// [`Fleet::upgrade`] shows the `note`. Returns the version of the data formats that the cluster already writes;
-    /// the hold does not change that version. If another caller runs `release_upgrade` at the same time, one of the two
-    /// requests succeeds, and the other returns an error.
+    /// [`Fleet::upgrade`] shows the `note`. This method returns the version of the data formats that the cluster
+    /// already writes. The hold does not change that version. If another caller runs `release_upgrade` at the same
+    /// time, one of the two requests succeeds, and the other returns an error.
     pub fn hold_upgrade<'a>(
         &'a self,
         is_held: bool,

@@ -1,9 +1,9 @@
-//! Creates groups. A group's *founders* are the nodes chosen for its first replicas. The leader of the cluster group
-//! (the Raft group that stores which nodes and groups exist) asks each founder to create a replica. The leader then
-//! records these replicas with the command `Found` (from "to found"). One founder then *initializes* the group: it
-//! writes the recorded replicas into its own log, as the group's first Raft members. If the founders cannot create the
-//! group, the command `Reform` chooses new ones. `Reform` also gives the group a new *incarnation*, a number that
-//! distinguishes this attempt from earlier ones.
+//! Creates groups. A group's *founders* are the nodes chosen for its first replicas. The *cluster group* is the Raft
+//! group that stores which nodes and groups exist. Its leader asks each founder to create a replica. That leader then
+//! *founds* the new group: it records these replicas in the cluster group, with the command `Found`. One founder then
+//! *initializes* the group: it writes the recorded replicas into its own log, as the group's first Raft members. If the
+//! founders cannot create the group, the command `Reform` chooses new ones. `Reform` also gives the group a new
+//! *incarnation*, a number that distinguishes this attempt from earlier ones.
 //!
 //! ```text
 //! Forming --> every founder stores a replica (synced) --> Found (compare-and-set) --> Founded
@@ -46,9 +46,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often unfinished groups are checked while the cluster's state does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a founded group waits for its first founder to initialize it. After this time, the next founder may take
-/// over. The next founder takes over only if the first one is unreachable or does not know the group's type (see
-/// `initializer`).
+/// How long a founded group waits for its first founder to initialize it. After this time, the next founder takes over
+/// if the first one is unreachable or does not know the group's type (see `initializer`).
 const INITIALIZER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of one attempt to found a group.

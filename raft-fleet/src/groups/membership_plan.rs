@@ -13,8 +13,8 @@
 //! leader is not the preferred one -----------> TransferLeader
 //! ```
 //!
-//! A step is taken only if a majority of the voters is reachable and caught up, both before and after the step. Running
-//! a step twice does no harm, because a step has no effect if the membership has changed since the step was decided.
+//! The voters are changed only if a majority of the new voters is reachable and caught up. Running a step twice does no
+//! harm, because a step has no effect if the membership has changed since the step was decided.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +28,8 @@ pub(crate) struct Place {
     /// The id of the node's data directory. The group may list a replica on this node under a different `node_id`. Such
     /// a replica was stored in a former data directory, and is lost.
     pub(crate) node_id: u64,
-    /// Whether the node answers, and its program has registered the type of the group's value. Both are required to
-    /// create a replica there.
+    /// Whether a replica can be created on the node. For that, the node must answer, and its program must have
+    /// registered the type of the group's value.
     pub(crate) reachable: bool,
 }
 
@@ -182,7 +182,8 @@ fn missing_place<'a>(desired: &'a [Place], observed: &Observed) -> Option<&'a Pl
 /// Returns the step that removes a surplus voter.
 fn drop_voter(desired: &[Place], wanted: &BTreeSet<ReplicaId>, observed: &Observed) -> Option<Step> {
     let mut voters = voters_of(observed);
-    // Keep a reachable voter until every desired node has a voter, so that the group keeps its number of replicas.
+    // If the surplus voter is reachable, keep it until every desired node has a voter. The group then keeps its number
+    // of replicas.
     let successors_vote =
         desired.iter().all(|place| replica_at(place, observed).is_some_and(|id| observed.replicas[&id].voter));
     let leaving = leaving_voter(wanted, observed).filter(|id| successors_vote || !observed.replicas[id].reachable);

@@ -1,6 +1,6 @@
-//! The reconciler for the groups that this node leads. It reports this node's leaderships to all nodes. It also
-//! compares each group's members with its *assigned* nodes, the nodes that should hold its replicas. It moves replicas
-//! to those nodes, a few groups at a time. A group is *due* once the time for its next check has come.
+//! The reconciler for the groups that this node leads. It sends the list of these groups to all nodes. It also compares
+//! each group's members with its *assigned* nodes, the nodes that should hold its replicas. It moves replicas to those
+//! nodes, a few groups at a time. A group is *due* once the time for its next check has come.
 //!
 //! ```text
 //! a replica's status changes --.                    .--> leader changed: emit an event, notify all nodes
@@ -164,8 +164,8 @@ impl ReconcilerState {
         }
         for id in led {
             let preferred = self.preferred_leader(id);
-            // `pause` assumes that this node has just regained the leadership, and may increase the backoff for the
-            // next transfer. So call it only once per leadership: when the group is not in the schedule yet.
+            // If the group is not in the schedule yet, this node has just become its leader. Call
+            // `transfer_backoff.pause` only then, because every call may increase the backoff.
             let pause = if self.schedule.contains(id) {
                 Duration::ZERO
             } else {
@@ -249,8 +249,9 @@ impl ReconcilerState {
         self.schedule.end(replica, again);
     }
 
-    /// Returns when to check an idle group again, or `None` if the group is hibernating (sends no messages until it is
-    /// needed). The time has jitter, so that the node does not check all groups at the same time.
+    /// Returns the time of the next check for a group that needs no change. Returns `None` if the group is hibernating
+    /// (sends no messages until it is needed). The time has jitter, so that the node does not check all groups at the
+    /// same time.
     fn next_check(&self, replica: ReplicaId, now: Instant) -> Option<Instant> {
         let sleeps = self.node.replicas.get(replica).is_some_and(|hosted| hosted.replica.is_asleep());
         (!sleeps).then(|| now + self.node.config.reconcile_interval().mul_f64(rand::random_range(0.75..1.25)))

@@ -9,9 +9,11 @@
 //! current at its creation. If a newer membership does not include the replica, the replica is not needed.
 //!
 //! The second proof is safe because such a replica can never be added later. A new replica can join only in the very
-//! next membership change after its creation, and that change has already happened. But if the group's members never
-//! change, there is no newer membership to serve as proof. In that case, the replica's node asks the group's leader to
-//! commit the current members again, which creates a newer membership.
+//! next membership change after its creation. The newer membership shows that this change has already happened.
+//!
+//! If a replica was created but never added, the group's members may stay unchanged forever. There is then no newer
+//! membership to serve as proof. In that case, the replica's node asks the group's leader to commit the current members
+//! again, which creates a newer membership.
 //!
 //! Replica ids are never reused, so these two proofs are enough, and no list of removed replicas is needed.
 
@@ -71,8 +73,8 @@ async fn clean_removed(node: &Node) -> bool {
     for (name, removed) in cluster.removed().filter(|(_, removed)| removed.pending.contains(node.name.as_str())) {
         let mut old = node.replicas.stored();
         old.retain(|stored| stored.group == *name && stored.incarnation <= removed.incarnation);
-        // `has_ended` takes a replica only to check whether a recovery has kept that replica. A removed group keeps
-        // none of its replicas, so pass `None`.
+        // The last argument of `has_ended` is a replica that a recovery may have kept. A removed group keeps none of
+        // its replicas, so pass `None`.
         if old.is_empty() || (has_ended(node, name, removed.incarnation, None).await && remove_all(node, &old).await) {
             cleaned.push((name.clone(), removed.incarnation));
         } else {
@@ -158,8 +160,8 @@ fn is_doubtful(node: &Node, hosted: &Hosted) -> bool {
     if !is_listed || node.replicas.all_of_group(hosted.group()).len() > 1 {
         return true;
     }
-    // Skip `is_member` for a sleeping replica. Such a replica is still a member, because the leader confirmed the
-    // membership when the replica fell asleep.
+    // A sleeping replica does not need the check `is_member`: when it fell asleep, the leader confirmed that it is a
+    // member.
     let is_member = || {
         let status = hosted.replica.status();
         status.leader.is_some() && status.members.replicas.contains_key(&status.replica)

@@ -62,8 +62,8 @@ impl NodeLiveness {
     /// Records that a silent node answers again. `start` is the number of its process, if it is connected now.
     ///
     /// If `node` has restarted, this method reports the restart even if the method `connected` has already done so. The
-    /// report makes the leaders on this node contact `node`. But leaders skip silent nodes, so the earlier report may
-    /// have had no effect.
+    /// purpose of the report is to make the local leaders contact `node`. The earlier report may have had no effect,
+    /// because `node` still counted as silent, and leaders skip silent nodes.
     pub(super) fn answered(&mut self, node: &str, start: Option<u64>) -> Vec<NodeChange> {
         let changes = start.map(|start| self.connected(node, start)).unwrap_or_default();
         let seen = self.of(node);

@@ -63,9 +63,9 @@ fn required_members(rest: &IdleState, is_silent: impl Fn(&str) -> bool) -> Optio
 /// Returns the members that must agree before the group sleeps: all members on reachable nodes. `voters` includes the
 /// leader, and `others` does not.
 ///
-/// Returns `None` if the group must stay awake, which has two possible reasons. Either a reachable member is missing
-/// entries, or the reachable voters are not a majority. In the second case, a sleeping leader would not notice that it
-/// has lost its leadership.
+/// Returns `None` if the group must stay awake. That is the case if a reachable member is missing entries, or if the
+/// reachable voters are not a majority. Without a majority, the leader must step down, but a sleeping leader would not
+/// notice that.
 fn members_to_ask(
     others: &[(ReplicaId, String)],
     voters: &BTreeSet<ReplicaId>,

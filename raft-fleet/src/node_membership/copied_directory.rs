@@ -12,8 +12,8 @@ use crate::node_context::Node;
 use crate::node_membership::contacts::MAX_TIMEOUT;
 
 /// The timeout for contacting the process at this node's previous address. If nothing answers there, the node's startup
-/// is delayed by this time. That happens, for example, if the node is behind NAT or has moved to another address. The
-/// timeout allows for a lost first datagram, which QUIC resends after one second.
+/// is delayed by this time. This delay can occur if the node is behind NAT or has moved to another address. The timeout
+/// allows for a lost first datagram, which QUIC resends after one second.
 const ORIGINAL_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long to wait for another process with this node's name to exit, or for the cluster to notice that it has exited.
 pub(crate) const NAME_TIMEOUT: Duration = Duration::from_secs(8);
@@ -31,8 +31,8 @@ pub(crate) async fn check_original(node: &Node) -> Result<(), NodeFailure> {
     let stored = node.state_file.get();
     let Some(last) = stored.known.get(node.name.as_str()) else { return Ok(()) };
     let Ok(address) = last.address.parse() else { return Ok(()) };
-    // Skip the check if the directory names this very process as its last user. That happens when a panic has restarted
-    // this task within the same process.
+    // Skip the check if this process was also the last one to use the directory. That happens when this task is
+    // restarted after a panic.
     let was_another = last.start.node_id == node.start.node_id && last.start != node.start;
     // Also skip it if the previous address is this process's own, because no other process can listen there.
     if !was_another || address == node.endpoint.local_address() {
@@ -66,7 +66,8 @@ pub(crate) async fn check_original(node: &Node) -> Result<(), NodeFailure> {
 pub(crate) async fn check_namesake(node: &Node, namesake: Option<&Namesake>) -> Result<(), NodeFailure> {
     let Some(namesake) = namesake.filter(|namesake| namesake.node_id != node.start.node_id) else { return Ok(()) };
     let Ok(address) = namesake.address.parse() else { return Ok(()) };
-    // If the other node is registered at this node's address, the other node cannot be running there any more.
+    // This node now uses the address at which the other node was registered, so the other node is no longer running
+    // there.
     if address == node.profile.address {
         return Ok(());
     }

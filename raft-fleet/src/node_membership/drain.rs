@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn report_drain(node: Arc<Node>) {
     // The order of the two futures matters. `report` may send a count of zero replicas only after `do_leave_work` has
     // marked the `Fleet::on_leave` work as done. If there is no such work, `do_leave_work` sets that mark at its first
-    // poll. It is polled first, so that even the first report can be zero.
+    // poll. `do_leave_work` comes first in the `join!`, so that even the first report can have a count of zero.
     tokio::join!(do_leave_work(&node), report(&node));
 }
 

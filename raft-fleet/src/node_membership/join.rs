@@ -25,9 +25,9 @@ use crate::replicas::{Hosted, ReplicaMetadata, Replicas};
 /// The registered name of the cluster group's value type. (The cluster group is the Raft group that stores which nodes
 /// and groups exist.) User types cannot have this name.
 pub(crate) const CLUSTER_TYPE: &str = "cluster";
-/// The timeouts for requests to other nodes, one per round of requests. A round ends only when every request has been
-/// answered or has timed out. The first timeouts are short, so that a node that is not running yet does not hold up the
-/// round.
+/// The timeout for requests to other nodes. It grows with each round of requests. A round ends only when every request
+/// has been answered or has timed out. The first timeouts are short, so that a node that is not running yet does not
+/// hold up the round.
 const TIMEOUTS: Backoff = Backoff::new(Duration::from_millis(250), MAX_TIMEOUT);
 /// After a node has given its promise for one cluster, it may find an initiator that is creating a different cluster.
 /// If this conflict lasts longer than `OTHER_CLUSTER_TIMEOUT`, the node fails.
@@ -112,7 +112,7 @@ async fn bind(node: &Node, cluster: ClusterKey) -> Result<(), NodeFailure> {
 
 /// Returns an error if this node's promise has become useless. That happens when the initiator has lost its data and is
 /// creating a different cluster. The error comes only after `OTHER_CLUSTER_TIMEOUT`, because the conflict may resolve
-/// itself. If the first cluster is already running, the initiator finds that cluster and abandons the second one.
+/// itself: if the original cluster is already running, the initiator finds it and abandons the new one.
 fn check_promise(
     state: &Bootstrap,
     answers: &[(String, BootstrapStatusReply)],

@@ -1,8 +1,8 @@
-//! The leader of the cluster group (the Raft group that stores which nodes and groups exist) monitors all nodes. If a
-//! node is *silent*, that is, does not answer, the leader records it as unreachable. If the node stays unreachable for
-//! the *purge window* (the setting `purge_after`), the leader records that the node's replicas must be replaced. The
-//! leader also removes a *draining* node (one that moves its replicas away in order to leave) once it has no replicas
-//! left.
+//! Monitors all nodes. This code runs on the leader of the cluster group, the Raft group that stores which nodes and
+//! groups exist. If a node is *silent*, that is, does not answer, the leader records it as unreachable. If the node
+//! stays unreachable for the *purge window* (the setting `purge_after`), the leader records that the node's replicas
+//! must be replaced. A *draining* node moves its replicas away in order to leave the cluster. When it has none left,
+//! the leader removes it.
 //!
 //! The leader should detect a crash quickly. But it must not mistake a short pause, a broken connection or a problem of
 //! its own for a crash:
@@ -14,11 +14,11 @@
 //! the node had a short pause recently: do not ask the voters, and record it as unreachable after 3 s of silence
 //! ```
 //!
-//! How long a node has been unreachable is measured in *log time*, the cluster group's own clock, so a wrong system
-//! clock on the leader does no harm.
+//! The leader measures the purge window in *log time*, the cluster group's own clock. So a wrong system clock on the
+//! leader does no harm.
 //!
-//! Each process of a node registers with the cluster group when it starts. A node counts as answering only if its
-//! registered process is connected. Another process with the same address or name does not count.
+//! Each time that a node starts, its process registers with the cluster group. The node counts as answering only if
+//! this process is connected. Another process with the same address or name does not count.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -53,8 +53,8 @@ pub(crate) async fn register(node: &Node) -> Result<(), NodeFailure> {
 }
 
 /// Starts the stored replica of the cluster group, and checks that the data directory was not *rolled back*, that is,
-/// replaced by an older copy. For this check, the node asks the group's voters which of its starts they remember. The
-/// replica may send messages only after a majority has answered, and no answer has shown a rollback. See
+/// replaced by an older copy. For this check, the node asks each of the group's voters: "Which of my starts did you see
+/// last?" The replica may send messages only after a majority has answered, and no answer has shown a rollback. See
 /// `replicas/rollback_gate.rs`.
 async fn confirm_directory(node: &Node) -> Result<(), NodeFailure> {
     for stored in node.replicas.stored().into_iter().filter(|stored| stored.group == CLUSTER_GROUP) {
@@ -74,8 +74,9 @@ async fn confirm_directory(node: &Node) -> Result<(), NodeFailure> {
     Ok(())
 }
 
-/// Returns the nodes that vote in the cluster group, as this node's replicas know them. While the voters change, there
-/// are two sets, and each needs a majority. The result is empty if no replica of this node is a voter.
+/// Returns the sets of nodes that vote in the cluster group, as this node's replicas know them. There is normally one
+/// set. During a change of voters, there are the old set and the new one, and each needs a majority. The result is
+/// empty if no replica of this node is a voter.
 fn cluster_voters(node: &Node) -> Vec<BTreeSet<String>> {
     let mut sets = Vec::new();
     for hosted in node.replicas.all_of_group(CLUSTER_GROUP) {

@@ -33,8 +33,8 @@ const STORE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Changes are collected for a while, and then applied to this node's copy together. The delay is this value times the
-/// number of groups, because many tasks scan all groups after each update of the copy. Without batching, these scans
-/// would make it very slow to add thousands of groups.
+/// number of groups. It grows with the number of groups because many tasks scan all groups after each update of the
+/// copy. Without batching, these scans would make it very slow to add thousands of groups.
 const BATCH_DELAY_PER_GROUP: Duration = Duration::from_micros(5);
 /// How often this node checks whether its own replica of the cluster group is a voter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,9 +154,9 @@ async fn becomes_voter(node: &Node) {
 /// the election begins.
 ///
 /// In this case, the caller checks for a new leader more often. While there is no leader, a voter long-polls another
-/// node instead of reading its own replica. Two voters may then poll each other, and neither gets any changes until it
-/// returns to its own replica. With only one check per `CHECK_INTERVAL`, they would return up to a second after the
-/// election.
+/// node instead of reading its own replica. Two voters may then poll each other, and so get no changes. This ends only
+/// when they notice the new leader and read their own replicas again. With only one check per `CHECK_INTERVAL`, they
+/// would notice the new leader up to a second late.
 fn awaits_leader(node: &Node) -> bool {
     let has_leader =
         |status: &Status| status.leader_member().is_some_and(|(_, leader)| !node.peers.is_silent(&leader.name));
@@ -169,8 +169,8 @@ fn awaits_leader(node: &Node) -> bool {
 fn choose_source(node: &Node) -> Option<String> {
     let view = node.view.get();
     let mut names: Vec<String> = view.voters(node.config.cluster_voters()).into_iter().map(str::to_owned).collect();
-    // Sometimes consider all nodes, because the cluster group's replicas may still be moving to the nodes that should
-    // be its voters.
+    // Sometimes consider all nodes. The nodes that should be voters may not be voters yet, because the cluster group's
+    // replicas may still be moving.
     if names.is_empty() || rand::random_range(0..3) == 0 {
         names.extend(node.joining.contacts.get().into_keys());
         names.extend(view.nodes().map(|(name, _)| name.clone()));
@@ -205,8 +205,8 @@ pub(crate) async fn apply_changes(node: &Arc<Node>) {
     loop {
         let after = changes.borrow_and_update().clone();
         update_peers(node, &before, &after);
-        // If this write fails, retry it later. The disk may only be full, which must not stop the node. If the disk is
-        // broken, the store itself stops the node.
+        // If this write fails, retry it later. The cause may just be a full disk, which must not stop the node. If the
+        // disk is broken, the store itself stops the node.
         let stored = store_known_nodes(node, &after).await;
         if is_stored && let Err(error) = &stored {
             tracing::warn!(node = %node.name, %error, "could not store the list of nodes, retrying");

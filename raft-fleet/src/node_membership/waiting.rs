@@ -1,9 +1,10 @@
 //! Explains why a node is still waiting for its cluster: which nodes are missing, and which of the nodes' settings
 //! conflict.
 //!
-//! When nodes wait for each other, they all still answer requests, so no error shows the problem. After a while, they
-//! therefore exchange their *bootstrap plans*. A plan describes how a node expects the cluster to be created: with how
-//! many nodes, and by which node (the *initiator*). The functions that turn the plans into explanations are pure.
+//! Nodes that wait for each other still answer all requests, so no error reveals why they are stuck. To find the
+//! reason, they exchange their *bootstrap plans* after a while. A plan describes how a node expects the cluster to be
+//! created: with how many nodes, and by which node (the *initiator*). The functions that turn the plans into
+//! explanations are pure.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

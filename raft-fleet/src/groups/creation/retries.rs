@@ -40,7 +40,7 @@ impl Retries {
     }
 
     /// Records that an attempt has chosen new founders. The *founders* are the nodes that create the group's first
-    /// replicas. If no earlier attempt is recorded for the group, the next attempt can begin immediately. Otherwise the
+    /// replicas. If this was the group's first recorded attempt, the next one can begin immediately. Otherwise the
     /// backoff grows as after a failure, because the new founders may fail, too.
     pub(super) fn changed(&mut self, name: String, now: Instant, jitter: f64) {
         let first = Failed { backoff: BACKOFF, next: now };

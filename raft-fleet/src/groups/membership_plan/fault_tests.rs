@@ -336,8 +336,8 @@ fn from_every_layout_and_through_every_fault_the_steps_end_where_desired() {
         if !model.has_quorum() {
             continue;
         }
-        // To keep the test short, each layout is tested with only a tenth of the lists of desired nodes. So each list
-        // is tested with a tenth of the layouts.
+        // To keep the test short, combine each layout with only every tenth list of desired nodes. The offset varies
+        // with the layout, so that all lists are tested.
         for desired in desires.iter().skip(code % 10).step_by(10) {
             let leaders = model.leaders();
             let start = Model { leader: leaders[random.below(leaders.len() as u64) as usize], ..model.clone() };

@@ -140,8 +140,8 @@ fn is_being_founded(node: &Node, view: &Cluster, members: &Members) -> bool {
     members.replicas.values().any(|member| member.decided_at == 0 && may_register(&member.name))
 }
 
-/// Reports to the cluster group that a new or recovered group has a leader. Does nothing for other groups. If the
-/// report fails or must wait, returns the step's outcome as the error.
+/// Reports to the cluster group that a new or recovered group has a leader. Does nothing for other groups. The error is
+/// `Failed` if the report fails, and `Waiting` if it is too early for the report.
 async fn report_running(node: &Node, hosted: &Hosted, status: &Status, view: &Cluster) -> Result<(), StepOutcome> {
     let is_new = |phase: &GroupPhase| matches!(phase, GroupPhase::Founded { .. } | GroupPhase::Recovering);
     let group = view.group(hosted.group()).filter(|group| group.incarnation == hosted.incarnation());
@@ -149,7 +149,8 @@ async fn report_running(node: &Node, hosted: &Hosted, status: &Status, view: &Cl
     // If the group was created with an initial value, the cluster group stores a copy of that value until it gets this
     // report. So send the report only when a majority of the replicas has the value. To be sure of that, wait until an
     // entry of this leader's term has been applied. A majority has then stored that entry and all data before it.
-    // The membership would be no proof: such a group treats its first membership as committed from the start.
+    // Checking `status.members.committed` would not be enough, because a group with an initial value treats its first
+    // membership as committed from the start.
     if group.has_initial_value && status.applied.is_none_or(|applied| applied.term != status.term) {
         return Err(StepOutcome::Waiting);
     }
@@ -206,8 +207,8 @@ fn observe(node: &Node, hosted: &Hosted, status: &Status, view: &Cluster) -> Obs
 /// Returns the voters that are lost. If a voter does not answer although its node is reachable, this asks the node
 /// whether it still has the replica.
 ///
-/// The check is skipped for a hibernating group, whose replicas are all silent by design. It is also skipped until a
-/// majority of the voters has caught up, for example right after an election. Without such a majority, the group cannot
+/// The check is skipped for a hibernating group, whose replicas are all silent by design. It is also skipped while no
+/// majority of the voters is caught up, as happens right after an election. Without such a majority, the group cannot
 /// take a step anyway.
 async fn lost_replicas(node: &Node, status: &Status, observed: &Observed) -> BTreeSet<ReplicaId> {
     if status.is_asleep || !observed.has_majority() {

@@ -42,7 +42,8 @@ impl TransferBackoff {
         self.transfers.insert(id, Transfer { at: now, to, pause });
     }
 
-    /// Forgets the transfers to `node`, which has just reconnected. Returns the local replicas of the affected groups.
+    /// Forgets the transfers to `node`, which has just reconnected. Returns the ids of this node's replicas in the
+    /// affected groups.
     pub(super) fn forget(&mut self, node: &str) -> Vec<ReplicaId> {
         self.transfers.extract_if(|_, last| last.to == node).map(|(id, _)| id).collect()
     }
