@@ -1,6 +1,6 @@
 //! Controls which data formats a cluster may write. All nodes share a cluster-wide version number, the *forms number*,
 //! which selects these formats. An upgrade has two steps: first the nodes get the newer program, and later the upgrade
-//! is *released*, which means finalized. Only the release raises the number. Until the release, the nodes can be
+//! is *released*, which means finalized. The number is raised only in this second step. Until then, the nodes can be
 //! downgraded to the older program, because that program can still read all data.
 //!
 //! ```text
@@ -9,9 +9,9 @@
 //!   older program                                              such command, its snapshots use the newer format too
 //! ```
 //!
-//! [`Value::version_in`](crate::Value::version_in) maps each forms number to a version of a replicated value's
-//! encoding. While the cluster has that forms number, the value may be encoded in that version. Once a program has been
-//! published, later programs must keep its mapping: they may only add new forms numbers.
+//! [`Value::version_in`](crate::Value::version_in) takes a forms number, and returns the encoding version that a
+//! replicated value may use while the cluster has that number. Once a program has been published, later programs must
+//! return the same versions for its forms numbers: they may only add new forms numbers.
 //!
 //! Some values cannot be written in the older format. As long as the upgrade is not released, a group with such a value
 //! takes no snapshots, and keeps its log instead. After a downgrade, the older program can rebuild the value from that
@@ -84,9 +84,9 @@ impl RollbackData {
 impl Forms {
     /// The forms number of the first published version of this crate.
     pub const FIRST: u32 = 1;
-    /// The highest forms number that this program supports. Each published version of this crate raises the number by
-    /// at most one, however many formats it adds. So when you add a format, increment the number only if it has not
-    /// been incremented since the last published version.
+    /// The highest forms number that this program supports. This constant grows by at most one from each published
+    /// version of this crate to the next. So when you add a format, increment the constant only if it still has the
+    /// value of the last published version.
     pub const NEWEST: u32 = 3;
 
     /// Allows the formats of the forms number `number` and of all lower numbers.

@@ -119,14 +119,13 @@ pub(crate) fn vote(term: u64, voted_for: u64, committed: bool) -> Vote {
     openraft::Vote { leader_id: openraft::impls::leader_id_std::LeaderId { term, voted_for }, committed }
 }
 
-/// Checks the commit position of an append request. `vote` contains the request's term. Normally returns `commit`.
-/// Returns `None` if `commit` has a higher term than the request, because only a later leader can have committed that
-/// entry.
+/// Returns `commit`, the last committed entry according to an append request, if the receiver may safely use it.
+/// Returns `None` if that entry has a higher term than the request's `vote`.
 ///
-/// A replica that lost its leadership and won it again may still send a request from its old term. openraft
-/// 0.10.0-alpha.37 puts the latest commit index into that request. But the receiver's log may end with stale entries
-/// from the old term, which a later leader has since replaced in the sender's log. The latest commit index would make
-/// the receiver apply these stale entries.
+/// This can happen if a replica loses its leadership and wins it again. It may then still send a request from its old
+/// term, and openraft 0.10.0-alpha.37 puts the latest commit index into that request. Meanwhile, another leader may
+/// have replaced entries of the old term in the sender's log. If the receiver still has the old entries, the latest
+/// commit index would make it apply them.
 ///
 /// Omitting the commit index is always safe, because the leader of the later term sends it again. Both the sender and
 /// the receiver call this function, because the other side may run an older program that does not have this check.

@@ -80,8 +80,8 @@ pub struct ReplicaSpec {
     /// The group's name.
     pub group: String,
     /// The group's incarnation, which counts its recoveries. An operator recovers a group if the group has permanently
-    /// lost its majority. In a standalone group, a replica without data may start with a lower number than the group's.
-    /// It then adopts the group's number.
+    /// lost its majority. In a standalone group, you may pass a number that is too low if the replica has no data yet.
+    /// The replica then adopts the group's actual incarnation.
     pub incarnation: u64,
     /// The id that [`Store::create_replica`] returned.
     pub replica: ReplicaId,
@@ -90,11 +90,11 @@ pub struct ReplicaSpec {
     /// The settings to start with. If the group has committed a settings change to its log, those settings are used
     /// instead.
     pub config: GroupConfig,
-    /// Whether the group is standalone: its members form the group themselves, without `raft-fleet`. A standalone
-    /// replica is usually started through [`Replica`](crate::Replica), which checks whether the data directory was
-    /// restored from an older copy. A restored replica may be missing votes and entries, so `Replica` prevents it from
-    /// voting and from accepting entries. If you start a standalone replica without `Replica`, you must rule out such a
-    /// restore yourself.
+    /// Whether the group is standalone: its members form the group themselves, without `raft-fleet`.
+    ///
+    /// If a replica's data directory was restored from an older copy, the replica may be missing votes and entries. It
+    /// must then neither vote nor accept entries. [`Replica`](crate::Replica), the usual way to start a standalone
+    /// replica, checks for such a restore. If you do not use `Replica`, you must rule out a restore yourself.
     pub is_alone: bool,
 }
 
@@ -189,8 +189,8 @@ impl UntypedReplica {
         self.inner.shared.next_stamp(Some(wall))
     }
 
-    /// An upper bound on the timestamp that a command would get now. Use it to decide whether a deadline may have
-    /// passed. The bound may be too low if this node's clock is behind the clocks of the other members.
+    /// A high estimate of the timestamp that a command would get now. Use it to decide whether a deadline may have
+    /// passed. The estimate may still be too low if this node's clock is behind the clocks of the other members.
     ///
     /// The result is the later of [`Self::log_time`] and this node's wall time, because each of them alone may be
     /// earlier than the next timestamp. The log time may lag, because it is based on the last command, which may be
@@ -334,8 +334,8 @@ impl UntypedReplica {
 
     /// Starts an election to replace a leader whose node is unreachable. Normally, voters refuse to vote if they have
     /// just received a heartbeat. In this election they vote anyway, as they do in a transfer of the leadership. So
-    /// call this only if the leader's node is unreachable from the nodes of a majority of the members. An unnecessary
-    /// call replaces a working leader, but loses no data.
+    /// call this only if a majority of the members cannot reach the leader's node. An unnecessary call replaces a
+    /// working leader, but loses no data.
     pub fn succeed(&self) -> impl Future<Output = ()> + Send {
         async move {
             if self.rejoin_state() != RejoinState::Participates || self.leads() {
@@ -370,9 +370,9 @@ impl UntypedReplica {
         state.last.is_some() || state.snapshot.is_some()
     }
 
-    /// A group's *founder* is the replica that initializes it. This method records durably that this node accepts only
-    /// this replica as the founder. The record is called a *promise*. Returns `false` if the node has already promised
-    /// to accept another replica, or if the promise cannot be stored.
+    /// Stores a durable *promise* that this node accepts no other replica as the group's *founder*. The founder is the
+    /// replica that initializes the group. Returns `false` if the node has already promised to accept another replica,
+    /// or if the promise cannot be stored.
     pub(crate) async fn promise_to_be_founder(&self) -> bool {
         let promised = self.inner.store.promise_founder(&self.inner.spec.group, self.inner.spec.replica).await;
         promised.unwrap_or_else(|error| {

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The version of this encoding is stored beside the settings. In the log, a change of the settings is a special
-//! command, and every command has a version field. A change of the settings stores the version of this encoding in that
-//! field. An ordinary command stores the version of the replicated value's type there.
+//! command. Its version field holds the version of this encoding. In an ordinary command, the same field holds the
+//! version of the replicated value's type.
 
 use bytes::Bytes;
 

@@ -111,7 +111,7 @@ impl FaultyDisk {
         std::mem::take(&mut self.inner.lock().readers)
     }
 
-    /// Whether the disk has lost power at the operation that was chosen with `fail_at`.
+    /// Whether the disk has lost power, through `fail_at` or `cut_power`.
     pub(crate) fn crashed(&self) -> bool {
         self.inner.lock().crashed
     }

@@ -23,9 +23,9 @@ use crate::status::{Member, ReplicaId, Status};
 /// because the group may have to wait until the replica has received the missing entries.
 pub const MAX_CATCH_UP_LAG: u64 = 1_000;
 
-/// Like [`MAX_CATCH_UP_LAG`], but counts commands instead of entries. One entry may hold many commands. The limit is
-/// twice the default number of commands that may be in flight, so that a healthy follower of a busy group stays below
-/// it.
+/// Like [`MAX_CATCH_UP_LAG`], but counts commands instead of entries. One entry may hold many commands. A healthy
+/// follower of a busy group must stay below this limit. So the limit is twice the number of commands that may be in
+/// flight by default.
 const MAX_CATCH_UP_COMMANDS: u64 = 32_768;
 
 /// A requested change, which the group's leader carries out.

@@ -20,14 +20,14 @@
 //! - The copy is missing a start, but all members that remember that start are down.
 //! - The copy is missing only votes: the node cast them after the copy was made, without a restart in between.
 //! - The copy is from a time when the group had no other member.
-//! - Only former members report. This can happen if the group has since removed all members that the copy lists, while
-//!   these members were down. They do not know that they were removed. If they restart together with this replica, they
-//!   may answer it before any current member has contacted them.
+//! - Only former members report. Suppose that all other members that the copy lists went down, and the group then
+//!   removed them. They do not know that they were removed. If they restart together with this replica, they may answer
+//!   it before any current member has contacted them.
 //!
-//! Suppose that the replica is missing entries that it has acknowledged to the leader of term T. This proves a rollback
-//! only if the replica's latest vote is of term T or earlier. With a later vote, the entries may be missing for a valid
-//! reason: the leader of a later term may have removed them. The replica always stores a vote for a leader before it
-//! lets that leader remove entries.
+//! Missing entries do not always prove a rollback. Suppose that the replica acknowledged them to the leader of term T.
+//! The leader of a later term may have removed them, as Raft allows. But in that case, the replica has first stored a
+//! vote of that later term. So missing entries prove a rollback only if the replica's latest vote is of term T or
+//! earlier.
 
 use std::collections::BTreeSet;
 
@@ -110,8 +110,8 @@ pub(crate) fn decide(stored: &StoredState, initial_peers: &InitialPeers, reports
     let known = reported.chain(&stored.members).filter(|members| members.position.is_some());
     let newest = known.clone().max_by_key(|members| members.position);
     // The newest membership may be uncommitted, and a failed leader may have sent it only to this replica. In that
-    // case, the group still uses the previous membership. So the replica needs reports from a majority of either
-    // membership: the newest one, or the newest *committed* one.
+    // case, the group still uses the previous membership. So reports from a majority of the newest *committed*
+    // membership are also enough.
     let committed = known.filter(|members| members.committed).max_by_key(|members| members.position);
     let is_enough = match newest {
         Some(newest) => {

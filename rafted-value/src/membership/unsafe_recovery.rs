@@ -73,7 +73,8 @@ pub struct RecoveryPlan {
     /// of these entries' commands got an unknown outcome, or are still waiting for an answer.
     pub uncertain_entries: u64,
     /// Whether acknowledged commands may be lost. This is the case if the lost voters were a majority, because they may
-    /// have committed commands that no survivor has.
+    /// have committed commands that no survivor has. It is also the case if the newest membership is not known to be
+    /// committed.
     pub may_lose_acknowledged: bool,
     /// The survivors' states when they reported. Recovery is refused on a replica whose state has changed since.
     pub found: BTreeMap<ReplicaId, SurvivorState>,
@@ -145,9 +146,9 @@ pub fn plan(reports: &[RecoveryReport]) -> Result<RecoveryPlan, PlanError> {
     let is_survivor = |id: &ReplicaId| reports.iter().filter(is_current).any(|report| report.replica == *id);
     let (mut members, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
         newest.members.replicas.clone().into_iter().partition(|(id, _)| is_survivor(id));
-    // Each membership change has a number, `decided_at`, which is higher for later decisions. The group stores that
-    // number in a member's record, and refuses a change whose number is below the highest stored one. The highest
-    // number may be in the record of a lost member, so copy it to the survivors' records.
+    // Each membership change has a number, `decided_at`, which is higher for later decisions. The group refuses a
+    // change with a lower number than the highest one so far. That highest number is stored in the record of one
+    // member, which may be a lost member. So copy the number to the survivors' records.
     let decided_at = newest.members.decided_at();
     members.values_mut().for_each(|member| member.decided_at = decided_at);
     let surviving = |voters: &BTreeSet<ReplicaId>| voters.iter().filter(|id| members.contains_key(id)).count();

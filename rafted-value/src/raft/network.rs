@@ -234,8 +234,8 @@ impl RaftNetworkV2<Types> for RaftClient {
 /// its whole timeout waiting for a connection.
 const BACKOFF_STEPS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(50)];
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// The backoff in a hibernating group. The long backoff does not delay a member that becomes reachable again. The group
-/// is woken in that case, and the leader retries immediately.
+/// The backoff in a hibernating group. If the member becomes reachable again, the group is woken, and the leader
+/// retries without waiting for the end of this backoff.
 const BACKOFF_ASLEEP: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -273,8 +273,8 @@ mod tests {
         }
     }
 
-    /// A fake member that rejects entries that are sent as a *body* (a separate stream of chunks). The field is its
-    /// answer to such a request. The member needs three seconds to receive an ordinary request.
+    /// A fake member that rejects every request with a *body* (a separate stream of chunks). The struct's field holds
+    /// the rejection. The member needs three seconds to receive an ordinary request.
     struct WithoutBodies(Result<Bytes, TransportError>);
 
     impl Transport for WithoutBodies {

@@ -19,14 +19,13 @@
 //! new entries.
 //!
 //! A snapshot is also due when the number of entries since the last snapshot reaches a limit in the group's settings.
-//! This limit bounds the work of a restart. That work depends on the number of commands, so an entry with several
-//! commands counts once for each of them.
+//! This limit bounds the time that a restart spends on replaying the log. That time depends on the number of commands,
+//! so an entry with n commands counts as n entries.
 //!
 //! After a restart, the entries since the last snapshot are applied again, and so they are counted again.
 //!
-//! The schedule uses the size of the entries, because their number alone is a poor measure. If only the number of
-//! entries were limited, snapshots of a large state would be written too often, and the log of a small state could grow
-//! too large.
+//! The distance is needed because the number of entries alone is a poor measure. If only that number were limited,
+//! snapshots of a large state would be written too often, and the log of a small state could grow too large.
 
 /// The overhead in bytes that is added to the size of each entry's command. It accounts for the entry's header in the
 /// log, its position in the in-memory index, and the work to apply it.
@@ -48,7 +47,7 @@ const JITTER_SCALE: u64 = 256;
 /// A number of applied entries, and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Amount {
-    /// The number of entries. An entry with several commands counts once for each of them.
+    /// The number of entries. An entry with n commands counts as n entries.
     pub(crate) entries: u64,
     /// The total size of the entries' commands.
     pub(crate) bytes: u64,
@@ -146,8 +145,8 @@ impl Backlog {
     /// Records a new snapshot of `bytes` bytes that ends at `index`. `covered` is the amount that had been applied when
     /// the state was copied for the snapshot. Returns the index up to which the log may be purged.
     pub(crate) fn snapshotted(&mut self, covered: Amount, index: u64, bytes: u64, max_entries: u64) -> Option<u64> {
-        // Despite its name, `max_entries` counts commands. So keep fewer entries if an average entry holds several
-        // commands.
+        // Despite its name, `max_entries` counts commands. To get a number of log entries, divide it by the average
+        // number of commands per entry.
         let (commands, indexes) = (covered.since(self.covered).entries, index.saturating_sub(self.snapshot_index));
         let commands_per_entry = commands.checked_div(indexes).unwrap_or(1).max(1);
         let by_entries = index.checked_sub(max_entries / KEPT_ENTRIES_SHARE / commands_per_entry);

@@ -66,9 +66,9 @@ pub(crate) type Snapshot = openraft::storage::Snapshot<
     SnapshotBody,
 >;
 
-/// The last applied stamp, and the monotonic time at which it was applied. The task that proposes commands reads the
-/// stamp on a network thread, which must not block. A slow command may hold the lock on the state for a long time. So
-/// this struct has its own lock, which is held only briefly.
+/// The last applied stamp, and the monotonic time at which it was applied. This struct has its own lock, because a slow
+/// command may hold the lock on the state for a long time. The task that proposes commands needs the stamp, and cannot
+/// wait that long, because it runs on a network thread.
 #[derive(Clone, Copy)]
 struct LastStamp {
     log_time: LogTime,
@@ -95,8 +95,7 @@ pub(crate) struct Shared {
     /// content that an older program cannot read from a snapshot, but can rebuild from the log.
     needs_log: AtomicBool,
     /// While a downgrade is possible, snapshots are written in the older program's format. This flag is set if such a
-    /// write has failed: the value's type supports the format, but the current content of the value does not fit into
-    /// it.
+    /// write has failed, because that format cannot represent the value's current content.
     outgrew_older_form: AtomicBool,
     /// The last applied index + 1; 0 before the first entry is applied.
     applied: watch::Sender<u64>,
@@ -237,8 +236,8 @@ impl Shared {
         *self.last_stamp.lock() = last;
     }
 
-    /// Runs an encoded query on the value. Call this on an apply thread. If the answer is too large for a network
-    /// message, the query is refused even for a local caller, so that the result is the same on every node.
+    /// Runs an encoded query on the value. Call this on an apply thread. The query is refused if its answer is too
+    /// large for a network message. This applies to local callers too, so that the result is the same on every node.
     pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, QueryError> {
         let state = self.state.read();
         let requests = QueryRequests::new(&state.sessions);
@@ -473,8 +472,8 @@ impl RaftStateMachine<Types> for Machine {
         }
         let mut builder = self.get_snapshot_builder().await;
         builder.build_permit = build_permit;
-        // Check a second time whether the log must be kept for a downgrade (`written_version` then returns `None`).
-        // Commands may have run while this function waited for the copy of the value. They may have added content that
+        // `written_version` returns `None` if the log must be kept for a downgrade. Check this a second time, because
+        // commands may have run while this function waited for the copy of the value. They may have added content that
         // an older program cannot read from a snapshot.
         if !force && self.written_version().await.is_none() {
             builder.frozen = None;

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! A *round* is the replication of one batch. It costs nearly the same for one command as for a hundred: a message to
-//! each follower, a disk sync on each member, and a dozen thread switches. The alternative to this policy is to propose
-//! commands as they arrive. In a measurement with 256 clients, the alternative put only 55 commands into each round,
-//! and used 10 % more CPU time per command.
+//! each follower, a disk sync on each member, and a dozen thread switches. So large batches are cheaper. In a
+//! measurement with 256 clients, a leader that proposed commands as they arrived put only 55 commands into each round.
+//! It used 10 % more CPU time per command than with this policy.
 
 use std::time::Duration;
 

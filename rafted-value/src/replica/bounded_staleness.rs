@@ -11,12 +11,12 @@
 //!   no such proof exists ----------------------------------> get a proof in a new round
 //! ```
 //!
-//! Only one round is in flight at a time, and all waiting queries share it. A query that arrives after the round began
-//! may have to wait for the next round.
+//! Only one round is in flight at a time, and all waiting queries share it. If a query needs a proof for a time after
+//! the round began, it waits for the next round.
 //!
-//! If the latest proof is older than `max / 2`, the query also starts a round, but does not wait for it. So queries
-//! that arrive frequently never wait for the leader. The early renewal also helps if the leader is lost just after a
-//! query. The member's proof then stays recent enough for at least `max / 2`.
+//! If the latest proof is older than `max / 2`, a query renews it: the query starts a round in the background. So
+//! queries that arrive frequently never wait for the leader. The early renewal also helps if the leader is lost just
+//! after a query. The member's proof then stays recent enough for at least `max / 2`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! Sending a commit index alone costs an extra round trip to each follower, which doubles the number of messages per
-//! entry. The extra round trip also delays the client's next command. Without the short wait, the round trip would
-//! begin just when the leader answers the client. Requests to a follower are sent one at a time, so the next command
-//! could be sent only after the round trip has ended.
+//! entry. It also delays the client's next command, because a follower gets only one request at a time. Without the
+//! short wait, the leader would send the commit index just when it answers the client. The client's next command would
+//! then have to wait until the follower has answered.
 
 use std::time::Duration;
 

@@ -42,10 +42,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time without progress, the transfer is aborted, and openraft decides whether to start a new one.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause before a retry when the receiver is busy or unreachable.
+/// The usual pause before a retry, for instance when the receiver is busy or a request has timed out.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The pause before a retry in three cases: the receiver has no free space, the receiver has stopped, or this node
-/// could not read its own snapshot.
+/// The pause after an error that is likely to persist. For example, the receiver has no free space or has stopped, or
+/// this node cannot read its own snapshot.
 const LONG_PAUSE: Duration = Duration::from_millis(500);
 /// How often the sender checks whether a hibernating group (an idle group without heartbeats) has woken.
 const ASLEEP_CHECK: Duration = Duration::from_secs(2);

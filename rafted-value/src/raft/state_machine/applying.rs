@@ -227,8 +227,8 @@ impl Shared {
     }
 
     /// Applies new settings. If the settings are invalid, the command fails but the replica continues, because every
-    /// replica rejects them in the same way. If their version is unknown, this replica stops. Otherwise it would
-    /// diverge from the replicas that can apply them.
+    /// replica rejects them in the same way. If the settings have an unknown version, this replica stops. If it
+    /// continued, it would diverge from the replicas that can apply them.
     fn apply_config(&self, state: &mut Content, index: u64, command: &Command) -> io::Result<Applied> {
         match GroupConfig::decode(command.schema, &command.payload) {
             Ok(config) => {
