@@ -117,13 +117,14 @@ pub(crate) enum RequestBody {
         wait: std::time::Duration,
         query: Bytes,
     },
-    /// Asks the leader for its read index: the length of a log prefix that contains all entries committed so far.
+    /// Asks the leader for its read index. The answer is a number `n`: the first `n` entries of the log include all
+    /// entries committed so far.
     ReadIndex,
     /// Asks for the receiver's wall-clock time, and for the newest version (encoding) of commands that the receiver
     /// accepts. The receiver's program can also read the commands of all earlier versions.
     VersionAndTime,
     /// Asks for the receiver's identity, and whether it already knows the group's membership. If `founder` is set, the
-    /// receiver must also promise that it will let no replica other than the sender create the group.
+    /// receiver must also promise to let only the sender create the group.
     Hello {
         founder: bool,
     },
@@ -137,9 +138,9 @@ pub(crate) enum RequestBody {
         replica: u64,
     },
     /// Part of the *rollback check*, which detects whether the sender's data directory was restored from an older copy.
-    /// A *start* identifies one boot of a node with that directory. Each member records the latest start that the
-    /// sender has reported to it. The request reports the current start, and asks which start the receiver has
-    /// recorded. If the directory's history lacks the recorded start, the directory was restored.
+    /// A *start* identifies one boot of the sender's node, and the directory keeps a history of these starts. The
+    /// request reports the current start, and asks for the latest start that the receiver has recorded for the sender.
+    /// If that start is missing from the history, the directory was restored.
     ///
     /// The receiver updates its record like a compare-and-swap: it records `start` only if its recorded start equals
     /// `after`. The sender takes `after` from the directory's history of earlier starts.
@@ -270,8 +271,7 @@ pub(crate) fn peek_request(request: &Bytes) -> Option<ClientRequest> {
     }
 }
 
-/// The answer to a client's request if only nodes may send that kind of request. The request was not carried out, and
-/// will not be.
+/// The answer to a client that has sent a request reserved for nodes. The request was not carried out, and will not be.
 pub(crate) fn not_for_clients(what: &str) -> Bytes {
     Answer::NotHappened(NotHappened::Malformed(what.to_owned())).encode()
 }
@@ -279,9 +279,9 @@ pub(crate) fn not_for_clients(what: &str) -> Bytes {
 /// The byte range of `to` in a request, after format, cluster, generation, incarnation and `from`.
 const TO_AT: std::ops::Range<usize> = 41..49;
 
-/// Whether a request is addressed to any replica of a group, as clients' requests are. All other requests name a
-/// specific replica, and include heartbeats and votes. The group cannot run without these, so they must never queue
-/// behind clients' requests.
+/// Whether a request is addressed to any replica of a group, as clients' requests are. Heartbeats and votes, in
+/// contrast, name a specific replica. The group cannot run without them, so they must never queue behind clients'
+/// requests.
 pub(crate) fn is_for_any_replica(request: &[u8]) -> bool {
     request.get(TO_AT).is_none_or(|to| to.iter().all(|&byte| byte == 0))
 }

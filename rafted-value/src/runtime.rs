@@ -9,8 +9,8 @@
 //! up to a multiple of [`GRID`], so that they fire together. As a result, the messages that many groups send to the
 //! same node, mostly heartbeats, are batched into a few packets.
 //!
-//! The rounding delays a heartbeat by at most one [`GRID`]. Heartbeats could also be batched in a queue. That would be
-//! more complex, because the queue would have to parse openraft's messages and create the answers to them.
+//! The rounding delays a heartbeat by at most one [`GRID`]. The alternative to rounding would be a queue that batches
+//! the heartbeats. That would be more complex, because the queue would have to parse and answer openraft's messages.
 
 pub(crate) mod threads;
 mod job_queue;
@@ -155,8 +155,8 @@ pub(crate) fn random_range<T: SampleUniform>(range: impl SampleRange<T> + Clone)
 /// heartbeats at the same moment.
 const GRID: Duration = Duration::from_millis(10);
 
-/// Waits up to this long are done in a busy loop, without a timer. A timer's deadline would be rounded up, which would
-/// delay a group's commits by up to [`GRID`].
+/// The longest wait that uses a busy loop instead of a timer. A timer's deadline would be rounded up, which would delay
+/// a group's commits by up to [`GRID`].
 const MAX_BUSY_WAIT: Duration = Duration::from_micros(1);
 /// The maximum number of times that a busy wait reads the clock. The limit is needed in virtual time, where the clock
 /// stands still during a busy wait.
@@ -167,8 +167,8 @@ const MAX_CLOCK_READS: usize = 200;
 fn timer_for(deadline: Instant) -> Instant {
     let now = <Instant as openraft::Instant>::now;
     let passes = || (0..MAX_CLOCK_READS).any(|_| now() >= deadline);
-    // The tests that look for races between threads stop the clock, so no timer would ever fire. In these tests, treat
-    // a very near deadline as passed.
+    // Some tests look for races between threads. They stop the clock, so no timer would ever fire. In these tests,
+    // treat a very near deadline as passed.
     #[cfg(test)]
     let passes = || crate::sync::pauses::has_seed() || passes();
     if deadline <= now() + MAX_BUSY_WAIT && passes() { deadline - GRID } else { on_grid(deadline) }

@@ -8,7 +8,7 @@
 //! number first.
 //!
 //! This folder also has the encoding of commands (`command_envelope`, `shared_entry`, `encoding`), and the requests
-//! that a command can make to its group while it runs (`command_requests`). `client.rs` finds the leader and retries
+//! that a running command can make to its group (`command_requests`). `client.rs` finds the leader and retries
 //! commands.
 
 pub(crate) mod encoding;

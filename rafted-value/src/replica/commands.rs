@@ -20,8 +20,8 @@ use crate::value::UpgradeError;
 
 impl UntypedReplica {
     /// The maximum size of an encoded command that the group may accept, not counting the command's header. This is the
-    /// larger of two limits: the current limit, and the limit with which this replica was started. The starting limit
-    /// counts because the group may have switched back to it, in an entry that this replica has not applied yet.
+    /// larger of two limits: the current limit, and the limit with which this replica was started. The second limit
+    /// matters because the group may have switched back to it, in an entry that this replica has not applied yet.
     pub(crate) fn max_command_bytes(&self) -> usize {
         self.inner.shared.config().max_command_bytes().max(self.inner.spec.config.max_command_bytes())
     }
@@ -49,7 +49,8 @@ impl UntypedReplica {
         self.run_command(command, timeout).boxed()
     }
 
-    /// Like [`UntypedReplica::propose`], without a box. Thousands of these futures exist at once, so keep it small.
+    /// Like [`UntypedReplica::propose`], without a box. Keep this future small, because thousands of them exist at the
+    /// same time.
     pub(crate) async fn run_command(&self, command: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
         self.inner.sleeper.wake_leader_for_command();
         let (max_bytes, max_queued) = {
@@ -91,7 +92,7 @@ impl UntypedReplica {
         Ok(replied)
     }
 
-    /// Checks a command whose version (its encoding) is the one that this program writes.
+    /// Checks a command that has this program's version. A command's *version* identifies its encoding.
     fn check_own_version(&self, command: &Command) -> Result<(), ProposeError> {
         let factory = self.inner.shared.factory();
         // Skip the check if the value has a `Decider` (user code that computes a command's result on the leader). The

@@ -24,7 +24,8 @@ use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, RoundBasis};
 /// How long the decider may take for one command. After this time, the round continues without that command.
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Replaces [`COMMAND_TIMEOUT`] after the first slow command of a round, so that many slow commands add little delay.
+/// Replaces [`COMMAND_TIMEOUT`] for the rest of a round once a command has timed out. Otherwise many slow commands
+/// would delay the round for a long time.
 const TIMEOUT_AFTER_SLOW_COMMAND: Duration = Duration::from_millis(10);
 
 /// The maximum size of an encoded command that a [`Decider`](crate::Decider) produces: 8 MiB minus 64 KiB. The 64 KiB
@@ -90,7 +91,7 @@ impl Decisions {
     }
 
     /// Runs one round. Afterwards, `batch` contains only the commands to append to the log. The other commands are
-    /// either refused or returned as postponed. `ended` is a round number: that round and all earlier ones have ended.
+    /// either refused or returned as postponed. All rounds up to and including the number `ended` have ended.
     pub(crate) async fn decide(
         &mut self,
         batch: &mut Vec<Proposal>,
@@ -142,8 +143,8 @@ impl Decisions {
                     let room = self.bytes.clone().try_acquire_many_owned(size(&payload)).ok();
                     // Postpone the command if its decision would exceed the limit on the bytes in flight. There is one
                     // exception: once all earlier rounds have ended, the first command of a batch is always proposed.
-                    // The exception is needed because postponed commands also count towards the limit, and could
-                    // otherwise block each other forever.
+                    // Without this exception, the postponed commands could use up the limit themselves, and none of
+                    // them would ever be proposed.
                     if room.is_none() && !(have_all_rounds_ended && batch.is_empty()) {
                         proposal.rejected_in = Some(self.round);
                         undecided.later.push(proposal);
@@ -170,9 +171,8 @@ impl Decisions {
         undecided
     }
 
-    /// Returns the commands that the decider must see. Skips settings changes. The decider writes its decisions in this
-    /// program's version. So until the group is known to accept that version, commands of other versions are skipped,
-    /// too.
+    /// Returns the commands that the decider must see. Skips settings changes. Also skips commands of other versions
+    /// until the group is known to accept this program's version (see `last_bypass`).
     fn commands(&mut self, batch: &mut [Proposal], term: u64) -> Vec<Numbered> {
         let factory = self.shared.factory();
         let version = factory.version();

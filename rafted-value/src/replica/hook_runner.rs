@@ -35,15 +35,15 @@ pub(crate) fn connect(raft: &Raft, shared: &Shared) {
 }
 
 /// Queues a hook call whenever openraft reports a change of the leadership or the membership. Runs until the replica
-/// stops. This task is not always the first to notice an election. The state machine notices it too, when it applies
-/// the first entry of the new term.
+/// stops. The state machine can also queue the call for an election, when it applies the first entry of the new term.
 pub(crate) async fn observe(raft: Raft, shared: Arc<Shared>) {
     let Some(queue) = shared.hooks().cloned() else { return };
     let mut metrics = raft.server_metrics();
     let mut known: Option<(u64, BTreeMap<ReplicaId, Member>)> = None;
     loop {
-        // The queue stores the term in which it considers this replica the leader. Read that term before the metrics.
-        // In the opposite order, an election between the two reads would look like a loss of the leadership.
+        // The queue stores the term in which this replica leads, as last reported to the hook. Read that term before
+        // you read the metrics. In the opposite order, an election between the two reads would look like a loss of the
+        // leadership.
         let reported_term = queue.leading_term();
         let now = metrics.borrow_watched().clone();
         let leads = now.state.is_leader().then_some(now.vote.leader_id.term);

@@ -74,9 +74,9 @@ fn check(factory: &ValueFactory, index: u64, command: Bytes) -> Result<(), Unrea
     settings_in(factory, command).map(drop).map_err(|error| UnreadableEntry { index, error })
 }
 
-/// Checks a replica's log from the index `next` to the end, and passes each checked chunk to `on_checked`. If any of
-/// these entries changes the group's settings, returns the settings from the last such entry, whether it is committed
-/// or not. This function reads from disk, so it must not run on a network thread.
+/// Checks a replica's log from the index `next` to the end, and passes each checked chunk to `on_checked`. Returns the
+/// last group settings that these entries contain, if any. The entry with these settings may be uncommitted. This
+/// function reads from disk, so it must not run on a network thread.
 pub(crate) fn log(
     factory: &ValueFactory,
     wal: &Wal,

@@ -29,10 +29,10 @@
 //! A separate task polls the members. One poll of all members is called a *round*. A member that does not answer delays
 //! only the commands whose version is not in use yet (`version_gate.rs`).
 //!
-//! The leader must ask the members before it proposes a command. Otherwise a member with an older program would be
-//! stuck at the first entry that it cannot read. If the leader refuses a command, the sender encodes it again in an
-//! older format, if there is one ([`Value::downgrade_command`](crate::Value::downgrade_command)). So a group stays
-//! available while its members run different program versions.
+//! Without the version check, a member with an older program would be stuck at the first entry that it cannot read. If
+//! the check refuses a command, the command's sender encodes it again in an older format, if there is one
+//! ([`Value::downgrade_command`](crate::Value::downgrade_command)). So a group stays available while its members run
+//! different program versions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,8 +67,8 @@ const MAX_AGE_OF_CLOCKS: Duration = Duration::from_secs(10);
 const REFRESH_CLOCKS_AFTER: Duration = Duration::from_secs(5);
 /// The initial and the maximum backoff between a starting node's attempts to learn the time.
 const JOIN_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// How long a starting node tries to learn the time from the other members. The other members that answer must form a
-/// majority of the group on their own. After this timeout, the node continues with its own time.
+/// How long a starting node tries to learn the time from the other members. After this timeout, the node continues with
+/// its own time. An attempt succeeds if a majority of the group answers, not counting this node.
 const JOIN_WITHIN: Duration = Duration::from_secs(60);
 
 /// The answer of a member.
@@ -78,8 +78,8 @@ struct PeerAnswer {
     /// version, and that the member's node allows commands to be written in it. After an upgrade, a node allows a newer
     /// version only once the upgrade is finalized (`forms.rs`).
     newest: u32,
-    /// The offset of the member's wall clock from this node's monotonic clock, in milliseconds. Add the current
-    /// monotonic time to get the member's current wall time. The offset may be negative.
+    /// `member's wall time - this node's monotonic time`, in milliseconds. Add the current monotonic time to get the
+    /// member's current wall time. This difference may be negative.
     wall_at_zero: i64,
 }
 
@@ -236,8 +236,9 @@ impl PeerPoller {
     }
 
     /// Asks all members once. If a caller has requested this round (`is_wanted`), the answers are stored. Otherwise
-    /// they are used only to learn the time, and are then discarded. Storing them could do harm: if the members were
-    /// upgraded before the next command arrived, the outdated answers could cause that command to be refused.
+    /// they are used only to learn the time, and are then discarded. Storing them could do harm, because the members
+    /// may be upgraded before the next command arrives. The leader would then refuse that command because of outdated
+    /// answers.
     async fn ask(&self, is_wanted: bool) {
         let asked_at = self.shared.monotonic();
         let members = self.peers.others();

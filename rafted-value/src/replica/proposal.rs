@@ -53,9 +53,9 @@ pub(crate) struct Proposal {
     pub(crate) admitted_in: Option<u64>,
     /// The command that the caller sent, if `command` has been replaced with a decision.
     pub(crate) original: Option<Bytes>,
-    /// If the command must be decided again, this is the round of its previous decision. A new decision is needed in
-    /// two cases. In the first, the value changed before the previous decision was applied, and so rejected that
-    /// decision as outdated. In the second, the previous decision would have exceeded the limit on the bytes in flight.
+    /// If the command's previous decision was rejected, this is the round of that decision. The command must then be
+    /// decided again. The value rejects a decision that is outdated by the time it is applied. The leader rejects a
+    /// decision that would exceed the limit on the bytes in flight.
     pub(crate) rejected_in: Option<u64>,
     /// If the command has no id of its own, this number is passed to the decider as its id. The number is 0 until the
     /// command first reaches the decider.

@@ -34,7 +34,8 @@ const MAX_BATCH: usize = 1_024;
 /// separately, before they enter the proposer's queue.
 const MAX_BATCHES_IN_FLIGHT: usize = 256;
 
-/// The maximum pause before retrying commands that the decider has postponed until earlier commands are applied.
+/// The decider may postpone a command until earlier commands are applied. Such a command is retried after at most this
+/// pause.
 const POSTPONED_PAUSE: Duration = Duration::from_millis(5);
 /// The initial backoff before retrying commands that wait for slow code in the decider. The backoff doubles as long as
 /// such commands remain.
@@ -42,9 +43,9 @@ const FIRST_BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// The maximum backoff before retrying commands that wait for slow code in the decider.
 const LONGEST_BUSY_PAUSE: Duration = Duration::from_millis(80);
 
-/// openraft accepts writes only while the leader has a *lease*, which answers from a majority renew. If this fraction
-/// of the lease has elapsed, the leader renews the lease before it writes. Normally, heartbeats renew the lease
-/// earlier. But an idle group may *hibernate*, and then sends no heartbeats.
+/// If this fraction of the leader's *lease* has elapsed, the leader renews the lease before it writes. openraft accepts
+/// writes only during the lease, which is renewed whenever a majority answers the leader. Heartbeats normally keep the
+/// lease fresh. But an idle group may *hibernate*, and then sends no heartbeats.
 const LEASE_RENEWAL_FRACTION: f64 = 0.75;
 /// The initial backoff between two leadership transfers. A leader transfers the leadership if it cannot decide a
 /// command, in the hope that another replica runs a program that can. The backoff doubles with each transfer, because
@@ -191,7 +192,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// Returns the highest number `n` such that all rounds up to and including `n` have ended.
+    /// Returns the last round before the oldest round in flight. If no round is in flight, returns the latest round.
     fn ended(&self) -> u64 {
         self.in_flight.first().map_or(self.last, |round| round.saturating_sub(1))
     }

@@ -5,8 +5,8 @@
 //! A caller can also *watch* a query, that is, wait at the leader until the answer changes. The leader reruns the query
 //! after it applies new entries. Once the answer differs, the leader answers the query linearizably. Watching works for
 //! any query of any value, and costs nothing while nothing is written. It does not keep an idle group from
-//! *hibernating*, that is, from stopping its heartbeats. After each burst of writes, each watched query runs once. The
-//! more queries are watched, the longer the pause between their reruns.
+//! *hibernating*, that is, from stopping its heartbeats. A watched query pauses between its reruns, so one rerun covers
+//! all writes during the pause. The pause grows with the number of watched queries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,8 +167,8 @@ impl UntypedReplica {
     /// answer is linearizable.
     ///
     /// To ensure this, the replica asks the leader for its read index, and waits until it has applied the log up to
-    /// that index. Queries share a read index, and reuse it while it is recent enough. If it is older than
-    /// `max / 2`, a query also renews it in the background.
+    /// that index. Later queries reuse that read index while it is recent enough. If a query finds that the read index
+    /// is older than `max / 2`, the replica renews the index in the background.
     ///
     /// Time is measured on this node's monotonic clock. On systems other than Linux, that clock may stop while the
     /// machine is suspended. After a suspension, an answer may therefore be older than `max`.

@@ -25,8 +25,8 @@ const MAX_ROUND: usize = 4_096;
 /// While a round waits for entries to be applied, it checks at this interval whether this replica still leads.
 const LEADERSHIP_CHECK: Duration = Duration::from_millis(100);
 
-/// A *hibernating* leader has stopped its timers because its group is idle, so it does not resend lost messages. If its
-/// round takes longer than this, a message was probably lost, and the leader is woken.
+/// If a round takes longer than this, a message was probably lost, so a *hibernating* leader is woken. Such a leader
+/// has stopped its timers because its group is idle, and would not resend the message.
 const SLOW_ROUND: Duration = Duration::from_millis(100);
 
 /// Why a query has no answer.
@@ -56,8 +56,8 @@ impl From<QueryError> for ReadError {
 pub(crate) enum Read {
     /// An encoded query, answered from the value.
     Query { query: Bytes, answer: oneshot::Sender<Result<Bytes, ReadError>> },
-    /// A request for the read index + 1, which is the length of a log prefix that contains every committed entry. A
-    /// member needs this number before it can answer bounded-staleness queries from its own value.
+    /// A request for `read index + 1`. The log's prefix of that length contains every committed entry. A member needs
+    /// this number before it can answer bounded-staleness queries from its own value.
     Index { answer: oneshot::Sender<Result<u64, ReadError>> },
 }
 

@@ -6,7 +6,8 @@
 //! A waiting replica still reports what it knows about the other members' directories. Otherwise, if all members
 //! restarted together, they would wait for each other forever.
 //!
-//! A *start* of a directory is the record that a node writes there each time it boots (`membership/boot_history.rs`).
+//! Each time a node boots, it writes a record to its data directory. That record is called a *start*
+//! (`membership/boot_history.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -54,7 +55,7 @@ impl Participation {
 impl UntypedReplica {
     pub(crate) fn rejoin_state(&self) -> RejoinState {
         // A rollback affects all groups in the directory, and another group may have detected it. So first check the
-        // flag that all these groups share in the store.
+        // store's flag, which all these groups share.
         if *self.inner.store.rolled_back().borrow() {
             RejoinState::RolledBack
         } else {

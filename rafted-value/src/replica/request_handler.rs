@@ -22,11 +22,13 @@ use crate::stats;
 use crate::status::{Member, ReplicaId};
 use crate::transport::{Body, BoxFuture};
 
-/// The maximum size of a request that is sent as a body. It equals the limit for an ordinary request.
+/// The maximum size of a request that is sent as a *body*, that is, as a stream of chunks. It equals the limit for an
+/// ordinary request.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
 
 impl UntypedReplica {
-    /// Whether a request is for this replica. It must name either this replica, or only this replica's group.
+    /// Whether a request is for this replica. It must name this replica's group. If it also names a replica, that must
+    /// be this one.
     fn is_for_me(&self, envelope: &Envelope) -> bool {
         let spec = &self.inner.spec;
         envelope.group == spec.group
@@ -39,7 +41,7 @@ impl UntypedReplica {
     pub fn handle(&self, request: Bytes, timeout: Duration) -> BoxFuture<Bytes> {
         let this = self.clone();
         match Request::decode(request) {
-            // A client's command gets its own future, which is much smaller than the one for all requests.
+            // Handle a client's command without `answer`, whose future is much larger.
             Ok(Request { envelope, body: RequestBody::Command(command) })
                 if envelope.to.is_none() && self.is_for_me(&envelope) =>
             {
@@ -70,8 +72,8 @@ impl UntypedReplica {
             | RequestBody::QueryChanged { .. }
             | RequestBody::QueryAny(_)
             | RequestBody::QueryWithStaleness { .. }) => self.answer_client(body, timeout).await,
-            // Box this future, because it is ten times as large as the future of a query. Thousands of queries may wait
-            // in `answer`.
+            // Box this future, which is ten times as large as the future of a query. Otherwise it would enlarge every
+            // future of `answer`, and thousands of those may exist for waiting queries.
             body => Box::pin(self.answer_node(request.envelope, body, timeout)).await,
         }
     }
@@ -142,9 +144,9 @@ impl UntypedReplica {
         let mut initialized = self.status().members.position.is_some();
         if let Some(founder) = founder.filter(|_| inner.spec.is_alone && !initialized) {
             match inner.store.promise_founder(&inner.spec.group, founder).await {
-                // `founder` wants to create the group, and asks this node to promise that no other replica may do so.
-                // If the node has already given that promise to another replica, the group may exist, so report it as
-                // initialized.
+                // `founder` is about to create the group. It asks this node to promise not to let any other replica
+                // create it. If the node has already given that promise to another replica, the group may exist, so
+                // report it as initialized.
                 Ok(promised) => initialized = !promised,
                 Err(error) => return self.stopped(&error),
             }

@@ -1,7 +1,7 @@
-//! Implements hibernation, also called sleep, for a single replica. A hibernating group sends no heartbeats and runs no
-//! election timers or other timers. The code that uses this crate, such as `raft-fleet`, decides when a group
-//! hibernates. Without heartbeats, a group cannot detect failures itself, so that code monitors whole nodes instead. In
-//! this file, a *member* is usually a replica other than the leader.
+//! Implements hibernation, also called sleep, for a single replica. A hibernating group sends no periodic heartbeats
+//! and runs no timers, not even election timers. The code that uses this crate, such as `raft-fleet`, decides when a
+//! group hibernates. Without heartbeats, a group cannot detect failures itself, so that code monitors whole nodes
+//! instead. In this file, a *member* is usually a replica other than the leader.
 //!
 //! ```text
 //! leader awake -- `at_rest`, and all members agree (`follow_to_sleep`) ---> leader asleep, the last one to fall asleep
@@ -17,11 +17,11 @@
 //!
 //! Before a replica starts an election, it asks the others in a *pre-vote* whether they would vote for it. While a
 //! sleeping member considers its leader's node alive, it refuses pre-votes, as if it had just received a heartbeat. A
-//! sleeping leader also refuses a pre-vote, but the request wakes it. The leader's heartbeats then stop the sender of
-//! the pre-vote from starting an election. After waking, the leader keeps refusing pre-votes for one election timeout,
-//! so that these heartbeats have time to arrive.
+//! sleeping leader also refuses a pre-vote, but the request wakes it. The leader then sends heartbeats again, so the
+//! sender of the pre-vote starts no election. After waking, the leader keeps refusing pre-votes for one election
+//! timeout, so that these heartbeats have time to arrive.
 //!
-//! Safety does not depend on any of this: a sleeping replica answers vote requests, entries and heartbeats like a
+//! Safety does not depend on any of this: apart from pre-votes, a sleeping replica answers Raft's requests like a
 //! replica that is awake. If a replica sleeps although its leader is gone, the election is delayed, but no data is
 //! lost.
 
@@ -80,14 +80,15 @@ impl UntypedReplica {
         self.inner.sleeper.on_wake(Box::new(call));
     }
 
-    /// Returns the state that this leader sends to the other members before the group sleeps. Returns `None` if the
-    /// group is not idle. It is idle if no command has arrived for `unused_for_at_least`, there was no other activity
-    /// in the last second, and no command or membership change is in flight. Also returns `None` if this replica does
-    /// not lead, or if it already sleeps.
+    /// Returns the state that this leader sends to the other members before the group sleeps. Returns `None` if this
+    /// replica does not lead, if it already sleeps, or if the group is not idle. The group is idle if no command has
+    /// arrived for `unused_for_at_least`, and no command or membership change is in flight. In addition, there must
+    /// have been no other activity for one second, or for `unused_for_at_least` if that is shorter.
     ///
-    /// `unused_for_at_least` applies only to commands, so a group soon sleeps again if it woke only for a membership
-    /// change or an election. Only commands that this replica has received count, not those that earlier leaders
-    /// received. If the replica has received none, the time is measured from its start.
+    /// Only a command keeps the group awake for longer than a second, so a group soon sleeps again if it woke only for
+    /// a membership change or an election. `unused_for_at_least` is measured from the last command that this replica
+    /// received, or from the replica's start if it has received none. Commands that other leaders received do not
+    /// count.
     pub fn at_rest(&self, unused_for_at_least: Duration) -> Option<IdleState> {
         // Read the counter first, so that any event from now on keeps the group awake.
         let activity = self.inner.sleeper.activity();
@@ -238,9 +239,9 @@ impl UntypedReplica {
         vote_answer(self.inner.raft.vote(request).await)
     }
 
-    /// Answers a pre-vote, which asks whether the sender would get this replica's vote. If this replica sleeps and its
-    /// leader is gone, refusing the pre-vote wakes it. The reason is that the replica may have entries that the sender
-    /// is missing. In that case, this replica must start an election itself.
+    /// Answers a pre-vote, which asks whether the sender would get this replica's vote. If a sleeping replica refuses
+    /// the pre-vote although its leader is gone, the replica wakes. This is because the sender may be missing entries,
+    /// and this replica must then start an election itself.
     pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Answer {
         let answer = vote_answer(self.inner.raft.pre_vote(request).await);
         if self.misses_leader() && !matches!(answer, Answer::Vote { granted: true, .. }) {

@@ -12,9 +12,9 @@
 //! copy brings the next snapshot closer. Once the log has copied about as many bytes as a snapshot would write, the
 //! replica takes a snapshot and purges the entries. A write to the log never waits for a snapshot.
 //!
-//! A leader cannot purge entries while it is trying to send them to a member. If the member is unreachable, the purge
-//! must wait until the attempt has failed. That can take long, because each attempt waits for a backoff first. The
-//! backoff is especially long in a group that has hibernated (stopped its timers while idle). A purge that is still
+//! A leader cannot purge entries while an attempt to send them to a member is pending. If the member is unreachable,
+//! the purge must wait until the attempt has failed. That can take long, because each attempt begins with a backoff.
+//! The backoff is especially long in a group that has hibernated (stopped its timers while idle). A purge that is still
 //! blocked after a second is *overdue*. The leader then skips the backoff, retries the unreachable members, and purges
 //! the entries once that attempt has failed. When an unreachable member returns, it gets a snapshot.
 
@@ -103,9 +103,9 @@ impl Snapshotter {
             () = self.shared.build_requests().wanted() => {
                 let asked = self.shared.build_requests().take_request();
                 if asked {
-                    // Wait for the first applied entry, because an empty group cannot have a snapshot. Even right after
-                    // the reply to the first command, the count of applied entries may still be zero. Waiting ensures
-                    // that a snapshot requested at that moment is taken.
+                    // Wait for the first applied entry, because an empty group cannot have a snapshot. Skipping the
+                    // build instead would lose valid requests: right after the reply to the first command, the count of
+                    // applied entries may still be zero.
                     self.shared.applied_count().wait_for(|&count| count > 0).await.map_err(|_| ReplicaEnded)?;
                 }
                 if asked || self.shared.is_snapshot_due() {
@@ -153,7 +153,8 @@ impl Snapshotter {
     /// it returns.
     ///
     /// One kind of failure needs no pause. While a downgrade is possible, snapshots use the older program's format, and
-    /// the value may not fit into that format. The next attempt will not use that format, so it can follow immediately.
+    /// a build fails if the value does not fit into that format. The replica then stops using that format, so the next
+    /// attempt can follow immediately.
     async fn build(&self) -> Result<bool, ReplicaEnded> {
         let mut offer = self.shared.build_requests().offer(self.throttle.build_permit().await);
         let built = loop {

@@ -19,8 +19,8 @@ use crate::sync::{AtomicBool, AtomicU64};
 
 /// How often the leader checks whether a replica has caught up, or whether the leadership has changed.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long a change is retried if its error may be temporary. Such an error occurs if another change is in progress,
-/// or if the members have not yet answered a new leader.
+/// How long a change is retried after an error that may be temporary. For example, another change may be in progress,
+/// or the members may not have answered a new leader yet.
 const GRACE: Duration = Duration::from_secs(3);
 /// The time that is reserved for the answer to reach the requester of a change. The leader subtracts this margin from
 /// the requester's timeout.
@@ -262,9 +262,8 @@ impl UntypedReplica {
     }
 
     /// Compares a request's *incarnation* with this replica's. The incarnation is a number that is incremented whenever
-    /// an operator recovers the group after it has lost its majority. The check applies only to `Hello`, `IsMember` and
-    /// `Restarted`, which are requests of standalone groups and not part of the Raft protocol. A `Hello` with
-    /// `ANY_INCARNATION` always matches.
+    /// an operator recovers the group after it has lost its majority. The check applies only in standalone groups, and
+    /// only to the requests `Hello`, `IsMember` and `Restarted`. A `Hello` with `ANY_INCARNATION` always matches.
     ///
     /// If the request's incarnation is lower, returns `Answer::Ended`, which tells the sender that the group was
     /// recovered without it. If the request's incarnation is higher and this replica has no data, this replica adopts

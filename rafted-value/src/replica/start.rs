@@ -132,9 +132,9 @@ async fn read_stored(
             SnapshotError::Damaged(reason) => StartError::Damaged { group: group.clone(), reason },
             SnapshotError::Io(error) => StoreError::Io { path: location, error }.into(),
         })?;
-        // Check and apply the log before the core starts, for two reasons. First, this code can return a precise error
-        // for an unreadable entry, whereas the core would just stop. Second, the core is slower: it applies committed
-        // entries in batches of 64, and two threads must wake each other for each batch.
+        // Check and apply the log here instead of leaving that to the core, for two reasons. First, this code can
+        // return a precise error for an unreadable entry, whereas the core would just stop. Second, the core is slower:
+        // it applies committed entries in batches of 64, and each batch is passed between two threads.
         let next = *shared.applied_count().borrow();
         let committed = wal.state(replica).and_then(|state| state.committed);
         let apply = |entries| shared.replay(entries, committed);

@@ -114,8 +114,8 @@ impl UntypedReplica {
 
     /// Returns how long a member may be silent before it counts as unresponsive. Normally, this is `limit`. But the
     /// leader of an idle group may hibernate. It then sends no heartbeats, so it cannot expect answers. The result is
-    /// therefore `Duration::MAX` while this replica hibernates. After the replica wakes, the result stays
-    /// `Duration::MAX` until the time `limit` has passed.
+    /// therefore `Duration::MAX` while this replica hibernates. It stays `Duration::MAX` until the replica has been
+    /// awake for the duration `limit`.
     fn silence_limit(&self, limit: Duration) -> Duration {
         match self.inner.sleeper.awake_for() {
             Some(awake_for) if awake_for >= limit => limit,

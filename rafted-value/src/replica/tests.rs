@@ -221,8 +221,8 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::Snapshot { .. }
         | RequestBody::SnapshotOffer { .. } => true,
         // The tests send requests to a restarted replica that is still checking whether its directory was restored from
-        // an older copy. Its answers to the requests below never count. Some of these requests only a leader can serve,
-        // and the replica does not lead during the check. The other requests play no part in forming a majority.
+        // an older copy. Its answers to the requests below never count. Some of these requests need a leader, and the
+        // replica does not lead during the check. The other requests play no part in forming a majority.
         RequestBody::Command(_)
         | RequestBody::Query(_)
         | RequestBody::QueryAny(_)

@@ -11,8 +11,8 @@ use crate::status::{Members, ReplicaId};
 pub(crate) struct DirectoryReport {
     /// The replica that reports.
     pub(crate) replica: ReplicaId,
-    /// The latest *start* of that directory that the reporting replica has recorded. A start identifies one boot of the
-    /// directory's node.
+    /// The latest *start* that the reporting replica has recorded for the restarted replica's directory. A start
+    /// identifies one boot of the directory's node.
     pub(crate) start: Option<Start>,
     /// The members of the group, as the reporting replica knows them.
     pub(crate) members: Members,

@@ -76,8 +76,8 @@ impl JobQueue {
         }
         drop(wake);
         let mut result = pin!(async { result.await.map_err(|_| io::Error::other("the job panicked")) });
-        // Wake one more thread after each `MAX_WAIT`, until this job has started. One thread may not be enough, because
-        // it may take an earlier job that is slow.
+        // Wake one more thread after each `MAX_WAIT`, until this job has started. One extra thread may not be enough,
+        // because that thread may pick up an earlier job that is slow.
         let mut thread = None;
         loop {
             if let Ok(result) = tokio::time::timeout(MAX_WAIT, &mut result).await {

@@ -123,8 +123,8 @@ impl Threads {
                 let runtime = tokio::runtime::Handle::current();
                 tokio::task::spawn_blocking(move || runtime.block_on(work))
             }
-            // Use a task here. Virtual time stands still while a thread blocks, so a timer in the work would never
-            // fire.
+            // Use a task instead of a thread. Virtual time stands still while a thread blocks, so on a thread, a timer
+            // in `work` would never fire.
             #[cfg(any(test, feature = "test-store"))]
             Self::Simulated { .. } => crate::runtime::spawn(work),
         }

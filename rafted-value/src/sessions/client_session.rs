@@ -1,7 +1,7 @@
 //! The client's half of exactly-once commands (Raft dissertation, section 6.3). It gives each command a sequence
 //! number, called its *serial*. A serial is *open* while its command may still be retried, and *closed* afterwards.
-//! Each command carries a *low-water mark*, which tells the group that all serials up to the mark are closed. It also
-//! carries its expiry time, `not_after`. The group's half is in `session_table.rs`.
+//! Each command carries a *low-water mark*, which tells the group that all serials up to the mark are closed. The
+//! command also carries its expiry time, `not_after`. The group's half is in `session_table.rs`.
 //!
 //! The expiry time refers to the group's own clock, the *log time*. Log time may differ by hours from this process's
 //! clock. For example, a machine clock that is ahead moves log time forward, and log time does not go back when that
@@ -48,8 +48,9 @@ pub const MAX_REPEATABLE: Duration = Duration::from_secs(3_600);
 /// the command ran. The margin covers the difference between the client's clock and log time.
 pub const RECORD_MARGIN: Duration = Duration::from_secs(60);
 
-/// The maximum number of clock offsets (`log time - this process's clock`) that a session remembers, one per group. If
-/// a group's offset was evicted, the next command to that group may need one extra attempt.
+/// The maximum number of groups whose clock offset a session remembers. The offset is
+/// `log time - this process's clock`. If a group's offset was evicted, the next command to that group may need one
+/// extra attempt.
 const MAX_CORRECTIONS: usize = 4_096;
 
 /// The maximum number of serials for one command. The command needs a new serial each time a group refuses its expiry
@@ -57,9 +58,9 @@ const MAX_CORRECTIONS: usize = 4_096;
 /// time jumps meanwhile.
 const MAX_SERIALS_PER_COMMAND: u32 = 4;
 
-/// A pause that slows down retries. Suppose that the group refuses a call, but an earlier call may have run the same
-/// command. The refused call then waits this long, and reports an unknown outcome, so its caller retries. The group may
-/// refuse each retry immediately, so without the pause the caller would retry in a busy loop.
+/// How long a refused call waits before it reports an unknown outcome. A refused call reports that outcome if an
+/// earlier call may have run the same command. The caller then retries, and the group may refuse each retry
+/// immediately. Without the pause, this would be a busy loop.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(40);
 
 /// A special key in `Open::ahead`. Its entry holds the most recently learned clock offset, regardless of the group.
@@ -150,8 +151,8 @@ impl ClientSession {
     }
 
     /// Like [`ClientSession::open`], but corrects `now` by the clock offset of the group `corrected_for`, if one is
-    /// given. `earliest` is a known lower bound of the group's log time. If the corrected time is before `earliest`,
-    /// `earliest` is used instead.
+    /// given. The corrected time is raised to at least `earliest`, which is a known lower bound of the group's log
+    /// time.
     pub(crate) fn open_by<'a>(
         &'a self,
         corrected_for: Option<&'a str>,
@@ -318,10 +319,9 @@ impl RequestId {
         self.id
     }
 
-    /// Whether a group refused the command only because of its expiry time. The command then did not run, and may be
-    /// resent with a new serial. The result describes only the attempt that returned `error`. An earlier attempt with
-    /// the same serial may still have run the command. So resend with a new serial only if you know that no earlier
-    /// attempt ran.
+    /// Whether a group refused one attempt only because of the command's expiry time. That attempt then did not run the
+    /// command. An earlier attempt with the same serial may still have run the command. If you know that none did, you
+    /// may resend the command with a new serial.
     pub fn is_mistimed(&self, error: &CommandError) -> bool {
         match error {
             CommandError::NotHappened(NotHappened::TooFarAhead { .. }) => true,
