@@ -212,9 +212,9 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     result.with_context(|| format!("the test failed (to repeat it: cargo xtask chaos {repeat})"))
 }
 
-/// Returns the environment variables of each node. They give the node its own adjustable clock and disk, and the
-/// address of the test's *sink* (an HTTP server to which agents send data). That address is not passed as a flag,
-/// because an old executable would refuse an unknown flag.
+/// Returns the environment variables of each node. Some of them let the test shift the node's clock and make its disk
+/// appear full. Another holds the address of the test's *sink*, an HTTP server to which agents send data. That address
+/// is not passed as a flag, because an old executable would refuse an unknown flag.
 fn environment(machines: Option<Machines>, sink: String) -> Environment {
     Arc::new(move |node| {
         let own = machines.iter().flat_map(|machines| machines.environment(node));
@@ -258,8 +258,8 @@ fn stop_after(result: &Result<()>, mut nodes: Nodes, mut directory: tempfile::Te
     }
 }
 
-/// Returns the flag that makes idle Raft groups hibernate (stop their heartbeats) after a few seconds. Returns no flag
-/// if `program` does not support it. With this flag, the faults also hit groups that are hibernating or waking up.
+/// Returns the flag that makes idle Raft groups hibernate (stop their heartbeats) after a few seconds. The faults then
+/// also hit groups that are hibernating or waking up. Returns an empty list if `program` does not support the flag.
 fn chaos_flags(program: &Path) -> Result<Vec<String>> {
     let help = std::process::Command::new(program).args(["node", "--help"]).output().context("cannot run the node")?;
     let sleeps = String::from_utf8_lossy(&help.stdout).contains(SLEEP_FLAG);
@@ -271,7 +271,8 @@ const SLEEP_AFTER: &str = "5s";
 
 /// The cargo target of the standard node, as it is shipped to users.
 const NODE: &[&str] = &["--bin", "dist-agent"];
-/// The cargo target of a node that also has live workers, and an agent type whose handlers draw random numbers.
+/// The cargo target of the node for `cargo xtask chaos`. It adds live workers (supervised async tasks) to the standard
+/// node. It also adds an agent type whose handlers draw random numbers.
 const CHAOS_NODE: &[&str] = &["--example", "chaos", "--features", "dist-agent/workers"];
 
 /// Returns the path of the nodes' executable: `given` if it is set, and otherwise a fresh build of `target`.

@@ -151,13 +151,14 @@ impl Peer {
         Ok(line.trim_end().to_owned())
     }
 
-    /// Sends a `work` command with the prefix `before` to a client, and waits until the client's warm-up is over.
+    /// Like `send_work`, but also waits until the client's warm-up is over.
     pub fn begin(&mut self, before: &str, work: Work) -> Result<()> {
         self.send_work(before, work)?;
         self.expect("begin").map(drop)
     }
 
-    /// Sends a `work` command with the prefix `before` to a client. The client prints `begin` when its warm-up is over.
+    /// Sends a `work` command to a client. `before` is put in front of the command. The client prints `begin` when its
+    /// warm-up is over.
     pub fn send_work(&mut self, before: &str, work: Work) -> Result<()> {
         let Work { kind, bytes, tasks, warm_up, measure } = work;
         let kind = value_name::<Kind>(kind);

@@ -1,7 +1,7 @@
-//! Measures the cost of a command in several setups: sent to an agent, sent to a plain Raft group, sent over HTTP, and
-//! with many shards or groups. With `--earlier`, each row of the result table is also measured with the benchmark
-//! program of an earlier commit, for comparison. The two programs take turns, so that a change in the machine's speed
-//! affects both alike.
+//! Measures the cost of a command that is sent to an agent, to a plain Raft group, or over HTTP. Some setups have many
+//! shards or groups. With `--earlier`, each row of the result table is also measured with the benchmark program of an
+//! earlier commit, for comparison. The two programs take turns, so that a change in the machine's speed affects both
+//! alike.
 
 use std::path::Path;
 use std::time::Duration;

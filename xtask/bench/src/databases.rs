@@ -21,9 +21,9 @@ const NOBODY: &str = "65534:65534";
 const SPARE_CONNECTIONS: usize = 16;
 const REDIS: &str = "redis-server";
 
-/// Returns whether PostgreSQL can be started. `data` is a folder in the same location as the real data folder. The
-/// system user that runs PostgreSQL must be able to reach it. Prints PostgreSQL's version, or the reason why it cannot
-/// be started.
+/// Returns whether PostgreSQL can be started. Prints its version, or the reason why it cannot be started. The system
+/// user that runs PostgreSQL must be able to reach its data folder. That folder does not exist yet, so the check uses
+/// `data`, which must have the same parent folder.
 pub fn has_postgres(data: &Path) -> Result<bool> {
     let Some(programs) = postgres_folder() else {
         println!("PostgreSQL is not installed (Debian: postgresql), so the rows have no comparison with it");

@@ -1,5 +1,5 @@
 //! Measures how a cluster scales. The first benchmark measures the rate of commands with 3, 6 and 12 nodes. The second
-//! measures how much more CPU time and memory an idle node needs for each node that is added to its cluster.
+//! measures how an idle node's CPU time and memory grow with the size of its cluster.
 //!
 //! For the rates, each node is limited to a fixed share of a core, so that more nodes have more CPU time in total. The
 //! numbers of shards, agents and clients grow with the number of nodes.
@@ -69,8 +69,8 @@ const SIZES: [(usize, [&str; 7]); 3] = [
 /// messages, its log entries, and the syncs of its log.
 const COSTS: [&str; 4] = ["messages", "batches", "entries", "syncs"];
 
-/// The numbers of nodes in two idle clusters. Comparing a node of each cluster shows how much one additional peer costs
-/// a node.
+/// The numbers of nodes in two idle clusters. A node of the larger cluster has more peers, so its additional CPU time
+/// and memory show the cost of a peer.
 const IDLE_SIZES: [usize; 2] = [8, 32];
 /// The name and the unit of each row about idle nodes, in the order of the results of [`idle_node`].
 const IDLE_ROWS: [(&str, &str); 2] = [("peer-cpu", "us/s"), ("peer-memory", "KB")];
@@ -93,7 +93,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
 #[derive(Default)]
 struct Loaded {
     measured: Measured,
-    /// The part of their CPU shares that the nodes have used, in percent.
+    /// The CPU time that the nodes have used, as a percentage of their limit.
     used: Rounds,
     costs: [Rounds; COSTS.len()],
 }
@@ -158,7 +158,8 @@ fn load(options: &Options, count: usize, shares: &CpuShares, tls: &Path) -> Resu
     Ok(loaded)
 }
 
-/// Prints each node's groups, and its CPU time as a percentage of the busiest node's.
+/// Prints three numbers for each node: how many groups it leads, how many replicas it has, and its CPU time. The time
+/// is shown as a percentage of the busiest node's CPU time.
 fn print_balance(before: &[Value], after: &[Value]) -> Result<()> {
     let cpu = increases(before, after, "cpu_us")?;
     let most = cpu.iter().copied().fold(0.0, f64::max);

@@ -120,8 +120,8 @@ fn draw(name: &str, stacks: &str) -> Result<()> {
         println!("  {name}: no samples; a longer round may help (--seconds)");
         return Ok(());
     }
-    // Write the graphs to `target/profile`. With `--profile`, that folder is cargo's target directory, so it is two
-    // levels above this executable.
+    // Write the graphs to `target/profile`. With `--profile`, cargo builds this executable in a subfolder of that
+    // folder.
     let program = std::env::current_exe()?;
     let folder = program.ancestors().nth(2).context("the executable is not in a build folder")?;
     let path = folder.join(file_name(name));

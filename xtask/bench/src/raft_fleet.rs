@@ -24,7 +24,7 @@ use super::side::at_most;
 pub const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 /// The number of nodes that bootstrap the cluster. The last node in `NODES` joins later.
 const FOUNDERS: usize = 3;
-/// The number of groups to create when a benchmark's result does not depend on that number.
+/// The number of groups in the `failover` benchmark. Its result does not depend on this number.
 const SOME_GROUPS: usize = 60;
 /// How long the CPU usage of an idle fleet is measured.
 const IDLE: Duration = Duration::from_secs(10);

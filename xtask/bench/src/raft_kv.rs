@@ -1,5 +1,6 @@
-//! Benchmarks raft-kv. It compares writes to many shards with writes to one shard, and our reads with etcd's reads. It
-//! also measures the time to split a keyspace (a named set of keys) into sixteen shards while clients write.
+//! Benchmarks raft-kv. One benchmark compares the write rates of many shards and of one shard. Another compares our
+//! read rate with etcd's. A third splits a keyspace (a named set of keys) into sixteen shards while clients write, and
+//! measures how long that takes.
 
 use std::path::Path;
 

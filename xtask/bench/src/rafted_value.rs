@@ -40,7 +40,7 @@ struct Bench<'a> {
     clusters: HashMap<Side, Cluster>,
 }
 
-/// The results of one side, and the client process's share of the CPU time per operation.
+/// The results of one side. `client_us` is the CPU time per operation of the client process alone.
 #[derive(Default)]
 struct Split {
     all: Measured,
@@ -169,9 +169,10 @@ impl<'a> Bench<'a> {
     /// and covers the entries that arrived during the previous sync.
     ///
     /// With a fast disk and few cores, a sync covers far fewer entries than there are clients. Each client has one
-    /// write in flight, but most of these writes are waiting for a CPU core and not for the disk. A slow disk is not
-    /// measured here, but is simulated in a test of the log. That test makes each sync take as long as a client needs
-    /// to send its next write. It checks that a sync then covers the writes of at least half of the clients.
+    /// write in flight, but most of these writes are waiting for a CPU core and not for the disk. This benchmark does
+    /// not cover slow disks, but a test of rafted-value's log simulates one. In that test, a sync lasts long enough for
+    /// a client to send its next write. The test checks that a sync then covers the writes of at least half of the
+    /// clients.
     fn entries_per_sync(&mut self) -> Result<Vec<Row>> {
         self.clusters.clear();
         let side = Side::Ours { groups: GROUPS };

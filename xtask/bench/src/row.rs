@@ -57,7 +57,7 @@ pub struct Row {
     pub lower: f64,
     pub upper: f64,
     /// A description of the baseline, and the ratio between our result and the baseline's. If no baseline was measured,
-    /// the description says where the target comes from, and the ratio is `None`.
+    /// the ratio is `None`, and the text is a note, such as the origin of the target.
     pub versus: Option<(String, Option<f64>)>,
     pub target: Option<Target>,
     pub cpu_us: f64,
@@ -105,7 +105,7 @@ impl Row {
         row
     }
 
-    /// Adds a text that says where the target comes from, for a row without a baseline.
+    /// Adds a note to a row without a baseline. The note may say, for instance, where the target comes from.
     pub fn with_reference(self, reference: &str) -> Row {
         Row { versus: Some((reference.to_owned(), None)), ..self }
     }

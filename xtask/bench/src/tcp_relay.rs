@@ -58,7 +58,7 @@ impl TcpRelays {
         self.0.fronts[member]
     }
 
-    /// Sets the delay of later bytes from one member to another.
+    /// Sets the delay for the bytes that the member `source` sends to `target` from now on.
     pub fn set_delay(&self, source: usize, target: usize, delay: Duration) {
         self.0.delays.lock()[source][target] = delay;
     }
@@ -88,9 +88,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Finds out which member has opened a connection. Each request that carries Raft messages names the address that
-    /// its sender advertises, in the header `X-PeerURLs`. Other requests, such as health checks, lack this header.
-    /// Their sender is unknown, so they are attributed to the member whose index follows `target`.
+    /// Finds out which member has opened a connection. A request with Raft messages has the header `X-PeerURLs`, which
+    /// holds the sender's advertised address. Other requests, such as health checks, lack this header. Their sender is
+    /// unknown, so they are attributed to the member whose index follows `target`.
     fn source(&self, caller: &TcpStream, target: usize) -> Result<usize> {
         let mut head = vec![0; MAX_CHUNK_BYTES];
         let length = caller.peek(&mut head)?;
@@ -99,7 +99,7 @@ impl Shared {
         Ok(named.unwrap_or((target + 1) % self.fronts.len()))
     }
 
-    /// Copies bytes with the delay from `source` to `target`, until one of the streams ends.
+    /// Copies bytes until one of the streams ends. Each byte is delayed by `delays[source][target]`.
     fn copy(&self, mut from: &TcpStream, mut to: &TcpStream, source: usize, target: usize) {
         let (sender, delayed) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_DELAYED_CHUNKS);
         thread::scope(|scope| {

@@ -240,9 +240,9 @@ fn moves(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     Ok(vec![Row::alone("names-move", "ms p99", &pauses, at_most(20.0))])
 }
 
-/// Measures a node's memory usage per registered name. Each name has a worker, and each node runs a third of these
-/// workers. So the result includes a third of a worker's memory. Also measures the memory usage of an idle, unnamed
-/// worker.
+/// Measures a node's memory usage per registered name, and per idle, unnamed worker. Each name has a worker. A node
+/// stores all names, but runs only a third of their workers. So the result per name includes a third of a worker's
+/// memory.
 fn memory(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     let (mut names, mut workers) = (Rounds::default(), Rounds::default());
     let mut fleet = start(tls)?;

@@ -82,7 +82,8 @@ impl Links {
         }
     }
 
-    /// Sets all links as the options say. `slow` has the two ends of the slow link, if they are known yet.
+    /// Sets all links as the options say. `slow` holds the two nodes whose link gets the delay of `--slow-link`. It is
+    /// `None` until the leader is known.
     fn set_links(&self, options: &Options, slow: Option<[usize; 2]>) {
         let (network, nodes) = (&options.network, node_count(options));
         for (source, target) in (0..nodes).flat_map(|source| (0..nodes).map(move |target| (source, target))) {

@@ -58,8 +58,7 @@ const CLIENTS: usize = 12;
 const OBJECTS_PER_KIND: usize = 2;
 /// The number of clients per shared object.
 const CLIENTS_PER_OBJECT: usize = 5;
-/// Before the first fault, the clients warm up for the test's duration divided by this number. The warm-up lasts at
-/// most `MAX_WARM_UP`.
+/// Before the first fault, the clients warm up for `Plan::time / WARM_UP_SHARE`, but at most for `MAX_WARM_UP`.
 const WARM_UP_SHARE: u32 = 8;
 const MAX_WARM_UP: Duration = Duration::from_secs(40);
 /// The number of internal Raft groups. One stores the list of keyspaces (named sets of keys), and one stores the quotas

@@ -100,9 +100,9 @@ impl Remote {
     }
 }
 
-/// Measures all sides, which take turns in each round. The databases are compared with our HTTP interface rather than
-/// the library. The reason is that the callers of a database run in a separate process, as do the callers of the HTTP
-/// interface.
+/// Measures all sides, which take turns in each round. Two of the sides are ours. On the *library* side, the callers
+/// run inside the nodes. On the HTTP side, they run in a separate process. A database's callers also run in a separate
+/// process, so the databases are compared with the HTTP side.
 fn compare(options: &Options, tls: &Path, budgets: u64, names: [Names; 5]) -> Result<Vec<Row>> {
     let [library_names, http_names, database_names @ ..] = names;
     let mut databases = start_databases(tls, budgets, database_names)?;
@@ -172,8 +172,8 @@ fn check_library(nodes: &mut AgentNodes, budgets: Range<u64>) -> Result<()> {
     check("the library", &stored, &nodes.command_all("budgets acknowledged")?)
 }
 
-/// Checks that the number of used units that a side has stored equals the number that it has acknowledged to callers.
-/// `stored` and `acknowledged` are the counts that the side's processes have reported.
+/// Checks that a side has stored exactly as many used units as it has acknowledged to callers. `stored` and
+/// `acknowledged` are the counts that the side's processes have reported.
 fn check(label: &str, stored: &[Value], acknowledged: &[Value]) -> Result<()> {
     let sum = |answers: &[Value]| answers.iter().map(|answer| number(answer, "units")).sum::<Result<f64>>();
     let (stored, acknowledged) = (sum(stored)?, sum(acknowledged)?);

@@ -43,8 +43,8 @@ use crate::machine::own_cpu_time;
 pub const AGENTS: u64 = 1_000;
 /// The name of the quota to which all agents belong. A quota can limit the number of agents, but this one has no limit.
 pub const QUOTA: &str = "bench";
-/// The nodes run the agents' due timeouts at this interval, and each such run is a *tick*. The interval is long, so
-/// that the benchmark has time to set many timeouts between two ticks.
+/// The interval between two *ticks*. At each tick, the nodes run the agents' timeouts that are due. The interval is
+/// long, so that the benchmark has time to set many timeouts between two ticks.
 pub const TICK: Duration = Duration::from_secs(10);
 /// The timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -74,9 +74,9 @@ impl Tally {
     /// Runs one measurement, and returns the results. `work` holds the words `work KIND ...` of the control command.
     /// `client` must call [`Self::acknowledge`] for each operation.
     ///
-    /// The results count all operations that end during the measurement. The count from `closed_loops_until` is not
-    /// used, because it leaves out the operations that began during the warm-up and ended after it. Each caller has one
-    /// such operation, so on a slow system that count would be much too low.
+    /// The results count all operations that end during the measurement. `closed_loops_until` has its own count, but
+    /// leaves out the operations that began during the warm-up, one per caller. On a slow system, each caller completes
+    /// only a few operations, so that count would be much too low.
     pub async fn measure<C: Client>(&self, client: &C, work: &[&str]) -> Result<Json> {
         let work = parse(&work.join(" "))?;
         let (first, last) = (Cell::new(0), Cell::new(0));

@@ -1,5 +1,5 @@
 //! A raft-fleet node that reads the benchmark's commands line by line. It sends requests to Raft groups through
-//! `Fleet::group`, whether or not it has replicas of those groups.
+//! `Fleet::group`, even if the node has no replicas of those groups.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

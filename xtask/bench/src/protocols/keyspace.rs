@@ -88,7 +88,7 @@ pub async fn resize_with(kv: &Kv, keyspace: &str, base: Policy, shards: u32) -> 
 #[derive(Clone)]
 struct Blobs {
     keyspace: Keyspace<Blob>,
-    /// If set, this counter selects a pseudo-random key for each write. Otherwise, each task writes to its own key.
+    /// A counter from which each write derives a pseudo-random key. If it is `None`, each task writes to its own key.
     next: Option<Arc<AtomicU64>>,
 }
 

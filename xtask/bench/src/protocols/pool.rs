@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Pool(Arc<[Mutex<Connection>]>);
 
 impl Pool {
-    /// Opens as many connections as `--connections` specifies. Calls the parameter `open` for one connection at a time.
+    /// Opens as many connections as `--connections` specifies. Opens them one at a time, with the closure `open`.
     /// Retries while the database is starting.
     pub async fn open<F>(options: &PeerOptions, open: impl Fn(SocketAddr) -> F) -> Result<Pool>
     where

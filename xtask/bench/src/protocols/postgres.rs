@@ -16,8 +16,8 @@ const CREATE_TABLE: &str =
 /// The body of a `Parse` message: the statement's name, its text, and 0 declared parameter types.
 const PREPARE: &[u8] = b"take\0UPDATE budgets SET used = used + 1 WHERE id = $1 AND used + 1 <= units\0\0\0";
 /// The start of a `Bind` message's body. This message creates a *portal*: a prepared statement with values for its
-/// parameters. The fields are the portal's name (empty), the statement's name, the number of parameter formats (1),
-/// that format (binary), the number of parameters (1), and that parameter's length (8 bytes).
+/// parameters. The body begins with the portal's name, which is empty, and the statement's name. It then declares one
+/// parameter format (binary), and one parameter of 8 bytes.
 const BIND: &[u8] = b"\0take\0\0\x01\0\x01\0\x01\0\0\0\x08";
 /// An `Execute` message for the unnamed portal, without a limit on rows.
 const EXECUTE: &[u8] = b"E\0\0\0\x09\0\0\0\0\0";

@@ -59,8 +59,8 @@ pub fn group_name(group: usize) -> String {
 
 /// Returns the groups' settings. A single group uses the defaults. Several groups use a longer heartbeat interval,
 /// because the groups in this benchmark never hibernate (pause their heartbeats while idle). At the default of 50 ms,
-/// 2,000 groups would send 80,000 heartbeats per second, and dominate the measurement. An operator with thousands of
-/// such groups would raise the interval, too.
+/// 2,000 groups with two followers each would send 80,000 heartbeats per second, which would dominate the measurement.
+/// An operator with thousands of such groups would raise the interval, too.
 fn config(options: &PeerOptions) -> Result<GroupConfig> {
     if options.groups == 1 {
         return Ok(GroupConfig::default());

@@ -16,8 +16,8 @@ use super::{Client, Counter, PeerOptions, Role, serve_commands, tls};
 
 const PROTOCOL: &[u8] = b"bench";
 /// The size of a frame's header. Bytes `8..16` hold the call's id, or 0 for a one-way message, and bytes `16..20` hold
-/// the body's length. All other bytes are zero. The size is chosen to equal that of batched-comm's header for a
-/// destination mailbox with a short name.
+/// the body's length. All other bytes are zero. batched-comm's header has the same size if the destination mailbox has
+/// a short name.
 const HEADER_BYTES: usize = 32;
 /// Senders wait while the buffer holds at least this many bytes.
 const MAX_QUEUED_BYTES: usize = 1024 * 1024;

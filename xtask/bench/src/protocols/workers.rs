@@ -51,8 +51,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A worker that echoes each message. Its field is the optional number from the worker's name. If the field is set, the
-/// number is listed in `RUNNING` while the worker runs.
+/// A worker that echoes each message. A worker named `device-N` holds the number N, which is listed in `RUNNING` while
+/// the worker runs. Other workers hold `None`.
 struct Echo(Option<u64>);
 
 impl Worker for Echo {

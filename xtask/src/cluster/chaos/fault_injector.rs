@@ -16,7 +16,7 @@
 //! recovered, and then checks that no election happens.
 //!
 //! If the cluster starts with an old executable, nodes are upgraded and rolled back during the first part of the test.
-//! The injector then upgrades all nodes, and releases the upgrade.
+//! The injector then upgrades all nodes, and *releases* the upgrade, which makes it irreversible.
 
 mod membership;
 mod network;
@@ -52,9 +52,8 @@ const MAX_OPEN: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout for a keyspace to reach the requested number of shards. Nodes may stop and start during this time.
 const RESHARD_TIMEOUT: Duration = Duration::from_secs(180);
-/// The time until the first calm period. Later calm periods are at least `CALM_EVERY / 3` apart. Some faults, such as a
-/// wipe (the deletion of a node's data), start only when no other fault is open. Such a fault postpones the next calm
-/// period until at least `CALM_EVERY / 3` after the fault's start.
+/// The time until the first calm period. A calm period is one of the `Pending` steps, which wait until no fault is
+/// open. After any such step, at least `CALM_EVERY / 3` passes before the next calm period.
 const CALM_EVERY: Duration = Duration::from_secs(75);
 /// How long to wait for a node's log to run out of space after its disk has become full. The log does not fail
 /// immediately, because it first fills the files that it has allocated in advance.
@@ -75,7 +74,8 @@ pub struct FaultInjector<'a, 'b> {
     members: Vec<String>,
     spares: Vec<String>,
     open: Vec<OpenFault>,
-    /// A step that is due, but has to wait until all open faults have ended.
+    /// A step that is due, but has to wait until all open faults have ended. It is a calm period, the release of the
+    /// upgrade, or a fault that must start alone, such as the deletion of a node's data.
     pending: Option<Pending>,
     /// The nodes that have the old executable. `None` if no upgrade is under way.
     old_nodes: Option<BTreeSet<String>>,
@@ -131,8 +131,8 @@ enum State {
     ClockSkewed {
         until: Instant,
     },
-    /// The node's disk is full, but its log still has room. `refused` is the number of log writes that the node's disk
-    /// had refused before this fault.
+    /// The node's disk is full, but its log still has room. `refused` counts the log writes that the disk refused
+    /// during earlier faults. Once the disk refuses one more, the log has run out of room.
     Filling {
         since: Instant,
         refused: i64,
@@ -177,8 +177,8 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
     }
 
     /// Injects faults for `plan.time`. Then waits until all faults have ended, and restores the original membership.
-    /// Finishes with a calm period. If `plan.plant` is set, that period is skipped. In such a run, the clients record
-    /// false answers on purpose, and the only aim is to test the linearizability check.
+    /// Finishes with a calm period, unless `plan.plant` is set. A run with `plant` only tests whether the
+    /// linearizability check detects false answers, so it needs no calm period.
     pub fn run(mut self) -> Result<Statistics> {
         let members = self.members.clone();
         let mut next = Instant::now();

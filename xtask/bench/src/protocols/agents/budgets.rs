@@ -74,8 +74,8 @@ impl Budgets for Agents {
     }
 }
 
-/// Adds limits and holds to a budget. The holds use only the added limits, so the used units of [`CREDITS`] must still
-/// equal the units of the acknowledged operations.
+/// Adds limits and holds to a budget. The holds reserve nothing from [`CREDITS`], so they do not disturb the final
+/// check. That check compares the used units of `CREDITS` with the units that were acknowledged to callers.
 async fn enlarge(agents: &Agents, tally: &Tally, budget: u64) -> Result<()> {
     let budget = agents.budget(QUOTA, &key(budget))?;
     let other = |number: u64| format!("limit-{:02}", number % OTHER_LIMITS);
