@@ -7,8 +7,8 @@
 //! slower, because clippy skips some optimizations.
 //!
 //! The wrapper cannot be a shell script, because some shells drop environment variables with a hyphen in their names.
-//! The tests need the path of the `dist-agent` executable, and cargo passes that path to the compiler in such a
-//! variable.
+//! The tests need such a variable when they are compiled: `CARGO_BIN_EXE_dist-agent`, the path of the node's
+//! executable.
 
 use std::env;
 use std::ffi::{OsStr, OsString};

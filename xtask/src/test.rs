@@ -83,8 +83,9 @@ pub fn run(options: &Options) -> ExitCode {
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
     let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
     if !wanted(NODE_STEPS).is_empty() {
-        // Look up the path of the node executable now. The lookup runs cargo, which would later have to wait for the
-        // other steps' lock on the build folder. Ignore an error here: each step that needs the path reports the error.
+        // Look up the path of the node executable now. The lookup runs cargo, so a later lookup would have to wait
+        // while `COMPILER_STEPS` lock the build folder. Ignore an error here: each step that needs the path reports the
+        // error.
         let _ = binaries::node();
     }
     // The steps that start nodes spend most of their time waiting. So run `COMPILER_STEPS` at the same time.

@@ -59,9 +59,10 @@ pub fn cargo(arguments: &[&str]) -> Command {
     command
 }
 
-/// Removes the environment variables that `cargo run` has set for xtask. Some build scripts, such as ring's, read them.
-/// If the variables stayed set, their values would differ between builds through xtask and builds through plain cargo.
-/// Each switch between the two would then rerun these scripts, and rebuild all crates that depend on them.
+/// Removes the environment variables that `cargo run` has set for xtask. Otherwise, a build through xtask would have
+/// these variables, but a build through plain cargo would not. Some build scripts, such as that of the crate `ring`,
+/// read them. So each switch between xtask and plain cargo would rerun those scripts, and rebuild all crates that
+/// depend on them.
 pub fn remove_cargo_run_variables(command: &mut Command) {
     for (name, _) in env::vars_os() {
         if name.to_str().is_some_and(|name| CARGO_RUN_VARIABLES.iter().any(|prefix| name.starts_with(prefix))) {

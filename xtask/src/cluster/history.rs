@@ -85,8 +85,8 @@ pub fn record_and_check(client: &Client, time: Duration, plant: Option<Plant>) -
         time,
         plant,
     };
-    // `client` collects responses that indicate a bug in a node, and any such response makes this check fail. Discard
-    // the responses from earlier console commands.
+    // `client` collects *defects*: responses that indicate a bug in a node. Any defect makes this check fail, so
+    // discard those that earlier console commands have left.
     client.take_defects();
     let histories = record(client, plan, &AtomicBool::new(false), &AtomicU64::new(0))?;
     if plant.is_none() {

@@ -35,7 +35,7 @@ use parking_lot::{Condvar, Mutex};
 const MAX_DATAGRAM_BYTES: usize = 65_535;
 /// The stack size of a relay thread. It is small, because the thread only copies datagrams.
 const STACK_BYTES: usize = 256 * 1024;
-/// The maximum size of all delayed datagrams in one direction. Further datagrams are dropped, as by a router.
+/// The maximum total size of the delayed datagrams in one direction. Like a router, the relay drops any excess.
 const MAX_DELAYED_BYTES: usize = 4 << 20;
 /// The resolution of [`Link::loss`].
 const LOSS_STEPS: u64 = 1_000_000;

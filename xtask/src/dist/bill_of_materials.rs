@@ -1,6 +1,6 @@
 //! Writes the software bill of materials: the list of the crates in the program, as CycloneDX 1.6 in JSON.
 //!
-//! The document has no timestamp and no serial number, so that the archive is reproducible. Both are optional.
+//! The document has no timestamp and no serial number, so that the archive is reproducible. CycloneDX requires neither.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
 //! Finds the crates that a program is built from.
 //!
-//! Three sources are needed. Only `cargo tree` knows which crates one program needs with its features, only
-//! `cargo metadata` has their licences, and only `Cargo.lock` has their checksums.
+//! The data comes from three places. `cargo tree` lists the crates that the program needs, given its enabled features.
+//! `cargo metadata` has their licences, and `Cargo.lock` has their checksums.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,8 +47,8 @@ impl Crate {
     }
 }
 
-/// Returns the crates of the program that the cargo arguments `build` select, sorted by name. Crates that only tests,
-/// build scripts or other operating systems need are left out.
+/// Returns the crates of a program, sorted by name. `build` has the cargo arguments that select the program. Omits
+/// crates that are needed only for tests, build scripts or other operating systems.
 pub(super) fn list(build: &[&str], macros: Macros) -> Result<Vec<Crate>> {
     let edges = match macros {
         Macros::Included => "normal",

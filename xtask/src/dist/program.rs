@@ -82,8 +82,8 @@ fn build(target: &str) -> Result<PathBuf> {
     // Remap the source paths that panic messages contain, so that the executable does not depend on where it was built.
     let cargo_home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
     let cargo_home = cargo_home.context("cannot find cargo's home directory: set CARGO_HOME")?;
-    // If several prefixes match a path, rustc uses the last one. The other two folders may be inside the repository, so
-    // list them after it.
+    // If several prefixes match a path, rustc uses the last one. So list the repository first, because it may contain
+    // the other two folders.
     let folders = [
         (Some(workspace::root()), "dist-agent"),
         (workspace::target_directory(), "target"),

@@ -29,8 +29,8 @@ const BINARY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The slowest binaries, as `(crate, binary)`. They are started before all other binaries. Otherwise, one of them would
-/// still run for minutes after the others have finished. The first binary in this list gets more test threads than
-/// there are cores (`cores() + EXTRA_PARALLELISM`), because its tests spend time waiting for child processes.
+/// still run for minutes after the others have finished. The first binary in this list gets
+/// `cores() + EXTRA_PARALLELISM` test threads, because its tests spend time waiting for child processes.
 const SLOWEST: [(&str, &str); 3] = [("dist-agent", "it"), ("rafted-value", "rafted_value"), ("raft-fleet", "it")];
 
 /// The binaries whose tests spend nearly all their time waiting, as `(crate, binary)`.

@@ -150,9 +150,11 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
             ],
         },
     },
-    // One step can check all four crates, because with default features off they are independent, and cannot enable
-    // each other's features. This step omits xtask's features `tokio`, `rustls` and `rustix`. So it fails if one of our
-    // crates forgets to enable a feature that it needs from these dependencies.
+    // Without default features, these four crates do not depend on each other, so none can enable another's features.
+    // One step can therefore check them all.
+    //
+    // This step does not let xtask enable features of `tokio`, `rustls` or `rustix`. So it fails if one of our crates
+    // needs a feature of these dependencies, but forgets to enable it.
     Step {
         name: "batched-comm, rafted-value, quota and fleet-workers without default features",
         tier: Tier::Full,
@@ -176,8 +178,8 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
             ],
         },
     },
-    // The check for known vulnerabilities is left to `docs/releasing.md`. It downloads a database that changes daily,
-    // so it needs the internet, and could fail on any commit.
+    // This step omits the check for known vulnerabilities, which runs before a release (`docs/releasing.md`). That
+    // check downloads a database that changes daily, so it needs the internet, and could fail on any commit.
     Step {
         name: "bans, licences and sources of dependencies",
         tier: Tier::Full,

@@ -78,8 +78,8 @@ impl Tree<'_> {
         })
     }
 
-    /// Finds the two sibling modules at which the paths `own` and `target` first differ. The order is wrong if the
-    /// sibling in `target` is declared first. In that case, returns both names, beginning with the sibling in `own`.
+    /// Checks whether the module `own` may use the module `target`. If not, returns the names of the two sibling
+    /// modules at which the paths first differ: first the name from `own`, then the name from `target`.
     fn wrong_order(&self, own: &[String], target: &[String]) -> Option<(String, String)> {
         let depth = own.iter().zip(target).take_while(|(own, target)| own == target).count();
         let (user, used) = (own.get(depth)?, target.get(depth)?);
@@ -180,15 +180,15 @@ fn identifier(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-/// Parses the use tree at the offset `start`, such as `a::B` or `{a::B, c}`. Returns its paths, each with the offset of
-/// its last segment.
+/// Parses the `use` tree at the offset `start`, such as `a::B` or `{a::B, c}`. Returns its paths, each with the offset
+/// of its last segment.
 fn paths(code: &str, start: usize) -> Vec<(usize, Vec<String>)> {
     let mut found = Vec::new();
     branch(code, start, &[], &mut found);
     found
 }
 
-/// Parses one branch of a use tree, and adds its paths to `found`. Returns the offset after the branch.
+/// Parses one branch of a `use` tree, and adds its paths to `found`. Returns the offset after the branch.
 fn branch(code: &str, start: usize, prefix: &[String], found: &mut Vec<(usize, Vec<String>)>) -> usize {
     let skip = |at: usize| at + (code[at..].len() - code[at..].trim_start().len());
     let mut at = skip(start);

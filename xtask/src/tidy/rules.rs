@@ -16,7 +16,7 @@ const FORBIDDEN_WORDS: [(&str, &str); 3] = [
 const LONG_TEST: &str = "#[ignore = \"long\"]";
 
 /// Words that indicate a clock, I/O, randomness or `async`. The files listed in `pure_files.rs` are called *pure*, and
-/// may contain these words only in their tests. Network addresses are allowed, because they are plain values.
+/// may contain these words only in their tests. `std::net` is not listed, because its address types are plain values.
 const IMPURE: [&str; 19] = [
     "async",
     ".await",

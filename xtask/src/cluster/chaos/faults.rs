@@ -1,16 +1,16 @@
 //! The kinds of faults, and the random choice of the next fault. This file is pure: it uses no clock and no I/O.
 //!
-//! Two rules ensure that a correct cluster can survive the faults. The *cluster group* is the Raft group that stores
-//! the cluster's membership. The first rule is that a majority of that group's voters stays reachable, except when all
-//! nodes are killed and restarted. The second rule is that data is deleted on only one node at a time, and only while
-//! every Raft group has all its replicas. So the faults never destroy every copy of an acknowledged write.
+//! Two rules ensure that a correct cluster can survive the faults. The first rule concerns the *cluster group*, the
+//! Raft group that stores the cluster's membership. A majority of its voters stays reachable, except when all nodes are
+//! killed and restarted. The second rule is that data is deleted on only one node at a time, and only while every Raft
+//! group has all its replicas. So the faults never destroy every copy of an acknowledged write.
 
 use std::collections::BTreeSet;
 
 use super::super::{history, random::Random};
 
-/// The minimum cluster size. If one of these nodes is wiped (loses all its data), enough nodes remain to hold all
-/// replicas of every Raft group.
+/// The minimum cluster size. If a cluster of this size loses one node, the others can still hold all replicas of every
+/// Raft group.
 pub const MIN_MEMBERS: usize = 4;
 /// The maximum number of voters in the cluster group.
 const MAX_VOTERS: usize = 5;
@@ -123,9 +123,8 @@ impl Fault {
             Fault::Slow(node) | Fault::FillDisk(node) | Fault::Upgrade(node) | Fault::RollBack(node) => {
                 vec![node.clone()]
             }
-            // A node with a wrong clock counts as unreachable. Only a minority may be unreachable, so a majority of the
-            // nodes always has correct clocks. Without such a majority, the cluster's shared time (the timestamps in
-            // the Raft logs) could be wrong.
+            // The timestamps in the Raft logs could be wrong unless most nodes have correct clocks. So a node with a
+            // wrong clock counts as unreachable, which limits such nodes to a minority.
             Fault::SetClock(node, _) => vec![node.clone()],
             Fault::KillAll | Fault::RestartAll | Fault::Reshard(..) => Vec::new(),
         }

@@ -12,11 +12,11 @@ pub struct Statistics {
     kinds: BTreeMap<&'static str, Counts>,
     /// The total number of answered operations at the last call of `count_operations`.
     answered: u64,
-    /// The number of operations that were answered while at least one fault was open.
+    /// The number of operations that were answered while at least one fault was active.
     during_faults: u64,
     /// How often a disk stayed full for so long that the node's log ran out of space.
     pub stopped_logs: u32,
-    /// The number of calm periods in which the machine was too busy to check for unexpected elections.
+    /// The number of fault-free periods in which the machine was too busy to check for unexpected elections.
     pub inconclusive: u32,
 }
 

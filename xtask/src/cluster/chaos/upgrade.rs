@@ -47,8 +47,8 @@ use super::{
 
 /// The number of nodes. Three nodes still have a majority while one is stopped.
 pub const NODES: usize = 3;
-/// The numbers of shards that the test requests for the clients' keyspace (their set of keys). It requests 2 shards at
-/// the start, 5 during an upgrade, 3 when all nodes are upgraded, and 2 again during a rollback.
+/// The test divides the clients' keys into a changing number of shards. It requests 2 shards at the start, 5 during an
+/// upgrade, 3 when all nodes are upgraded, and 2 again during a rollback.
 const SHARDS: [u64; 3] = [2, 5, 3];
 /// The timeout for changing the number of shards.
 const RESHARD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -181,9 +181,9 @@ impl Upgrade<'_> {
         Ok(())
     }
 
-    /// Inspects the data of a stopped node, and counts the replicas whose snapshot came from another node. Such a
-    /// replica can be recognized by its log, which has none of the entries that the snapshot covers. In contrast, a
-    /// replica that takes its own snapshot normally keeps some of those entries.
+    /// Inspects the data of a stopped node, and counts the replicas whose snapshot came from another node. A replica
+    /// that receives a snapshot deletes all log entries that the snapshot covers. A replica that takes its own snapshot
+    /// normally keeps some of those entries.
     fn received_snapshots(&self, name: &str) -> Result<usize> {
         let mut inspect = Command::new(self.plan.new);
         inspect.args(["wal", "--output", "json", "inspect"]).arg(self.plan.directory.join(name));

@@ -1,5 +1,5 @@
-//! Clients that use further features, such as budgets and watches, while the faults happen. Plain commands and keys are
-//! tested elsewhere. Each workload checks the guarantees of one feature.
+//! The *workloads* are clients that run during the faults. Each checks the guarantees of one feature, such as budgets
+//! or watches. Plain commands and keys are tested elsewhere.
 //!
 //! A workload is a function that runs until [`Run::is_over`], and then returns a summary. If a guarantee is violated,
 //! it returns an error instead, which fails the test.
@@ -34,7 +34,7 @@ enum Needs {
     /// The current version of the node. If the test begins with an upgrade, the workload waits until that upgrade is
     /// final.
     NewVersion,
-    /// Like `NewVersion`, but with the agents and workers of the program `chaos`.
+    /// Like `NewVersion`, but the nodes must also run the test program `chaos`, which has extra agents and workers.
     ChaosProgram,
 }
 

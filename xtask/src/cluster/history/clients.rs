@@ -25,9 +25,9 @@ use super::{
 /// After this many operations, the clients move on to a new object. The histories are so short because the second
 /// checker's cost grows with the square of their length.
 const OPERATIONS_PER_OBJECT: u64 = 128;
-/// To test the linearizability check, the clients can falsify their records on purpose (`Plant`). Each kind of error
-/// applies only to certain operations; for example, a stale read applies only to reads. On average, one in
-/// `PLANT_ONE_IN` of those operations is falsified.
+/// To test the linearizability check, the clients can insert errors into their records on purpose (`Plant`). On
+/// average, they falsify one in `PLANT_ONE_IN` suitable operations. For example, only reads are suitable for the error
+/// "stale read".
 const PLANT_ONE_IN: u64 = 4;
 
 /// The kind of an object.

@@ -6,15 +6,17 @@
 //! 1993). Like Lowe ("Testing for linearizability", 2017), it stores each state of the search only once.
 //!
 //! The search goes through the history in time order, and keeps all valid orders of the operations that have returned
-//! so far. An operation is *open* from its start until it returns. The search adds it to an order as late as possible,
-//! normally when it returns. But suppose that another operation returns first, with an answer that depends on the open
-//! operation. The search then adds the open operation earlier. An operation of *unknown outcome* never got an answer,
-//! so it may or may not have taken effect. Three rules keep the number of orders small:
+//! so far. An operation is *open* from its start until it returns. Normally, the search adds an operation to an order
+//! when the operation returns. But suppose that operation B returns while operation A is open. If B's answer depends on
+//! A, the search adds A early, before B.
+//!
+//! An operation of *unknown outcome* never got an answer, so it may or may not have taken effect.
+//!
+//! Three rules keep the number of orders small:
 //!
 //! - An operation that changes nothing is added as soon as its answer matches the current value.
-//! - An operation of unknown outcome is used only if an answer cannot be explained without it. For example, suppose
-//!   that one order uses the operation A, and an otherwise equal order uses both A and B. Then only the first order is
-//!   kept.
+//! - An operation of unknown outcome is added only if it is needed to explain an answer. So an order is dropped if it
+//!   equals another order, except for additional operations of unknown outcome.
 //! - A counter never decreases. So an order is dropped if its counter is already too high to explain the answer of an
 //!   open operation.
 //!
@@ -42,7 +44,7 @@ pub enum Verdict {
     },
 }
 
-/// One possible order of the operations that have returned so far.
+/// One possible order of the operations so far. Only its result is stored, not the sequence of operations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Order {
     state: State,
@@ -241,7 +243,7 @@ impl<'a> Search<'a> {
         self.is_counter && self.open.iter().any(is_counter_too_high)
     }
 
-    /// Stops tracking an operation of unknown outcome once every order has used it, because no order can use it again.
+    /// Stops tracking an operation of unknown outcome once every order contains it, because it cannot be added twice.
     fn forget_used(&mut self, orders: &mut [Order]) {
         let [first, others @ ..] = &*orders else { return };
         let by_all = |index: &&usize| others.iter().all(|order| order.used.binary_search(index).is_ok());
@@ -259,9 +261,9 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns all ways to change the value from `from` to `to` with operations of unknown outcome. `used` lists the
-    /// operations that the order has already used. Each result is a copy of `used`, extended by the operations that
-    /// make the change.
+    /// Returns all ways to change the value from `from` to `to` with operations of unknown outcome. The operations in
+    /// `used` are not available, because the order already contains them. Each result is a copy of `used`, extended by
+    /// the operations that make the change.
     fn paths(&self, from: State, to: State, used: &[usize]) -> Vec<Vec<usize>> {
         if from == to {
             return vec![used.to_vec()];

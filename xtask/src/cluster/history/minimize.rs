@@ -11,9 +11,8 @@ use super::{
     operation::{Call, Operation},
 };
 
-/// The *violation* is the point in the history at which the linearizability check failed. The search first looks for a
-/// counterexample in the last `FIRST_TRIED` operations before the violation. It multiplies that number by four until it
-/// finds a counterexample.
+/// The search first looks for a counterexample in the last `FIRST_TRIED` operations before the *violation*, the point
+/// at which the linearizability check failed. Each time it finds none, it tries four times as many operations.
 const FIRST_TRIED: usize = 8;
 
 /// Returns a minimal set of operations that has no valid order: leaving out any one of them would allow an order. `at`
@@ -33,8 +32,8 @@ pub fn minimize(history: &[Operation], at: usize) -> Vec<Operation> {
         }
         tried *= 4;
     };
-    // First try to leave out all reads. Keep the operation at which the check failed, even if it is a read. A
-    // counterexample is easier to understand if it shows the write of a value instead of a read of that value.
+    // First try to leave out the reads, because a counterexample is easier to understand if it shows where a value was
+    // written. Keep the operation at which the check failed, even if it is a read.
     let writes = kept.iter().filter(|index| all[**index].call != Call::Read || all[**index] == history[at]);
     let writes: Vec<usize> = writes.copied().collect();
     if has_no_order(&all, &writes) {

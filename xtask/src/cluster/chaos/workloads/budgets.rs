@@ -1,5 +1,6 @@
-//! Clients that compete for the units of one budget. In each round, the budget gets new units, and the clients use them
-//! until they are refused. The budget must charge exactly the units that it has granted, and never exceed its limit.
+//! Clients that compete for the units of one budget. In each round, the budget gets new units, and each client spends
+//! units until the budget refuses a request. The budget must charge exactly the units that it has granted, and never
+//! exceed its limit.
 
 use std::thread;
 
@@ -15,7 +16,7 @@ const UNITS_PER_ROUND: u64 = 100;
 /// The maximum number of units in one request.
 const MAX_UNITS: u64 = 4;
 /// The time after which a *hold* (a reservation of units) expires. This never happens in the test, because each client
-/// settles its hold long before.
+/// immediately *settles* its hold: it reports how many of the units it has used.
 const HOLD_MS: u64 = 3_600_000;
 
 pub fn run(run: &Run<'_>) -> Result<String> {
@@ -73,8 +74,8 @@ fn check(usage: &Value, added: u64, granted: u64) -> Result<()> {
     ensure!(granted <= added, "{granted} units were granted, but the budget has got only {added}");
     let is_exact = usage["left"] == added - granted && usage["held"] == 0;
     ensure!(is_exact, "the budget has got {added} units and has granted {granted}, but its usage is {usage}");
-    // When the last client was refused, all other clients had finished and settled their holds. So fewer units must be
-    // left than that client asked for.
+    // When the last client was refused, all other clients had finished and settled their holds. So the refusal is
+    // correct only if fewer units are left than that client asked for, which is at most `MAX_UNITS`.
     ensure!(added - granted < MAX_UNITS, "a request was refused, although the usage is {usage}");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! A client that writes large values, and reads them back. A node reserves space for its log in advance, so a full disk
-//! does not affect the log at first. So while a disk is full, this client writes at full speed to use up the reserved
-//! space.
+//! does not affect the log at first. This client uses up the reserved space: while a disk is full, it writes as fast as
+//! it can.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ use crate::cluster::{client::Request, counting::KEYSPACE};
 
 const VALUE_BYTES: usize = 512 << 10;
 const KEYS: u64 = 16;
-/// The number of writes that fill each node's cache of log entries.
+/// The number of writes in `warm_up`. They are enough to fill each node's cache of log entries.
 const WARM_UP_WRITES: u64 = 300;
 
 /// Fills the nodes' caches and logs, so that their later growth is not mistaken for a leak.
@@ -39,7 +39,7 @@ fn write(run: &Run<'_>, number: u64) -> Result<()> {
     run.send(&Request::put(path(number), &value(number)).once(format!("large:{number}"))).map(drop)
 }
 
-/// Reads the key that the write `number` has set, and checks that the key still has the value of that write.
+/// Checks that the value from `write(run, number)` is still stored.
 fn check(run: &Run<'_>, number: u64) -> Result<()> {
     let found = run.read_key(&path(number))?;
     ensure!(found.is_some_and(|found| found.body == value(number)), "{} has lost write {number}", path(number));

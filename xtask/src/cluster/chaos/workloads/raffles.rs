@@ -61,7 +61,7 @@ struct QueryAnswer {
 /// For each `n`, the period in which a raffle had sold exactly `n` tickets. The buyers know only bounds for this
 /// period: it lies between `last_asked[n]` and `first_answered[n]`.
 struct Times {
-    /// The latest time at which one of the first `n` tickets was requested. The period cannot have begun earlier.
+    /// The time by which all of the first `n` tickets had been requested. The period cannot have begun earlier.
     last_asked: Vec<Option<Instant>>,
     /// The earliest time at which a buyer received a ticket whose place is greater than `n`. The period cannot have
     /// ended later.

@@ -102,7 +102,7 @@ pub fn watch_agent(run: &Run<'_>) -> Result<String> {
 pub fn listen(run: &Run<'_>) -> Result<String> {
     const TOPIC: &str = "topic/news";
     let mut stream = Stream::open(run, format!("/v1/agents/{QUOTA}/{TOPIC}/listen?after=0"));
-    // After an upgrade, it may take a while until a shard begins to keep messages. Until then, the shard refuses
+    // After an upgrade, a shard may need a while before it stores messages for listeners. Until then, it refuses
     // listeners.
     run.wait_until("listening begins", || Ok(stream.next()?.is_some_and(|event| event.name == "ready")))?;
     let (mut published, mut seen) = (0, 0);

@@ -20,7 +20,8 @@ const FINAL_REQUESTS: usize = 10;
 #[derive(Debug, Clone, Copy, Default)]
 struct Known {
     last: Counted,
-    /// The number of unanswered requests that may have run, but that the worker's count does not include so far.
+    /// The number of requests that got no answer and may have run. It decreases when a later reply shows that some of
+    /// them did run.
     unresolved: u64,
     /// The value of [`Run::kills_of_all`] before the last answered request.
     kills_of_all: u64,
@@ -29,7 +30,7 @@ struct Known {
 /// The reply of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Counted {
-    /// The count at which the worker started when its name was registered.
+    /// The worker's initial count, from the time when its name was registered.
     start: u64,
     count: u64,
     /// The fencing token of the worker instance that replied. A newer instance has a higher token.
