@@ -208,8 +208,8 @@ impl<W: Worker> LocalGroup<W> {
         self.roster.read().members.len()
     }
 
-    /// Whether the group has ended, which means that no member is left. A group that has never been made has no members
-    /// either, but it may still get some. Such a group counts as ended only after the shutdown of `Workers` has begun.
+    /// Whether the group has ended. A group that was made ends when its last member is gone. A group that was never
+    /// made may still get members, so it cannot end until the shutdown of `Workers` has begun.
     pub(crate) fn has_ended(&self) -> bool {
         let roster = self.roster.read();
         (roster.was_made || self.context.is_shut_down()) && roster.members.is_empty() && roster.living == 0

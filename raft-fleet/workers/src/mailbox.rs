@@ -285,8 +285,8 @@ impl<M, R> Mailbox<M, R> {
     }
 
     /// Called after the loop has returned, to find out why it returned. If the loop has seen a pause request, the
-    /// result is `Returned::Paused`, even if the pause has been cancelled since. The caller then runs the loop again.
-    /// `Returned::ByItself` would be wrong here, because it means that the worker has finished.
+    /// result is `Returned::Paused`. This holds even if the pause has been cancelled since, because the caller must
+    /// then run the loop again. With `Returned::ByItself`, the caller would treat the worker as finished.
     pub(crate) fn returned(&self) -> Returned {
         let mut own = self.0.lock();
         let is_seen = take(&mut own.is_seen);

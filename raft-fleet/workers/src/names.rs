@@ -14,8 +14,9 @@
 //! ```
 //!
 //! When a node becomes the registrar of a slot, it first asks all nodes what they know about the slot ([`directory`]).
-//! So the new registrar does not need to know the former registrars. Each node answers with a report, and a single rule
-//! merges all reports ([`slot_state`]). If reports disagree about a worker, the report from the worker's host wins.
+//! Because it asks all of them, it does not need to know which nodes were the former registrars. Each node answers with
+//! a report, and a single rule merges all reports ([`slot_state`]). If reports disagree about a worker, the report from
+//! the worker's host wins.
 //!
 //! With this design, names need no entries in a Raft log. The price is that two workers may have the same name during a
 //! network partition. A registry (a set of named workers) can run in consistent mode, which uses leases to prevent such

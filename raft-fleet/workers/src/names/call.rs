@@ -54,9 +54,9 @@ wire! {
         Names { after: Option<Name>, limit: u32 },
         // Calls from a registrar.
         /// Asks the called node to report its data on the calling registrar's slots. The report starts at the position
-        /// `from`. `stamp` is the id of the caller's view. `since` holds the ids of earlier views, and keeps the report
-        /// short: the report skips each slot that the caller already owned in all of those views. If `since` is empty,
-        /// the report covers all of the registrar's slots.
+        /// `from`. `stamp` is the id of the caller's view. `since` holds the ids of the caller's recent views. If the
+        /// caller owned a slot in all of those views, it already has the slot's data, so the report skips that slot. If
+        /// `since` is empty, the report covers all of the caller's slots.
         Ask { stamp: u64, since: Vec<u64>, from: Option<Cursor> },
         /// Like `Copy`, but for a single slot. Nodes with earlier program versions do not know `Copy`, and use this
         /// variant instead.
@@ -91,8 +91,8 @@ wire! {
         pub(crate) has_more: bool,
         pub(crate) slot: Slot,
         pub(crate) revision: u64,
-        /// A slot's version increases with each change. This is the version that the copy must have before the changes.
-        /// If `None`, the changes are a full snapshot of the slot's records.
+        /// The version of the slot that the copy must have before it applies the changes. If `None`, the changes are a
+        /// full snapshot of the slot's records. A slot's version increases with each change.
         pub(crate) since: Option<u64>,
         pub(crate) version: u64,
         /// The slot's history of ended registrations. Only the first part carries it; in later parts, it is empty.
@@ -115,15 +115,14 @@ wire! {
         Taken(Run),
         /// The worker did not start, and its name is free. The text is the reason.
         StartFailed(Name),
-        /// The token in an `Attach` call was too low. Tokens number not only the runs, but also the changes to a slot.
-        /// The call's token must be higher than the token of the slot's last change. The caller must retry with a token
-        /// greater than `above`.
+        /// The token in an `Attach` call was too low. It must be higher than the slot's version, which comes from the
+        /// same counter as the tokens. The caller must retry with a token greater than `above`.
         TooLow { above: u64 },
         Found(Option<Run>),
         /// One page of names, limited by the requested `limit` and by the maximum message size. If `has_more` is true,
         /// request the next page, with the last name of this page as `after`.
         Names { names: Vec<(Name, Run)>, has_more: bool },
-        /// The answer to `Call::Unregister`: the registration that the call has ended, or `None` if the name was not
+        /// The answer to `Call::Unregister`: the registration that was ended by the call, or `None` if the name was not
         /// registered.
         Unregistered(Option<Run>),
         /// The outcome is unknown, because the called node is no longer the registrar. If the request did succeed, the
@@ -133,8 +132,8 @@ wire! {
         /// One part of a report. `next` is the position at which the report continues. If the last slot in `slots` is
         /// incomplete, this position is inside that slot.
         Report { stamp: u64, slots: Vec<SlotReport>, next: Option<Cursor> },
-        /// The answer to [`Call::CopyOne`], with the same meaning as [`Copied::Has`]. If more parts of the changes must
-        /// follow ([`Copied::Part`]), the answer is `Done` instead.
+        /// The answer to [`Call::CopyOne`], with the same meaning as [`Copied::Has`]. For the outcome [`Copied::Part`],
+        /// that call is answered with `Done` instead.
         CopiedOne(Option<u64>),
         State(Option<Bytes>),
         /// The answer to [`Call::Copy`]: one outcome per slot, in the same order as in the call.

@@ -165,8 +165,8 @@ impl<T> Copies<T> {
     }
 
     /// Removes and returns the actions that may run now. Normally, an action waits until all copies have its version.
-    /// But it never waits for a silent (unresponsive) node. After `timeout`, it also stops waiting for a node whose
-    /// last call failed, provided that another copy has the version.
+    /// There are two exceptions. An action never waits for a silent (unresponsive) node. And once `timeout` has passed
+    /// and at least one copy has the version, the action stops waiting for nodes whose last call failed.
     pub(crate) fn done(&mut self, now: Time, timeout: Duration, is_silent: impl Fn(ProcessId) -> bool) -> Vec<T> {
         let mut done = Vec::new();
         while let Some((version, since, _)) = self.waiting.front() {

@@ -1,5 +1,6 @@
 //! The state machine that manages one registry's names on one node. Each *step* takes an event and returns effects,
-//! without doing I/O or waiting. Unanswered calls are retried on each [`Event::Tick`].
+//! without doing I/O or waiting. The caller passes in events in *batches*, and calls `Directory::finish` after each
+//! batch. Unanswered calls are retried on each [`Event::Tick`].
 //!
 //! Each name hashes to a *slot*. The slot's *registrar* is the node that owns it, and two other nodes keep *copies*
 //! (replicas) of it. A new registrar first asks the other nodes to *report* their data on the slot. Then the slot is

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 
 use super::run::{ProcessId, Run};
 
-/// The maximum number of departed processes (those no longer in the list of nodes) that the history remembers. The
-/// history keeps those with the most recent registrations. It needs them because a node that was cut off by a partition
-/// may still have records of their registrations.
+/// The maximum number of departed processes that the history remembers. A process has departed if it is no longer in
+/// the list of nodes. Its entry is still useful, because a node that was cut off by a partition may have records of its
+/// ended registrations. Above this limit, the processes with the oldest registrations are forgotten.
 const MAX_GONE: usize = 16;
 
 wire! {

@@ -12,12 +12,13 @@
 //! nodes wait 4.8 s, and then do a *final read* of the list. By then, A's lease has expired. A can get a new lease only
 //! if it is listed as reachable again, which happens either before or after the final read. If it happens before, the
 //! other nodes see A as reachable, and no node takes over A's names. If it happens after, A has already ended all of
-//! its workers. A then asks all nodes to report their names, and only afterwards acts again.
+//! its workers. Before A acts again, it asks all nodes for their records, and so learns what has happened to its names.
 //!
 //! The final read costs nothing extra, because each node reads the list anyway to renew its own lease.
 //!
-//! When a node restarts, the list shows a newer process with the same data directory. The older process must then have
-//! ended, because a process locks its data directory. So no node waits for the older process's lease to expire.
+//! When a node restarts, the list shows a newer process with the same data directory. Only one process at a time can
+//! lock that directory, so the older process has certainly ended. So no node waits for the older process's lease to
+//! expire.
 //!
 //! With these leases, registering a name needs no consensus. A name has at most one running worker, as long as no clock
 //! runs more than 9 % too fast or too slow. Time synchronization stays within this limit: chrony changes a clock's

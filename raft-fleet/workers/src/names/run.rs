@@ -40,9 +40,9 @@ wire! {
     /// A registered worker.
     #[derive(Eq)]
     pub(crate) struct Record {
-        /// Identifies the registration, and does not change when the worker is restarted. While the worker starts for
-        /// the first time, `origin` equals `run`. When that start has succeeded, the registrar gives `origin` a new
-        /// token, which is final. For an attached worker (see `args`), `origin` keeps the token of `run`.
+        /// Identifies the registration. While the worker starts for the first time, `origin` equals `run`. When that
+        /// start has succeeded, the registrar gives `origin` a new token. After that, `origin` never changes, even if
+        /// the worker is restarted. For an attached worker (see `args`), `origin` keeps the token of `run`.
         pub(crate) origin: Run,
         pub(crate) run: Run,
         /// The arguments with which any node can start the worker. `None` for an attached worker, which is one of the

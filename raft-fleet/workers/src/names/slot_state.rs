@@ -74,9 +74,11 @@ impl SlotState {
     }
 
     /// Marks the registrations that have lost their names as ended, by adding them to the history. Call this only after
-    /// [`Self::claim`] has merged all records of a node's report. A history entry also covers all earlier registrations
-    /// of the same process, and a covered registration without a record counts as ended. During the merge, some records
-    /// are still missing. If the entry were added then, their registrations could wrongly count as ended.
+    /// [`Self::claim`] has merged all records of a node's report.
+    ///
+    /// The order matters, because a history entry also applies to all earlier registrations of the same process. Each
+    /// of them counts as ended unless the slot has its record. So adding the entry too early could end registrations
+    /// whose records have not been merged yet.
     pub(crate) fn record_ended(&mut self, merged: &mut Merged) {
         merged.ended.drain(..).for_each(|origin| self.history.add(origin));
     }

@@ -58,8 +58,8 @@ pub(crate) struct Participant {
     ///
     /// A node needs this number to detect changes that it has missed. Suppose that the list briefly shows node A as
     /// unreachable or as not serving, and that A never sees that revision. During that time, other nodes act as the
-    /// registrars of A's names. Afterwards, only this number differs from before. So only this number shows A that
-    /// other nodes may have made decisions about its names.
+    /// registrars of A's names. Afterwards, A's entry is the same as before, except for this number. From the new
+    /// number, A learns that other nodes may have made decisions about its names.
     pub(crate) changed: u64,
     /// A number that changes when the process replaces its [`Directory`](super::directory::Directory) with a new one.
     /// All data that the old directory had received is then lost.
@@ -105,8 +105,8 @@ pub(crate) struct View {
     /// Whether the `is_reachable` flags come from this node's own observations instead of the committed list.
     pub(crate) is_own: bool,
     members: Vec<Participant>,
-    /// A cache of the nodes that are assigned to each slot. It is filled on demand, to save memory: a node keeps many
-    /// old views. When full, this cache takes less than a megabyte.
+    /// A cache of the nodes that are assigned to each slot. When full, it takes less than a megabyte. It is filled only
+    /// on demand, because a node keeps many old views, each with its own cache.
     assignments: Box<[OnceLock<Piece>]>,
 }
 

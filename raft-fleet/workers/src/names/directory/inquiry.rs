@@ -23,8 +23,8 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// A node's report that has not arrived completely yet.
 #[derive(Debug, Default)]
 struct PartialReport {
-    /// The stamps (ids) of earlier views of the node list. They keep the report short: the reporting node leaves out
-    /// each slot that this node already owned in all of these views. If `since` is empty, all slots are reported.
+    /// The stamps (ids) of earlier views of the node list. If this node owned a slot in all of these views, it already
+    /// has the slot's data, so the report skips that slot. If `since` is empty, all slots are reported.
     since: Vec<u64>,
     /// The position from which the report continues.
     next: Option<Cursor>,
@@ -71,9 +71,9 @@ fn append(part: &mut SlotReport, rest: SlotReport) {
     part.over.extend(rest.over);
 }
 
-/// The data that is complete after one part of a report has arrived. The first element has the slots that are now fully
-/// reported. The second has all runs on the reporting node. It is `Some` only after the last part of a report that
-/// covers all slots.
+/// The result of adding one part of a report. The first element has the slots that are now fully reported. The second
+/// has all runs from the whole report. It is `None` until the last part has arrived, and always `None` if `since` lets
+/// the report skip slots.
 type Complete = (Vec<SlotReport>, Option<BTreeSet<Run>>);
 
 /// The reports of the other nodes since the list of nodes last changed.
@@ -86,8 +86,8 @@ pub(super) struct Inquiry {
     partial: BTreeMap<ProcessId, PartialReport>,
     /// The runs that are confirmed, which means that their own hosts have reported them.
     confirmed: BTreeSet<Run>,
-    /// The names whose records were changed by a report while their slots were already open. For each of these names,
-    /// the recorded host must still confirm that it runs the worker.
+    /// Names in open slots whose records were changed by a report. The host in each such record must still confirm that
+    /// it runs the worker.
     unconfirmed: BTreeSet<Name>,
     /// The slots that are about to open. They open together, once all of them are clean.
     opening: Option<BTreeSet<Slot>>,
@@ -222,9 +222,9 @@ impl Inquiry {
         self.to_clean.is_empty()
     }
 
-    /// Cleans up a slot that is about to open: removes the registrations that have ended, and sets the host of each
-    /// missing worker to `NO_HOST`. A worker is missing if its host has sent a complete report that does not contain
-    /// the worker.
+    /// Cleans up a slot that is about to open. Removes the registrations that have ended, and handles missing workers.
+    /// A worker is missing if it is not in its host's complete report. If a missing worker can be restarted, its host
+    /// is set to `NO_HOST`. Otherwise its registration is removed.
     pub(super) fn clean_up(&mut self, nodes: &Nodes, state: &mut SlotState) {
         state.history.forget(|process| nodes.view().is_some_and(|view| view.lists(process)));
         let is_missing = |run: Run| self.has_reported(nodes, run.host) && !self.confirmed.contains(&run);

@@ -91,9 +91,8 @@ impl LocalRuns {
         }
     }
 
-    /// Whether this node has the run. If the result is `false`, the registrar restarts the worker. A worker that has
-    /// ended permanently must not be restarted. So its run still counts as present until the registrar has learned of
-    /// the end.
+    /// Whether this node has the run. The registrar restarts the worker if the result is `false`. So for a worker that
+    /// has ended permanently, the result stays `true` until the registrar has learned of the end.
     pub(super) fn contains(&self, name: &Name, run: Run) -> bool {
         self.runs.get(name, run.token).is_some_and(|local| !matches!(local.phase, Phase::Over { again: true }))
     }
@@ -312,7 +311,7 @@ impl LocalRuns {
         }
     }
 
-    /// Sets a run's `origin`, which the registrar chose when it gave the name to the worker.
+    /// Sets a run's `origin`: the id that the registrar chose when it registered the worker's name.
     pub(super) fn set_origin(&mut self, name: &Name, token: u64, origin: Run) {
         if let Some(local) = self.runs.get_mut(name, token) {
             local.origin = origin;
@@ -326,11 +325,10 @@ impl LocalRuns {
         match std::mem::replace(&mut local.phase, Phase::Over { again }) {
             Phase::Over { again } => return local.phase = Phase::Over { again },
             Phase::Ending(tickets) => {
-                // The registrar has ordered this end, so the reply below is normally enough. But the end of an attached
-                // worker is also reported in a separate call, because the name may have a new registrar by now. If the
-                // old registrar did not record the end in time, the new one still has the worker's record. A
-                // registrar normally notices an end when it tries to restart the worker, but it never restarts an
-                // attached one.
+                // The reply below goes to the registrar that ordered this end. But the name may now have a new
+                // registrar that still has the worker's record. For an ordinary worker, the new registrar repairs this
+                // by restarting the worker. An attached worker cannot be restarted, so report its end in a separate
+                // call to the current registrar.
                 self.remove(nodes, out, name, token, !is_attached);
                 return tickets.into_iter().for_each(|ticket| out.reply(ticket, Answer::Done));
             }

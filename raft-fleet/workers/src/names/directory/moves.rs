@@ -74,8 +74,8 @@ impl Moves {
     }
 
     /// Whether the next batch of workers must move now instead of on the next tick of the periodic timer. A node that
-    /// is leaving the cluster waits only a few seconds for its workers to move, so one batch per tick might not move
-    /// all of its workers in time.
+    /// is leaving the cluster waits only a few seconds for its workers to move. One batch per tick might be too slow
+    /// for that.
     pub(super) fn is_urgent(&self, nodes: &Nodes) -> bool {
         self.arrived >= MAX_MOVING / 2 && nodes.view().is_some_and(|view| view.has_leaving_node())
     }

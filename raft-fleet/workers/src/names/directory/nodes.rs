@@ -4,9 +4,10 @@
 //!
 //! The *list* is the cluster's committed list of nodes. A *view* is the version of the list that this node works with.
 //! After each new view, the other nodes *report* to this node: they send the data that they have about this node's
-//! slots. The view is *settled* once these reports are complete. A node is *silent* if this node currently gets no
-//! response from it. A *token* is an increasing number that identifies either a *run* (one execution of a worker) or a
-//! version of a slot.
+//! slots. The view is *settled* once this node has processed these reports and waits for no more.
+//!
+//! A node is *silent* if this node currently gets no response from it. A *token* is a number from a counter that only
+//! increases. Each *run* (one execution of a worker) gets a token, and so does each version of a slot.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use super::super::lease::Lease;
 use super::super::slots::List;
 use super::{Mode, ProcessId, Slot, Time, View};
 
-/// The maximum number of views to keep. Old views are needed for reports. A registrar that asks this node for a report
-/// may have missed some views. That registrar then asks for everything that has changed since an older view.
+/// The maximum number of views to keep. Old views keep reports short: a registrar can ask for only the slots that it
+/// has taken over since an older view. This node needs that view and all later ones to find those slots.
 const MAX_VIEWS: usize = 64;
 
 /// This node's knowledge of all nodes. See the module documentation.
@@ -41,8 +42,8 @@ pub(crate) struct Nodes {
     /// The index in `views` of the latest settled view.
     settled: Option<usize>,
     /// The nodes that may send a short report next time. A short report covers only the slots whose registrar has
-    /// changed. A node is in this set if it meets two conditions. It has sent a report for the latest settled view, or
-    /// for a later view. And it has stayed reachable since that report.
+    /// changed. Each node in this set has sent a report for the latest settled view, and has stayed reachable since
+    /// then.
     trusted: BTreeSet<ProcessId>,
 }
 
@@ -96,7 +97,7 @@ impl Nodes {
         self.is_active && self.settled.is_some_and(|settled| self.views[settled..].iter().all(is_registrar))
     }
 
-    /// Whether all nodes have reported for the current view.
+    /// Whether the current view is settled.
     pub(super) fn is_settled(&self) -> bool {
         self.settled.is_some_and(|settled| settled + 1 == self.views.len())
     }
@@ -233,9 +234,9 @@ impl Nodes {
         Some((former, restarted))
     }
 
-    /// If `process` is in `trusted`, returns the stamps (ids) of the latest settled view and all later views. This node
-    /// sends the stamps with its request for a report. The report can then skip the slots that had the same registrar
-    /// in all of these views. For any other process, returns an empty list, which asks for a full report.
+    /// Returns the stamps (ids) of views to send to `process` with a request for a report. If `process` is in
+    /// `trusted`, these are the latest settled view and all later views. The report can then skip the slots that this
+    /// node owned in all of them. If `process` is not in `trusted`, the result is empty, which asks for a full report.
     pub(super) fn stamps_since_report(&self, process: ProcessId) -> Vec<u64> {
         let settled = self.settled.filter(|_| self.trusted.contains(&process));
         settled.map(|settled| self.views[settled..].iter().map(|view| view.stamp).collect()).unwrap_or_default()

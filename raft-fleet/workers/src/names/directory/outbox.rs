@@ -11,10 +11,11 @@ use super::{Answer, Call, Cursor, Effect, Name, ProcessId, Run, Slot, Ticket};
 /// name can briefly have two runs on one node: the old run is ending while the new run waits for the name.
 pub(super) type Key = (Slot, Name, u64);
 
-/// The owner of a slot asks other nodes to *report* their data about that slot. A report is sent in parts, and this
-/// type identifies one requested part. The owner asks all nodes in one round, which is called an *inquiry*. The first
-/// field is the number of the inquiry. The second is `true` if the report covers all slots, and `false` if it covers
-/// only those that changed their owner. The third is the position at which the part starts.
+/// Identifies one requested part of a *report*, in which another node sends its data about this node's slots. This node
+/// requests reports from all nodes in one round, called an *inquiry*.
+///
+/// The first field is the number of the inquiry. The second is `true` if the report covers all slots, and `false` if it
+/// covers only those that changed their owner. The third is the position at which the part starts.
 pub(super) type Asked = (u64, bool, Option<Cursor>);
 
 /// Describes an in-flight call. The outbox does not send a call if an equal one is already in flight.

@@ -82,9 +82,10 @@ impl ReceivedCopies {
                 let all = SlotState { version: copy.version, history: copy.history, records };
                 state.merge(&all);
                 if state.records != all.records {
-                    // The copy now differs from the registrar's state, because it has records that the registrar is
-                    // missing. The registrar will ask for those records. Incremental changes would not remove the
-                    // difference, so reset the copy's version number. The registrar then sends all records next time.
+                    // This copy has data that the registrar is missing. The registrar will get that data when it asks
+                    // this node for a report. Incremental changes assume that both sides are equal, so reset the copy's
+                    // version. This node will then reject the next incremental change, and the registrar will send all
+                    // records instead.
                     state.version = 0;
                     self.current.remove(copy.slot);
                     return Copied::Has(Some(copy.version));

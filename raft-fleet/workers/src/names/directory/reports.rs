@@ -90,8 +90,9 @@ impl Directory {
     }
 
     /// Builds one part of the report on the slots of `registrar`. The part starts at the position `from`, and has as
-    /// much data as fits into a message. `since` identifies earlier views of the node list. If this node knows all of
-    /// these views, it skips the slots that `registrar` already owned in every one of them.
+    /// much data as fits into a message. `since` identifies earlier views of the node list. If `registrar` owned a slot
+    /// in all of these views, the report skips that slot. But if one of the views is unknown to this node, the report
+    /// skips nothing.
     pub(super) fn report(&self, registrar: ProcessId, since: &[u64], from: Option<Cursor>) -> Report {
         let views = self.nodes.views_since(since);
         let is_theirs = |slot: Slot| self.nodes.registrar(slot) == Some(registrar);

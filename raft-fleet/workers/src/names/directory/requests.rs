@@ -7,9 +7,10 @@
 //!
 //! A *registration* gives a name to a worker. It lasts until the name is freed, can span several runs, and also has a
 //! token. A slot keeps a *record* of each current registration. To recognize ended registrations, the slot also keeps a
-//! *history*. Each registration originates in one process. For each process, the history stores the highest token among
-//! that process's ended registrations. The history is said to *cover* every registration of that process up to this
-//! token. A covered registration is still current if the slot has a record of it. Otherwise it counts as ended.
+//! *history*. Each registration originates in one process, and the history stores one token per process. For example,
+//! suppose that a process's registrations with the tokens 3 and 7 have ended. The history stores only the highest
+//! token, 7. It then *covers* all of that process's registrations with tokens up to 7. A covered registration is still
+//! current if the slot has a record of it. Otherwise it counts as ended.
 
 use std::slice;
 
@@ -73,9 +74,9 @@ impl Directory {
                 None => return,
             },
             (Call::Attach { run, .. }, Some(record)) if record.run == run => Answer::Registered(run),
-            // Reject a call whose token is not newer than the slot's last change. Such a call may have been delayed for
-            // so long that its sender has timed out, and a newer worker has got the name. The call must not replace
-            // that newer worker. A sender that is still waiting retries with a higher token.
+            // The call's token is old, so the call may have been delayed until after its sender timed out. A newer
+            // worker may have the name by now, and must not be replaced. So reject the call. A sender that is still
+            // waiting retries with a higher token.
             (Call::Attach { run, replace: true, .. }, Some(_)) if run.token <= self.states.version(slot) => {
                 Answer::TooLow { above: self.nodes.clock() }
             }
@@ -116,9 +117,9 @@ impl Directory {
                 }
                 None if !again && !self.states.get(slot).is_some_and(|state| state.history.knows(over.origin)) => {
                     // Add the ended registration to the history, because another node may still have its record and
-                    // report it later. But the new history entry also covers all earlier registrations from the same
-                    // host. Those whose records are still missing here would wrongly count as ended. So first wait for
-                    // the host's report, which provides these records.
+                    // send it here later. But first wait until the worker's host has reported its own records. The new
+                    // history entry also covers that host's earlier registrations, which would wrongly count as ended
+                    // if their records were missing.
                     if !self.inquiry.has_reported(&self.nodes, from) {
                         return self.out.reply(ticket, elsewhere);
                     }
@@ -219,8 +220,8 @@ impl Directory {
                 if record.origin == run {
                     // Give the registration a fresh token. While the worker was starting, another name in this slot may
                     // have been registered and freed again, with a higher token. The history then covers this
-                    // registration's original token, too. A node that has this history but not yet the new record would
-                    // consider the registration ended.
+                    // registration's original token, too. With that token, the registration would count as ended on a
+                    // node that has the history but has not received the new record.
                     record.origin.token = self.next_token(slot);
                     self.runs.set_origin(name, token, record.origin);
                 }

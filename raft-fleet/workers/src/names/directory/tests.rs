@@ -284,8 +284,8 @@ fn a_new_registrar_makes_copies_even_if_no_worker_starts_again() {
     let names: Vec<String> = (0..40).map(|number| format!("a{number}")).collect();
     names.iter().for_each(|name| drop(nodes.register(name, b"")));
     nodes.list(&[0, 1, 2, 3, 4]);
-    // Some names now have a new registrar. Keep their workers from moving there until the nodes that used to store
-    // these names have dropped their copies.
+    // Some names now have a new registrar. Wait until the nodes that used to store these names have dropped their
+    // copies. Meanwhile, make all starts fail, so that no worker moves.
     nodes.refuses = true;
     nodes.pass(Duration::from_secs(70));
     nodes.refuses = false;
@@ -566,8 +566,8 @@ fn a_slow_start_delays_no_other_name_and_does_not_count_as_ended() {
     nodes.holds = false;
     assert!(matches!(nodes.register(quick, b""), Answer::Registered(_)));
     nodes.ask(Call::Unregister { name: quick.into() }, quick);
-    // One copy does not learn about the slow worker. But that copy knows that the registration of `quick`, which began
-    // later, has ended.
+    // The registration of `quick` began after that of `slow`, and has already ended. One copy knows of that end, but
+    // does not learn about `slow`.
     nodes.muted = Some(assigned[2]);
     nodes.held = held;
     nodes.release();
