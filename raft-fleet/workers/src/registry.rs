@@ -73,13 +73,13 @@ pub enum NameError {
     #[error("this node cannot reach the cluster, which a consistent registry requires: try another node")]
     CutOff,
     /// The outcome is unknown, because the node that is responsible for the name has stopped or did not answer. Call
-    /// `get_or_register` to find out what happened.
+    /// `whereis` to check whether a worker has the name, or `get_or_register` to retry a registration.
     #[error("the outcome is unknown, because the node responsible for the name sent no answer: check with `whereis`")]
     Unknown,
 }
 
-/// A set of named workers of one kind. Each worker runs on one of the cluster's nodes. Each name is assigned to a node
-/// by its hash, and that node is *responsible* for the name.
+/// A set of named workers of one kind. Each worker runs on one of the cluster's nodes. The hash of a name determines
+/// which node is *responsible* for that name.
 ///
 /// A registry is opened with [`Workers::registry`](crate::Workers::registry). A clone refers to the same registry. The
 /// registry lives as long as the node on which it was opened.

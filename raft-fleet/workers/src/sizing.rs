@@ -9,7 +9,7 @@ use crate::config::{LOOKS_TO_GROW, LOOKS_TO_SHRINK};
 ///
 /// A group with a range checks its load every 250 ms (`LOOK_EVERY`). It grows by 50 % if two checks in a row find
 /// waiting messages and no free member. It shrinks by 25 % if at most half of its members were busy for five seconds.
-/// So it removes only members that it did not need, and its size does not oscillate.
+/// The remaining 75 % are enough for that load, so the size does not oscillate.
 ///
 /// When the group shrinks, each removed member first finishes its current message, however long that takes. At least
 /// one member always stays: `0..=10` means `1..=10`. The size does not change while at least half of the members are

@@ -75,8 +75,8 @@ pub struct MemoryStateStore {
     kept: Mutex<HashMap<String, (u64, Option<Saved>)>>,
 }
 
-// Programs may rely on this type having these traits. They must be implemented by hand, because `parking_lot`'s mutex
-// lacks them, unlike the mutex in `std`.
+// Programs may rely on this type being unwind safe. The two traits must be implemented by hand, because `parking_lot`'s
+// mutex does not implement them.
 impl std::panic::UnwindSafe for MemoryStateStore {}
 impl std::panic::RefUnwindSafe for MemoryStateStore {}
 

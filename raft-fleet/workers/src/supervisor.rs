@@ -456,7 +456,8 @@ impl Supervisor {
                 self.orders.push(Order::CutOff { id });
             }
             // The aborted task is still running, because it blocks its thread. If the member is leaving, remove it
-            // anyway. A restart has to wait instead, because two instances must never run at the same time.
+            // anyway. If the member will be restarted, keep waiting for the task, because two instances must never run
+            // at the same time.
             (InstancePhase::CutOff { .. }, _) if member.leaves() => self.gone(id, StopReason::CutOff),
             (InstancePhase::Down | InstancePhase::Ending { until: None } | InstancePhase::CutOff { .. }, _) => {}
         }

@@ -288,7 +288,7 @@ impl SupervisorTask {
     }
 
     /// Ends all members of a rank for good. Returns one channel per member, which is notified when the member has
-    /// stopped. If `leave` is `None`, they get the default grace period.
+    /// stopped. If `leave` is `None`, each member gets the default grace period.
     pub(crate) fn remove_rank(&mut self, rank: usize, leave: Option<Leave>) -> Vec<oneshot::Receiver<()>> {
         let ids = self.supervisor.members(Some(rank));
         let ended = ids.iter().filter_map(|id| self.watch(*id)).collect();
@@ -296,8 +296,8 @@ impl SupervisorTask {
         ended
     }
 
-    /// Ends members for good, in the given order. If `leave` is `None`, they get the default grace period. Pass the
-    /// newest members first, because removing from the end of a member list is cheapest.
+    /// Ends members for good, in the given order. If `leave` is `None`, each member gets the default grace period. Pass
+    /// the newest members first, because removing from the end of a member list is cheapest.
     fn leave(&mut self, ids: impl Iterator<Item = u64>, leave: Option<Leave>) {
         let usual = Leave { ending: StopReason::Stopped, finish: None, grace: Some(self.supervisor.grace) };
         let leave = leave.unwrap_or(usual);

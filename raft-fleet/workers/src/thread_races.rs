@@ -30,7 +30,7 @@ const WORKER_NAMES: [&str; 2] = ["w1", "w2"];
 /// The names that existing tasks attach to.
 const TASK_NAMES: [&str; 2] = ["t1", "t2"];
 /// The time limit of one step. If a worker misses a wake-up, the registry ends it by force after `DEFAULT_GRACE`, and
-/// the step then succeeds. This limit is shorter, so that the test fails instead.
+/// the step then succeeds. This limit is shorter than `DEFAULT_GRACE`, so that a missed wake-up fails the test.
 const MAX_STEP_TIME: Duration = DEFAULT_GRACE.saturating_sub(Duration::from_millis(100));
 
 /// Records which names have an owner.

@@ -32,7 +32,7 @@ impl<W: MovableWorker> Registry<W> {
     /// ```
     ///
     /// Each name is returned once. A name that is registered or freed during the iteration may or may not be included.
-    /// If nodes join or leave during the iteration, the iterator may also skip names that were registered all the time.
+    /// If nodes join or leave during the iteration, the iterator may also skip names that stayed registered throughout.
     pub fn registered(&self) -> Registered<W> {
         Registered { registry: self.0.clone(), last: None, view: None, pages: Vec::new() }
     }
@@ -64,7 +64,7 @@ pub struct Registered<W: Worker> {
     registry: Arc<RegistryNode<W>>,
     /// The last name that was returned.
     last: Option<Name>,
-    /// The list of the cluster's nodes that was used to select the nodes in `pages`.
+    /// The list of the cluster's nodes at the time when `pages` was built.
     view: Option<Arc<View>>,
     pages: Vec<Page>,
 }

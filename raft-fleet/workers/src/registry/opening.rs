@@ -113,7 +113,8 @@ impl<W: MovableWorker> RegistryBuilder<W> {
     /// Ensures that two workers never run under the same name, even during a network partition. If a node cannot reach
     /// the cluster, it ends its workers with [`StopReason::LeaseLost`](crate::StopReason::LeaseLost) within 4 seconds.
     /// Other nodes restart these workers only after the 4 seconds have passed. Calls on the disconnected node return
-    /// `CutOff`. So the workers of this registry run only while a majority of the cluster's Raft voters is available.
+    /// `CutOff`. If the cluster loses the majority of its Raft voters, every node counts as disconnected, and all
+    /// workers of this registry end.
     ///
     /// By default, a registry is *available* instead: each side of a partition runs workers for all names that it
     /// knows. When the network heals, two workers may have the same name. One of them then ends with
@@ -202,8 +203,8 @@ impl<W: MovableWorker> RegistryBuilder<W> {
             let registry = registry.clone();
             tokio::spawn(async move {
                 // Before running workers, wait until all earlier leases (time-limited permissions to run workers) have
-                // expired. The list of nodes does not show all holders of a lease: a node that was recently removed
-                // from the cluster may still hold one and run workers.
+                // expired. Checking the list of nodes would not be enough: a recently removed node is no longer listed,
+                // but may still hold a lease.
                 sleep(TAKEOVER).await;
                 let _ = registry.join(true).await;
             });

@@ -189,9 +189,9 @@ impl<W: Worker> RegistryNode<W> {
         format!("workers.{}", self.mailbox)
     }
 
-    /// The key of the attribute that this process sets when it closes the registry, and so discards its directory.
-    /// Other nodes need to know about this. If the process opens the registry again, it starts with an empty directory,
-    /// so they must send their data again.
+    /// The key of the attribute that this process sets when it closes the registry, and so discards its directory. If
+    /// the process opens the registry again, it starts with an empty directory. The attribute shows the other nodes
+    /// that they must then resend their data.
     fn ended_attribute(&self) -> String {
         format!("{}.ended", self.attribute())
     }
@@ -274,9 +274,9 @@ impl<W: Worker> RegistryNode<W> {
                 zone: (&*node.info.zone).into(),
                 serves: serves && matches!(node.info.state, NodeState::Active | NodeState::Unreachable),
                 is_reachable: node.unreachable_since.is_none() && node.info.state != NodeState::Dead,
-                // `changed` must change only if the node changes in a way that matters to the registry. `node.revision`
-                // normally does that. But while a node is draining (moving its work to other nodes), each progress
-                // report raises its revision. So for a draining node, use the time at which the drain began.
+                // The field `changed` must ignore changes that do not matter to the registry. Normally, `node.revision`
+                // meets this requirement. But while a node is draining (moving its work to other nodes), each progress
+                // report raises the node's revision. So for a draining node, use the time at which the drain began.
                 changed: match node.info.state {
                     NodeState::Draining => node.info.since.as_millis(),
                     _ => node.revision,
@@ -289,8 +289,8 @@ impl<W: Worker> RegistryNode<W> {
         List { revision: nodes.revision, members }
     }
 
-    /// Returns the address of the registry on another node. Returns `None` if that node is not connected, so that the
-    /// caller makes no call that would have to wait for a connection.
+    /// Returns the address of the registry on another node. Returns `None` if that node is not connected, because a
+    /// call would then have to wait for a connection.
     pub(super) fn address(&self, process: ProcessId) -> Option<Address> {
         let (node, peers) = (self.node(process)?, self.peers.clone().get());
         matches!(peers.get(&node)?, PeerState::Up { .. } | PeerState::Suspect { .. })
@@ -348,7 +348,7 @@ impl<W: Worker> RegistryNode<W> {
 
     /// Returns the name's current run, if this node knows it without asking other nodes.
     pub(super) fn known_run(&self, name: &str) -> Option<Run> {
-        // If the directory is busy, asking another node is faster than waiting for it.
+        // Do not wait for the directory's lock: asking another node is faster.
         let directory = self.directory.try_lock()?;
         let is_over = self.is_cut_off.load(Ordering::Relaxed) || self.inputs.is_closed();
         if is_over { None } else { directory.known_run(name) }
@@ -416,13 +416,14 @@ impl<W: Worker> RegistryNode<W> {
         self.has_gone(&name, token, &core, ending);
     }
 
-    /// Notes that a worker has ended for good on this node. Returns `true` if no node will start it again.
+    /// Records that a worker has ended, and that its supervisor will not restart it. Returns `true` if the registry
+    /// will not restart it on any node either.
     pub(super) fn has_gone(&self, name: &Name, token: u64, core: &Core<W>, ending: StopReason) -> bool {
         let hosted = self.workers.lock().remove(name, token);
         let ending = match &hosted {
-            // If the worker was ordered to end, use the order's reason. Do so even if the worker finished by itself or
-            // was aborted at the same time. The reason decides whether the worker's saved state is deleted. With the
-            // wrong reason, the state could be deleted while the worker's next run needs it.
+            // If the worker was ordered to end, use the reason given in that order, even if the worker has meanwhile
+            // finished or been aborted. The reason decides whether the worker's saved state is deleted. With the wrong
+            // reason, the state could be deleted while the worker's next run needs it.
             Some(HostedRun::Ending(ordered)) => ordered.clone(),
             _ => ending,
         };
@@ -539,8 +540,8 @@ impl<W: MovableWorker> RegistryNode<W> {
     /// Records that a worker is about to start, so that it can be ended during its start. Call this before each start.
     /// Returns `false` if the lease has expired, in which case no worker may start.
     pub(super) fn mark_starting(&self, name: &Name, token: u64) -> bool {
-        // Another task may be ending all workers right now. Holding this lock ensures that the other task either finds
-        // this worker or prevents its start.
+        // The lease may expire right now, and another task then ends all workers. This lock leaves only two cases:
+        // either that task finds this worker in `workers`, or this function sees that the lease has expired.
         let lease_deadline = self.lease_deadline.lock();
         let may_run = self.settings.mode == Mode::Available || matches!(*lease_deadline, LeaseDeadline::Until(_));
         if may_run {

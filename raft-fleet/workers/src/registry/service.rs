@@ -101,8 +101,8 @@ impl<W: MovableWorker> Service<W> {
         };
         self.registry.stop(&ending, within);
         if self.registry.fleet.upgrade().is_none() {
-            // The fleet has been dropped, but the registry's clone keeps the fleet's network endpoint alive. So shut
-            // the endpoint down here.
+            // The fleet has been dropped, but its network endpoint is still alive, because the registry holds a clone
+            // of the endpoint. So shut the endpoint down here.
             self.registry.endpoint.shutdown().await;
         }
         self.registry.hosting.end(within).await;

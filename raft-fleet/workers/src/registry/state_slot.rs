@@ -26,12 +26,13 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 pub(super) struct StateSlot {
     store: Arc<dyn StateStore>,
     key: String,
-    /// The token of the worker's very first start, or `None` if that start was not on this node. A state that was saved
-    /// with a lower token belongs to an earlier worker that had the same name.
+    /// The token of the worker's first start after its registration. `None` if the worker has since moved, or was
+    /// restarted after a crash of its node. A state that was saved with a token below `first` belongs to an earlier
+    /// worker that had the same name.
     first: Option<u64>,
-    /// The token of the last instance that started on this node. For a newly registered worker, the value is 0 at
-    /// first, because the store may still hold the state of an earlier worker with the same name. The value is set once
-    /// the first instance has cleared any such state.
+    /// The token of the last instance that started on this node. When a worker is newly registered, the store may still
+    /// hold the state of an earlier worker with the same name. This field is 0 until the new worker has cleared that
+    /// state, so that `delete` does nothing before then.
     latest: AtomicU64,
 }
 

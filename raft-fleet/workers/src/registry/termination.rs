@@ -21,8 +21,8 @@ pub(super) async fn forward_inbox<W: Worker>(core: &Core<W>, successor: &Ref<W>,
         // those new messages.
         let messages = core.mailbox.take(|envelope| matches!(envelope.to, WaitingSender::Nobody));
         if messages.is_empty() {
-            // All one-way messages have been forwarded. The sender of each remaining message is still waiting for a
-            // result. Close the inbox now, which returns these messages to their senders. If the inbox stayed open
+            // All one-way messages have been forwarded. Any other message in the inbox has a sender that is waiting for
+            // a result. Close the inbox now, which returns these messages to their senders. If the inbox stayed open
             // during `Worker::die`, more messages could arrive, and no worker would read them.
             return core.close(None, ending);
         }

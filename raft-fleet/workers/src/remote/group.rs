@@ -31,8 +31,8 @@ impl RemoteGroup {
     }
 
     /// Measures the current load of the local members. The load is also measured for each periodic report to the other
-    /// nodes, but that alone would be too rare. Members that were idle at the last report would get all messages of a
-    /// burst, until the next report.
+    /// nodes, but that is not often enough. If the local members were idle at the last report, they would seem idle
+    /// until the next one, and would get all messages of a burst.
     fn update_load<W: Worker>(&self, local: &LocalGroup<W>) {
         let Some(host) = self.0.group_nodes.here() else { return };
         let members = host.share.members.len() as u64;
@@ -60,9 +60,9 @@ impl<W: Worker<Message: Wire, Reply: Wire>> RemoteMembers<W> for RemoteGroup {
         };
         self.update_load(here);
         let first = self.0.choose(key, &[]);
-        // Return `None`, which leaves the message to the local group, if this node was chosen. If no node was chosen,
-        // also return `None` if the group has members on this node or was created here. In all other cases, return a
-        // remote handle. A handle without a chosen node reports that the group is empty or unreachable.
+        // Returning `None` leaves the message to the local group. Do so if this node was chosen. If no node was chosen,
+        // there are two cases. A group that has members here, or was created here, handles the message locally. For any
+        // other group, the remote handle below reports that the group is empty or unreachable.
         if first.as_ref().map_or(here.len() > 0 || here.is_made(), |host| host.is_here) {
             return None;
         }

@@ -129,8 +129,8 @@ fn route<W: Worker>(
             member.map(Route::One).ok_or(Reason::NoWorker)
         }
         _ if local.len() == 0 => Err(Reason::Empty),
-        // This group routes each message by a key in the message. The sending node did not know the group's routing
-        // rule, and chose this node without using the key. So route the message again, possibly to another node.
+        // This group routes each message by a key in the message. But the sending node did not know that, and chose
+        // this node without using the key. So route the message again, possibly to another node.
         Recipient::Anyone { by_key: false } if message.is_some_and(|m| matches!(local.scope(m), Scope::Key(_))) => {
             Ok(Route::Any(local.clone()))
         }

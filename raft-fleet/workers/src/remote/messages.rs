@@ -30,7 +30,7 @@ messages! {
     #[derive(Copy, Eq)]
     pub(crate) enum Recipient {
         /// A member that the receiving node chooses. `by_key` means that the sender chose this node by the message's
-        /// key. Without `by_key`, the receiving node may forward the message to another node.
+        /// key. If `by_key` is false, the receiving node may forward the message to another node.
         Anyone { by_key: bool },
         /// The member with this number. `instance` identifies the process of the receiving node, so the message is
         /// refused if that node has restarted.

@@ -47,8 +47,8 @@ pub(crate) struct Net {
     known_groups: Mutex<BTreeMap<GroupId, Arc<GroupNodes>>>,
     /// The nodes that have reported their groups, each with the instance ID of its process.
     instances: Mutex<BTreeMap<NodeName, u64>>,
-    /// Nodes that have just sent their first report. They may have missed this node's earlier reports, because they
-    /// were not listening yet. So the next report to them lists all groups, instead of only the changes.
+    /// Nodes that have just sent their first report. The next report to them lists all groups, instead of only the
+    /// changes, because they may not have been listening when the earlier reports were sent.
     new_reporters: Mutex<Vec<NodeName>>,
     pub(crate) undelivered_queue: Arc<UndeliveredQueue>,
     turn: AtomicU64,

@@ -61,8 +61,8 @@ impl Ledger {
             .iter()
             .find(|((other, old), state)| other == name && *old != origin && **state == State::Live);
         // A second live registration of the same name is an error, except in two cases. It is allowed during a network
-        // partition. It is also allowed if the first registration belongs to an attached worker, because such a worker
-        // loses its name when its node is unreachable.
+        // partition, unless the registry is consistent. It is also allowed if the first registration belongs to an
+        // attached worker, because such a worker loses its name when its node is unreachable.
         if let Some(((_, old), _)) = others.filter(|((_, old), _)| !self.may_split && !self.attached.contains(old)) {
             self.wrong.get_or_insert(format!("{name} lost its registration {old:?}, and now has {origin:?}"));
         }
@@ -100,8 +100,8 @@ impl Ledger {
     }
 
     /// Relaxes the checks after severe faults. A live registration may be lost if every node that remembers it has
-    /// crashed or is cut off from the majority. An ended registration may reappear if some node still has its record,
-    /// and no running node knows that it has ended.
+    /// crashed or is cut off from the majority. An ended registration may reappear if a running node still remembers
+    /// the registration, and no running node knows of its end.
     pub(super) fn allow_losses(
         &mut self,
         is_kept: impl Fn(&Name, Run) -> bool,

@@ -20,8 +20,8 @@ pub(super) enum PlantedBug {
     DieFirst,
     /// A node reports that a worker has ended, but the worker keeps running for a moment.
     EndsLate,
-    /// A node reports its workers to a new *registrar*, the node that decides which worker has a name. But the
-    /// reporting node still has an older list of nodes, so it continues to obey the former registrar.
+    /// A node with an outdated list of nodes reports its workers to a new registrar, but continues to obey the former
+    /// one. A *registrar* is the node that decides which worker has a name.
     OldClaims,
     /// Nodes that keep copies of name records do not learn that names were unregistered.
     KeepEnded,

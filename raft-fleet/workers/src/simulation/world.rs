@@ -56,8 +56,8 @@ struct Node {
     process: ProcessId,
     is_up: bool,
     paused_until: Time,
-    /// The speed of the node's clock, where 1,000 is the correct speed. The NTP daemon chrony changes a clock's speed
-    /// by up to 8.3 %.
+    /// The speed of the node's clock, where 1,000 is the correct speed. The simulated speeds are off by up to 8.3 %,
+    /// because the NTP daemon chrony can change a real clock's speed by that much.
     speed: u64,
     directory: Directory,
     workers: BTreeMap<(Name, u64), (Run, Phase)>,
@@ -110,8 +110,8 @@ pub(super) struct World {
     /// seed, the limit is so low that a message holds only a few names. An odd seed also limits a directory to one or
     /// two slots per step.
     max_bytes: Option<usize>,
-    /// Whether events are batched. If so, about half of a node's events are handled in one batch with the following
-    /// event. Every fourth seed batches events.
+    /// Whether a batch can hold several events. This is true for every fourth seed. After each event, the batch then
+    /// continues in about half of the cases.
     groups_events: bool,
     trace: bool,
 }

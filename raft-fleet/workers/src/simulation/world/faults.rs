@@ -120,7 +120,8 @@ impl World {
             self.pass(Duration::from_millis(100))?;
         }
         self.pass(Duration::from_secs(2))?;
-        // Wait for workers that are still moving. Each move takes at most two seconds.
+        // Wait up to six seconds for workers that are still moving. A worker can take two seconds to start on its new
+        // node.
         let until = self.now + Duration::from_secs(6);
         while self.now < until && self.nodes.iter().any(|node| node.directory.pending_work().is_some()) {
             self.pass(Duration::from_millis(100))?;
