@@ -1,8 +1,8 @@
 //! The errors of keyspaces. Each error shows whether the request may have run.
 //!
-//! To make retries safe, a caller can identify a request either by a *client name* and a serial number (*serial*), or
-//! by a *request name*. For each key, the keyspace remembers for a while which identifiers it has seen, so that the
-//! same request does not run twice.
+//! To make retries safe, a caller can give a request an identifier. One kind of identifier is a *client name* with a
+//! serial number (*serial*). The other kind is a *request name*. For each key, the keyspace remembers for a while which
+//! identifiers it has seen, so that the same request does not run twice.
 
 use std::time::Duration;
 

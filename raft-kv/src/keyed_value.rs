@@ -21,8 +21,8 @@ pub use self::older::{OlderForm, OlderForms};
 /// "Forever" includes later versions of your program, which replay the log. To change what a command or timeout does,
 /// or to fix a panic in it, raise [`KeyedValue::VERSION`]. Old log entries must still get the old behaviour. To
 /// recognize them, call [`written_version`](crate::written_version), which returns the version with which the current
-/// entry was written. [`KeyedValue::deadline`] cannot call that function, so its behaviour must never change. If you
-/// need new rules for deadlines, let your commands compute the deadline and store it in the value.
+/// entry was written. [`KeyedValue::deadline`] cannot call `written_version`, so the behaviour of `deadline` must never
+/// change. If you need new rules for deadlines, let your commands compute the deadline and store it in the value.
 ///
 /// A command replaces the value as a whole. Keep the parts of a large value behind `Arc`s, so that the new value is
 /// cheap to build.
@@ -54,10 +54,10 @@ pub trait KeyedValue: Wire + Clone {
     /// Answers a query. For a key without a value, the keyspace answers that the key was not found.
     fn query(&self, key: &str, query: Self::Query) -> Self::Answer;
 
-    /// Returns the newest [`KeyedValue::VERSION`] in which commands may be written. The argument `forms` is the
-    /// *cluster version*: a number that all nodes share, and that selects which data formats the nodes may write. This
-    /// is the counterpart of [`Value::version_in`] for keyed values. Only types inside dist-agent's own crates should
-    /// override the default.
+    /// Returns the newest [`KeyedValue::VERSION`] that the cluster may use for commands. During an upgrade, all nodes
+    /// keep writing older data formats. They share one number that selects these formats, and `forms` is that number.
+    /// This is the counterpart of [`Value::version_in`] for keyed values. Only types inside dist-agent's own crates
+    /// should override the default.
     ///
     /// [`Value::version_in`]: rafted_value::Value::version_in
     fn version_in(forms: u32) -> u32 {
@@ -154,12 +154,11 @@ pub trait KeyedValue: Wire + Clone {
 
     /// Computes the result of a command before the command is appended to the log. This is called *deciding* the
     /// command. The function returns a *decided command*: a new command that contains the result. The log stores the
-    /// decided command in place of the original one. Only the leader calls this function, and only before the command
-    /// is in the log. So the function need not be pure.
+    /// decided command in place of the original one. Only the leader calls this function, so it need not be pure.
     ///
-    /// Another command may change the value before the decided command runs. So the decided command must identify the
-    /// value on which the decision is based. [`KeyedValue::command_in`] must compare that value with the current one.
-    /// If they differ, `command_in` must change nothing and call [`Context::decide_again`].
+    /// Another command may change the value before the decided command runs. So the decided command must record which
+    /// value `decide` saw. If the key has a different value by then, [`KeyedValue::command_in`] must change nothing and
+    /// call [`Context::decide_again`].
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: Self::Command) -> Decided<Self> {
         let _ = (deciding, key, command);
         Decided::Unchanged

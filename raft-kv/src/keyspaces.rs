@@ -12,12 +12,12 @@
 //!
 //! While a keyspace serves, its shards are split and merged as its policy requires (`split_merge_plan.rs`). Each split
 //! or merge is a *move* of a hash range from a source shard to a target shard (`move_state.rs`). Nodes and clients
-//! route requests by the *table of shards*. This table lists the hash range of each shard. When a move gives a range a
-//! new owner, one command both records that step and updates the table. After a move, a shard must wait for the
+//! route requests by the *table of shards*. This table lists the hash range of each shard. When a range gets a new
+//! owner, a single command updates both the state of the move and the table. After a move, a shard must wait for the
 //! policy's *cool-down* time before it is split or merged again.
 //!
-//! The *driver*, which is the node that leads this group, carries out the actions (*effects*) that the workflows
-//! require.
+//! The node that leads this group is called the *driver*. It carries out the actions that the workflows require, such
+//! as creating a shard's Raft group. These actions are called *effects*.
 //!
 //! The id of a keyspace is the log index of the command that created it. So ids are never reused. The name of a shard's
 //! Raft group contains the keyspace's id, so group names are never reused either. When a keyspace is deleted, its name
@@ -80,10 +80,11 @@ rafted_value::messages! {
         pub rests_until: u64,
         /// For each shard, the log time of its last move, in milliseconds. A [`Table`] leaves this field out.
         pub since: BTreeMap<u64, u64>,
-        /// For each shard, the last report of size and load that its leader has sent, and the log time of that report.
-        /// The highest bit of the time is used as a flag (`ENDS_COOL_DOWN`). It is set if the shard is far over the
-        /// policy's limit on size or load. Such a shard may be split even during its cool-down. A [`Table`] leaves the
-        /// reports out.
+        /// Each shard's last report on its size and load, with the log time of that report. A [`Table`] leaves this
+        /// field out.
+        ///
+        /// The highest bit of the time is the flag `ENDS_COOL_DOWN`. It is set if the shard is far over the policy's
+        /// limit on size or load. Such a shard may be split even during its cool-down.
         pub reports: BTreeMap<u64, (Report, u64)>,
         /// Whether it is being created, serves or is being deleted.
         pub state: KeyspaceState,
@@ -269,9 +270,10 @@ impl Value for Keyspaces {
         has_same_format(version).then(|| encode(command).ok().map(|bytes| bytes.to_vec())).flatten()
     }
 
-    /// Writes a snapshot for a program with the given `version`. All versions from `FIRST_RELEASE_VERSION` on share one
-    /// format, so the bytes are the same for each of them. An older program can read these bytes as long as no command
-    /// of a newer version has run.
+    /// Writes a snapshot for a program with the given `version`. The format has not changed since
+    /// `FIRST_RELEASE_VERSION`, so no conversion is needed. But a command of a newer version may store data that an
+    /// older program would misread, such as the flag `ENDS_COOL_DOWN`. So the snapshot suits the older program only
+    /// until such a command has run.
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
         let is_written = (FIRST_RELEASE_VERSION..=Self::VERSION).contains(&version);
         if is_written {
@@ -420,10 +422,9 @@ impl Keyspaces {
             && let Some(step) = range_move.abort()
         {
             range_move.step = step;
-            // If the last report on the source or target shard says that the shard is too large, drop that report. It
-            // has started the aborted move, and would start the same move again. If the shard stays too large, its
-            // leader sends a new report. Keep a report that says that a shard is small, because leaders do not repeat
-            // such reports.
+            // For the move's two shards, drop any report that the shard is too large. Otherwise that report would start
+            // the same move again. If the shard stays too large, its leader sends a new report. Keep all other reports,
+            // because leaders do not repeat them.
             let (shards, policy) = ([range_move.source, range_move.target], &keyspace.policy);
             keyspace.reports.retain(|shard, (report, _)| !(shards.contains(shard) && report.is_large(policy)));
             keyspace.rests_until = context.log_time().saturating_add(BACKOFF_AFTER_ABORT).as_millis();
@@ -614,8 +615,8 @@ const FIRST_VERSION_OF_THIS_FORMAT: u32 = 3;
 /// version for as long as the upgrade can be rolled back.
 const FIRST_RELEASE_VERSION: u32 = 4;
 
-/// A fake shard number that marks a [`KeyspacesCommand::Report`] as written in version 4 or older. `upgrade_command`
-/// appends an entry with this number to the command's reports.
+/// A fake shard number that marks old commands. If a [`KeyspacesCommand::Report`] was written in version 4 or older,
+/// `upgrade_command` appends a dummy report with this shard number.
 ///
 /// In those versions, a report never ends a shard's cool-down early. A command must have the same result in the older
 /// program and in this one. So this program does not end a cool-down for a marked command either.
@@ -632,8 +633,8 @@ const ENDS_COOL_DOWN: u64 = 1 << 63;
 
 const GROUP_PREFIX: &str = "kv.";
 
-/// The lifetime of a report that says that a shard is too large. The shard's leader repeats such a report as long as
-/// the shard is too large and can be split. Any other report stays valid until the next report replaces it.
+/// A report that a shard is too large expires after this time. The shard's leader repeats such a report as long as the
+/// shard is too large and can be split. Any other report stays valid until the next report replaces it.
 const LARGE_REPORT_VALID_FOR: Duration = LARGE_REPORT_INTERVAL.saturating_mul(3);
 
 /// The backoff after an aborted move. During this time, no move begins in the keyspace.

@@ -134,9 +134,8 @@ impl Kv {
         Self { fleet, types, dispatcher, wakeup, value_tick, tasks: Arc::new(Mutex::new(tasks)) }
     }
 
-    /// Makes the node check once per `tick` whether any value's timeout is due. Crates built on raft-kv call this
-    /// method if their values measure time in fixed steps. They pass the length of one step as `tick`. By default,
-    /// timeouts run within a second after their deadlines.
+    /// Makes the node check once per `tick` whether any value's timeout is due. For example, dist-agent passes the tick
+    /// interval of its agents. By default, timeouts run within a second after their deadlines.
     #[doc(hidden)]
     pub fn follow_ticks(&self, tick: Duration) {
         self.value_tick.send_replace(tick);
@@ -238,9 +237,9 @@ impl Kv {
         self.shards_after(name, None, MAX_SHARDS).await
     }
 
-    /// Lists up to `limit` shards. A shard is listed only if its last hash, `upper`, is greater than `after`. To page
-    /// through all shards, take the `upper` hash of each page's last shard, and pass it as `after` to the next call. No
-    /// shard is missed, even if shards are split or merged between two pages.
+    /// Lists up to `limit` shards whose hash ranges end above `after`. To get the next page, set `after` to the `upper`
+    /// hash of the last shard that was returned. No shard is missed, even if shards are split or merged between two
+    /// pages.
     pub async fn shards_after(
         &self,
         name: &str,

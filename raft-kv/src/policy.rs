@@ -4,9 +4,9 @@
 //! load are applied when leaders report the size and load of their shards (`keyspaces/split_merge_plan.rs`).
 //!
 //! A policy *follows the cluster* if its number of shards scales with the load and the number of nodes
-//! (`Policy::by_load`). No flag marks such a policy. Instead, its load limit has the special value [`CORE_LIMIT`],
-//! which no other policy would use: no shard can run that many commands per second. So a policy that follows the
-//! cluster is stored in the same format as any other policy. Older versions of this crate do not recognize the special
+//! (`Policy::by_load`). Such a policy is recognized by its load limit, which has the special value [`CORE_LIMIT`]. This
+//! avoids a new field in the stored format. An ordinary policy has no use for that value, because its limit counts
+//! commands per second, and no shard can run that many. Older versions of this crate do not recognize the special
 //! value. They create the keyspace with the minimum number of shards, and split shards by size alone.
 
 use std::ops::RangeInclusive;
@@ -109,9 +109,9 @@ impl Policy {
     ///
     /// The keyspace begins with one shard. A shard is split when it is too large, or when its commands and queries keep
     /// one CPU core of its leader busy. Only the CPU time of these requests matters, not their number. Shards are also
-    /// split so that every node gets a share of the work. With three replicas per shard, one shard is enough for up to
-    /// three nodes. A cluster with more nodes than that gets at least one shard per node. The leaders are spread evenly
-    /// over the nodes.
+    /// split so that every node gets a share of the work. With the default of three replicas, a single shard already
+    /// uses three nodes. A larger cluster gets at least one shard per node. The leaders are spread evenly over the
+    /// nodes.
     ///
     /// The returned policy has a [load limit](Policy::max_load_per_shard) of 700,000 microseconds of CPU time per
     /// second. Leave that limit unchanged, because this exact value is what marks a policy as following the cluster.

@@ -71,9 +71,11 @@ pub trait Worker: Sized + Send + 'static {
     fn run(&mut self, inbox: &mut Inbox<Self>) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Returns the state for the successor, which is the instance that takes over from this one. This is called when
-    /// the worker must move to another node. It is also called when this instance must give up its name because another
-    /// instance has the same name. If only one instance at a time can have a resource open, close that resource here.
-    /// Open it in `run`, so that this instance opens it again if the move fails.
+    /// the worker must move to another node. It is also called when two instances have the same name, and this one must
+    /// end.
+    ///
+    /// Close any exclusive resource here, such as a locked file, so that the successor can open it. Open such a
+    /// resource in `run`, not in `start`, because only `run` is called again if the move fails.
     ///
     /// If the call takes longer than [`HANDOFF_TIMEOUT`](crate::HANDOFF_TIMEOUT), its future is dropped at the current
     /// `await`. The worker then stays on its node, and `run` is called again. But if the node is about to leave the
@@ -97,8 +99,8 @@ pub trait Worker: Sized + Send + 'static {
         async {}
     }
 
-    /// The last method called on an instance, even after an error or a panic. There are two exceptions: it is not
-    /// called if `start` failed, and it is not called if the instance's task was dropped for taking too long to end.
+    /// Called when an instance ends, even after an error or a panic. It is not called if `start` failed, or if the
+    /// instance took too long to end and its task was aborted.
     fn die(&mut self, why: StopReason) -> impl Future<Output = ()> + Send {
         let _ = why;
         async {}

@@ -50,13 +50,14 @@ impl WorkersBuilder {
     }
 
     /// Sets a function that is called each time an instance of a worker ends. (Each start or restart of a worker
-    /// creates a new instance.) The function is not called for healthy workers that are restarted only because another
-    /// worker has failed. The function is meant for logging, and must return quickly.
+    /// creates a new instance.) The function is not called if a healthy worker is restarted together with a failed one.
+    /// The function is meant for logging, and must return quickly.
     ///
-    /// While the function runs, no other worker of the same group or registry (a set of named workers) is started or
-    /// stopped. This matters in a *consistent* registry, which promises that a worker never runs on two nodes at once.
-    /// If a node is cut off from the cluster, it must stop its workers before other nodes restart them. If the function
-    /// blocks for longer than a moment, that stop may come too late, and a worker may then run on two nodes.
+    /// While the function runs, no other worker of the same group or registry is started or stopped. A *registry* is a
+    /// set of named workers. The delay matters in a *consistent* registry, which promises that a worker never runs on
+    /// two nodes at once. If a node is cut off from the cluster, it must stop its workers before other nodes restart
+    /// them. If the function blocks for longer than a moment, that stop may come too late, and a worker may then run on
+    /// two nodes.
     ///
     /// ```
     /// # use fleet_workers::Workers;

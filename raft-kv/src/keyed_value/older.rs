@@ -11,8 +11,8 @@ use super::KeyedValue;
 /// [`KeyedValue::older`] selects the `OlderForm` type for each version. During an upgrade, the log contains commands in
 /// the old format. Replicas with the old program run such a command as it is. Replicas with the new program first
 /// convert the command with this type (see `Value::VERSION` in rafted-value). Both kinds of replicas must get the same
-/// result. So running the converted command on the converted value must give the same new value and the same reply as
-/// in the old program.
+/// result. So a converted command must have the same effect and the same reply as the original command has in the old
+/// program.
 ///
 /// [`KeyedValue::deadline`], [`KeyedValue::timeout`] and [`Outcome::ran`](super::Outcome::ran) must also give the same
 /// results in both programs. If you need different behaviour during the upgrade, add a new command.
@@ -23,8 +23,8 @@ pub trait OlderForm<K: KeyedValue>: Wire + Clone {
     /// Converts the value to the current format.
     fn upgrade(self) -> K;
 
-    /// Whether [`OlderForm::downgrade`] can convert values back to this format. `downgrade` only has to convert values
-    /// that old commands can produce.
+    /// Whether [`OlderForm::downgrade`] can convert values back to the old format. It need not support values that only
+    /// the new program's commands can produce.
     ///
     /// During an upgrade, the nodes must be able to roll back to the older program. If this constant is `true`, they
     /// write snapshots in the old format, which that program can read. If it is `false`, they write no snapshots, and

@@ -33,8 +33,8 @@ const COOL_DOWN: Duration = Duration::from_secs(60);
 const CHANGES: [(u64, u64); 2] = [(700, 2_100), (110, 2_400)];
 const STEADY_FROM: u64 = 4_500;
 const END: u64 = 6_000;
-/// In each second, a running move (a split or merge) is aborted with a probability of `1 / ABORTED`. The aborts stop at
-/// the second `STEADY_FROM`, where the steady last phase of the simulation begins.
+/// In each second, a running move (a split or merge) is aborted with a probability of `1 / ABORTED`. After
+/// `STEADY_FROM` seconds, no more moves are aborted, and the shards must stay as they are.
 const ABORTED: u32 = 60;
 
 struct World {
@@ -230,8 +230,8 @@ impl World {
         }
     }
 
-    /// Checks that no shard is left that the policy would split or merge. The check has a tolerance, because the load
-    /// varies at random.
+    /// Checks that the policy requires no further split or merge. The check has a tolerance, because the load varies at
+    /// random.
     fn check_end(&self) {
         let shards: BTreeMap<HashRange, u64> = self.shards().iter().map(|(&shard, &range)| (range, shard)).collect();
         let ranges: Vec<HashRange> = shards.into_keys().collect();

@@ -178,9 +178,11 @@ impl Move {
     }
 }
 
-/// Returns the next copy action for the move with the number `workflow`, given the state of both shards. Returns `None`
-/// if either shard is no longer taking part in this copy. That happens if the step has already ended, or if another
-/// driver has advanced the move. The copy ends when at most `threshold` changed keys are left.
+/// Returns the next copy action for the move with the number `workflow`, given the state of both shards. The action is
+/// `CopyAction::Ends` once at most `threshold` changed keys are left.
+///
+/// Returns `None` if either shard is no longer taking part in this copy. That happens if the step has already ended, or
+/// if another driver has advanced the move.
 pub(crate) fn next_copy(workflow: u64, source: &ShardStats, target: &ShardStats, threshold: u64) -> Option<CopyAction> {
     let (round, is_frozen) = match &source.phase {
         Phase::Sending { transfer, round, .. } if transfer.workflow == workflow => (*round, false),

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The leader of each shard applies these rules to its own copy of the list of shards. The result for the leader's own
-//! shard is called the *demand*. There are three possible demands: split the shard, do not merge it, or no demand.
+//! shard is a `NodeDemand`: the shard must be split, must not be merged, or is free to follow its size and load.
 //!
 //! But leaders do not split or merge shards. The Raft group `keyspaces` decides on all splits and merges, based on the
 //! loads that the leaders report. So to prevent a merge or to cause a split, a leader reports a higher load than it has

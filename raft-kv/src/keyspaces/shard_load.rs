@@ -12,11 +12,11 @@
 //! ```
 //!
 //! Only a large shard that can be split is reported repeatedly. Any other shard is reported again only when its state
-//! changes, which saves writes to the `keyspaces` group. One example is a large shard that cannot be split, because its
-//! load comes from a single key. Another is a small shard that cannot be merged, because its neighbours are large. A
-//! report on a small shard stays valid until the next report replaces it. A new leader does not know the previous
-//! leader's reports, so it reports the state of the shard once. The new leader skips this first report if the policy
-//! fixes the number of shards.
+//! changes, which saves writes to the `keyspaces` group. For example, a large shard cannot be split if its load comes
+//! from a single key, so repeating its report would not help. The same holds for a small shard whose neighbours are too
+//! large for a merge. A report on a small shard stays valid until the next report replaces it. A new leader does not
+//! know the previous leader's reports, so it reports the state of the shard once. The new leader skips this first
+//! report if the policy fixes the number of shards.
 
 use std::time::{Duration, Instant};
 
@@ -63,8 +63,7 @@ pub(crate) struct ShardLoad {
     samples: u32,
     /// Three facts about the last report that was sent: its `effective_size`, its `Report::usage_ratio`, and its time.
     last_report: Option<(Size, f64, Instant)>,
-    /// The time of the last search for a hash to split at, if that search failed. `None` if that search succeeded, or
-    /// if there was no search yet.
+    /// The time of the last failed search for a split point. A successful search resets this to `None`.
     failed_search: Option<Instant>,
 }
 
@@ -160,11 +159,11 @@ impl ShardLoad {
         };
         let passed = now.saturating_duration_since(at);
         let has_changed = (report.usage_ratio(policy) - usage).abs() > policy.merge_ratio() * MIN_REPORTED_CHANGE;
-        // A change from `Right` to `Right` can still need a report. If a keyspace has its minimum number of shards, no
-        // merge is allowed, and so a small shard counts as `Right`. But the `keyspaces` group stores the reported
-        // numbers, which show a small shard. Suppose that the shard grows, and that merges are later allowed again. The
-        // group could then merge the shard because of the old numbers. So send a new report when the shard is no longer
-        // small.
+        // A shard that stays `Right` can still need a new report. If a keyspace has its minimum number of shards, no
+        // merge is allowed, and so `effective_size` counts a small shard as `Right`. But the `keyspaces` group stores
+        // only the reported keys, bytes and load, and these show a small shard. Suppose that the shard grows, and that
+        // merges are later allowed again. The group could then merge the shard because of the old numbers. So send a
+        // new report when the shard is no longer small.
         let is_small = |usage: f64| usage <= policy.merge_ratio();
         match (reported, size) {
             (Size::Right, Size::Right) => {

@@ -217,10 +217,11 @@ pub(crate) fn plan_moves(
     planned
 }
 
-/// Returns the widest shard that can begin a move, and the middle of its range. Shards that are busy with a move are
-/// skipped. But a busy shard may be even wider, and it would then be better to wait and split that one. So while any
-/// shard is busy, this function returns a shard only if it is clearly too wide. That means that it has more than 1.5
-/// times an even share of the hashes. An even share is `2^32 / min_shards`.
+/// Returns the widest shard that is not busy with a move, and the middle of its range.
+///
+/// A busy shard may be even wider, and it would then be better to wait and split that one. So while any shard is busy,
+/// the result must be clearly too wide: `width > 1.5 * share`. Here `share` is `2^32 / min_shards`, the width of a
+/// shard if the hashes were divided evenly.
 fn widest(rows: &[Row], min_shards: i64) -> Option<(usize, KeyHash)> {
     let free = rows.iter().enumerate().filter(|(_, row)| !row.is_busy && width(row.state.range) >= 2);
     // `rev` makes the first shard win a tie.

@@ -53,9 +53,9 @@ struct Shards {
 }
 
 impl Kv {
-    /// Takes a checkpoint of all keyspaces except those in `without`, and keeps it for the time `keep`. Taking a
-    /// checkpoint delays users' commands until every shard has committed two log entries: one to pause, and one to
-    /// resume. While the checkpoint is kept, no split or merge can finish.
+    /// Takes a checkpoint of all keyspaces except those in `without`. The checkpoint expires after the duration `keep`.
+    /// Taking a checkpoint delays users' commands until every shard has committed two log entries: one to pause, and
+    /// one to resume. While the checkpoint is kept, no split or merge can finish.
     ///
     /// Returns `None` if the shards could not be paused at the same time. Checkpoints were added in version 3 of the
     /// cluster's data formats, so call this method only if all nodes support that version.
@@ -91,8 +91,8 @@ impl Kv {
         })
     }
 
-    /// Keeps a checkpoint for the time `keep`, counted from now. A time of zero deletes the checkpoint. If a shard does
-    /// not answer in time, its part of the checkpoint expires at the time that was set before.
+    /// Makes a checkpoint expire after the duration `keep`, counted from now. A duration of zero deletes the
+    /// checkpoint. If a shard does not answer, its part of the checkpoint may keep the previous expiry time.
     #[doc(hidden)]
     pub fn keep_checkpoint(&self, checkpoint: Checkpoint, keep: Duration) -> Request<()> {
         let kv = self.clone();

@@ -133,10 +133,11 @@ impl<K: KeyedValue> Keyspace<K> {
     }
 
     /// Makes a key forget the requests that a client has numbered with [`CommandRequest::idempotency`]. Call this when
-    /// the client will not send any of these requests again. If a delayed copy of a forgotten request arrived, the
-    /// request would run a second time. So set `after` to a time by which all such copies have arrived. The shard
-    /// compares `after` with its log time, the clock of its Raft group. If `after` has not passed yet, the call does
-    /// nothing.
+    /// the client will not send any of these requests again.
+    ///
+    /// A retry may still be in the network. If it arrived after the key has forgotten the request, the request would
+    /// run a second time. So set `after` to a time by which all retries must have arrived. The shard compares `after`
+    /// with its log time, the clock of its Raft group. If `after` has not passed yet, the call does nothing.
     pub fn forget_client(&self, key: &str, client: &str, after: LogTime) -> Request<()> {
         let (keyspace, key, client) = (self.clone(), key.to_owned(), client.to_owned());
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
@@ -246,9 +247,8 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.route(&self.name, K::NAME, limit).await
     }
 
-    /// Queries all shards, and retries until the answers cover every hash once. The closure `take` gets one answer, and
-    /// returns the hash range that the answer covers, and its content. The closure returns `None` if the answer is of
-    /// an unexpected kind.
+    /// Queries all shards, and retries until the answers cover every hash once. `take` unpacks one answer into its hash
+    /// range and its content. `take` returns `None` if the answer is of an unexpected kind.
     async fn query_all_shards<T>(
         &self,
         limit: TimeLimit,
@@ -524,9 +524,8 @@ fn keys_to_request(count: u32, range: HashRange) -> u32 {
     u32::try_from(asked).unwrap_or(u32::MAX).min(count)
 }
 
-/// Merges pages of several shards into one. If a shard has more keys than it returned, the merged page ends at the last
-/// key that this shard returned. If the merged page went further, it could skip keys that this shard has not returned
-/// yet.
+/// Merges the pages of several shards into one. If a shard's page has `more` set, the merged page must not go beyond
+/// the last key of that page. Otherwise it could skip the shard's next keys.
 fn merge(pages: Vec<Page>, limit: u32) -> Page {
     let mut more = pages.iter().any(|page| page.more);
     let end = pages.iter().filter(|page| page.more).filter_map(|page| page.keys.last()).min().cloned();

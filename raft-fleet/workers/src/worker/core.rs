@@ -80,9 +80,8 @@ pub(crate) trait MemberList<W: Worker>: Send + Sync {
 
 struct Joined<W: Worker> {
     list: Arc<dyn MemberList<W>>,
-    /// The number of the instance that joined the group, or `None` if code outside the worker added the worker to the
-    /// group. If the worker joined by itself, its membership ends at the next restart, unless the new instance joins
-    /// again.
+    /// If the worker itself joined the group, the number of the instance that did so. That membership ends at the next
+    /// restart, unless the new instance joins again. `None` if other code added the worker to the group.
     by_instance: Option<u64>,
 }
 
@@ -154,8 +153,8 @@ impl<W: Worker> Core<W> {
         rare_state.iter().flat_map(|rare_state| &rare_state.joined).map(|joined| joined.list.clone()).collect()
     }
 
-    /// Called when the worker will restart after a backoff. Some queued messages may have been sent through a group.
-    /// They are redistributed if another member of that group is running. `home` is the group that started the worker.
+    /// Called when the worker will restart after a backoff. If a queued message was sent to a group, and another member
+    /// of that group is running, the message is redistributed. `home` is the group that started the worker.
     pub(crate) fn await_restart(&self, home: Option<&dyn MemberList<W>>) {
         for list in self.lists().iter().map(|list| &**list).chain(home) {
             if list.has_other_running(self.number) {
@@ -211,8 +210,8 @@ impl<W: Worker> Core<W> {
         self.with_rare_state(|rare_state| rare_state.commands.take())
     }
 
-    /// Resumes the worker's loop, unless a new move has meanwhile requested a pause and stored its channel of commands.
-    /// The check and the resumption happen under one lock, so that a loop is never left paused without such a channel.
+    /// Resumes the worker's loop, unless another move has called `pause_for` meanwhile. Both methods hold the same
+    /// lock, so a paused loop always has a channel on which it can receive commands.
     pub(crate) fn end_pause(&self) {
         self.with_rare_state(|rare_state| {
             if rare_state.commands.is_none() {
@@ -451,9 +450,9 @@ impl<W: Worker> WorkerContext<W> {
     /// ```
     ///
     /// If this statement changes no row, a newer instance has already written to the row, and this instance should end.
-    /// A token fits into a signed `BIGINT`. During a network partition, two workers with the same name may get the same
-    /// token, one on each side. To prevent that, open the worker's registry (the set of named workers that it belongs
-    /// to) with `RegistryBuilder::consistent`. The token of a worker without a name is 0.
+    /// A token fits into a signed `BIGINT`. During a network partition, each side may run a worker with this name, and
+    /// both may get the same token. To prevent that, use `RegistryBuilder::consistent` when you open the registry that
+    /// holds the name. The token of a worker without a name is 0.
     pub fn token(&self) -> u64 {
         self.token
     }

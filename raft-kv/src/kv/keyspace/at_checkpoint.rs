@@ -53,9 +53,9 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
-    /// Finds out which of these requests had already run when the checkpoint `id` was taken. A `Once` identifies a
-    /// request, so that the request runs only once. Each request comes with the key that it addresses. Returns one
-    /// answer for each request, or `None` if some shard's leader does not have the checkpoint.
+    /// Finds out which of these requests had already run when the checkpoint `id` was taken. Each request is given as
+    /// its key and its `Once`, which holds the client name and the serial number. Returns one answer for each request,
+    /// or `None` if some shard's leader does not have the checkpoint.
     #[doc(hidden)]
     pub fn remembered_at(&self, id: u64, requests: Vec<(String, Once)>) -> Request<Option<Vec<Remembered>>> {
         let keyspace = self.clone();

@@ -26,9 +26,8 @@ use crate::shard::{
     KEPT_FOR, KeyAnswer, Precondition, PrefixScan, Run, Scanned, Shard, ShardAnswer, ShardQuery, VersionedReply,
 };
 
-/// The maximum number of commands that one request has in flight. A node or client sends the commands of all its
-/// requests through one Raft client session. That session limits its commands in flight, too. This constant is below
-/// the session's limit.
+/// The maximum number of commands that one request has in flight. All requests of a process share one Raft client
+/// session, which has its own, higher limit.
 const MAX_COMMANDS_AT_ONCE: usize = 1_024;
 
 /// The maximum number of keys that one scan request returns.
