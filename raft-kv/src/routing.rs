@@ -139,8 +139,8 @@ impl Route {
     }
 
     /// Returns a copy of this route with one change: the range `to.range` is taken from the shard that owns `hash`, and
-    /// given to the shard `to.shard`. Returns `None` if such a move does not fit the ranges in this route. In that
-    /// case, the route has missed more than one split or merge.
+    /// given to the shard `to.shard`. Returns `None` if `to.range` does not contain `hash`, or if either shard's range
+    /// would then have a gap. That happens if the route has missed more than one split or merge.
     fn redirected(&self, hash: KeyHash, to: Destination) -> Option<Self> {
         let owner = self.shard(hash)?;
         let (lower, upper) = (owner.range.lower().max(to.range.lower()), owner.range.upper().min(to.range.upper()));
@@ -249,9 +249,8 @@ mod tests {
         assert_eq!(owners(&routing.get("a").unwrap()), owners(&split), "the shared table should be updated too");
         let late = routing.redirect(&used, last.lower(), Destination { range: last, shard: 8 }).unwrap();
         assert_eq!(owners(&late), owners(&split), "a late answer of the old owner changes nothing");
-        // Shard 0 sends a redirect which says that shard 1 now owns all hashes. Shard 1 could only have got them all
-        // through several merges. But a redirect from shard 0 proves only that shard 0 has given up its own range. So
-        // the table gives shard 1 only that range, and leaves shard 7 as it is.
+        // Shard 0 sends a redirect which says that shard 1 now owns all hashes. But a redirect is trusted only for the
+        // sender's own range. So shard 1 gets the range of shard 0, and shard 7 keeps its range.
         let merged = routing.redirect(&split, lower.lower(), Destination { range: HashRange::ALL, shard: 1 }).unwrap();
         assert_eq!(owners(&merged), [(1, lower.join(third).unwrap()), (7, last)]);
     }

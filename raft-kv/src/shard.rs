@@ -470,8 +470,8 @@ impl<K: KeyedValue> Shard<K> {
         context.tell_hook(KeyTransition { key: key.to_owned(), before, after }, bytes);
     }
 
-    /// Makes the key forget the named requests of `client`. Does nothing unless the log time is later than `after`. The
-    /// client must not send these requests again, because they would run a second time.
+    /// Makes the key forget the named requests of `client`. The client must not send these requests again, because they
+    /// would run a second time. Does nothing unless the log time is later than `after`.
     fn forget_client(&mut self, context: &Context<'_>, key: &str, client: &str, after: u64) -> ShardReply<K::Reply> {
         let hash = KeyHash::of(key);
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
@@ -544,11 +544,10 @@ impl<K: KeyedValue> Shard<K> {
             KeyAction::Join(range) => {
                 if let Step::Own { frozen, .. } = step {
                     self.last_version = self.last_version.max(frozen.last_version);
-                    // Advance this shard's log time to that of the source. Each request has an expiry time (see the
-                    // sessions of `rafted-value`). After that time, a shard refuses retries of the request, and may
-                    // delete its record of the request. So the source may already have deleted some records. With an
-                    // earlier log time, this shard would treat those requests as not expired yet. It has no records of
-                    // them, so it would run their retries a second time.
+                    // Advance this shard's log time to that of the source. Once a request has expired, a shard refuses
+                    // its retries, and may delete the request's record (see the sessions of `rafted-value`). So this
+                    // shard may have received no record of a request that expired at the source. With an earlier log
+                    // time, this shard would accept a retry, and run the request a second time.
                     context.advance_log_time(LogTime::from_millis(frozen.log_time));
                 }
                 self.redirects.remove_overlapping(range);

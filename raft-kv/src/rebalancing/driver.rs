@@ -256,8 +256,9 @@ fn find_mismatch(keyspaces: &Keyspaces, shard: ShardId, replicas: u32) -> Option
     (wanted != replicas).then_some(GroupMismatch::Replicas(wanted))
 }
 
-/// Closes a shard, so that it serves no more requests. Returns `Ended::Unreachable` if the shard does not answer within
-/// `CLOSE_TIMEOUT`, for example because it was never created. Such a shard counts as closed once its group is removed.
+/// Closes a shard, so that it serves no more requests. Returns `Ended::Unreachable` if the shard's group has stopped,
+/// or has no leader within `CLOSE_TIMEOUT`. For example, the group may never have been created. Such a shard counts as
+/// closed once its group is removed.
 async fn close(shards: &dyn ShardGroups, shard: ShardId) -> Result<Ended, EffectError> {
     let step = Step::Close { keyspace: shard.keyspace };
     match shards.take(shard.group(), step, CLOSE_TIMEOUT).await {

@@ -33,8 +33,8 @@ struct FleetGroupOps<'a> {
     keyspaces: LedReplica<Keyspaces>,
 }
 
-/// The number of replicas of the `keyspaces` group, which stores the list of keyspaces. In a smaller cluster, every
-/// node has a replica.
+/// The number of replicas of the `keyspaces` group, which stores the list of keyspaces. If the cluster has fewer nodes,
+/// every node has a replica.
 const KEYSPACES_REPLICAS: u32 = 5;
 /// How often a node checks whether it leads the `keyspaces` group and has work to do. The check only reads local
 /// memory.

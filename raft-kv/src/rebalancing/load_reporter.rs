@@ -57,7 +57,7 @@ struct ShardReport {
     at: std::time::Instant,
 }
 
-/// The pause between two passes over all shards. The reporter also waits at most this long for a pass to finish.
+/// The pause between two passes over all shards. If a pass takes longer than this, the reporter stops waiting for it.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the reporter remembers a shard's load after the last sample of that shard.
 const LOAD_KEPT_FOR: Duration = Duration::from_secs(60);

@@ -19,9 +19,9 @@
 //!
 //! All attempts to send a command have the same serial, so that the command runs only once, however many groups it
 //! reaches. There is one exception: if a group refuses the expiry time, the command has not run, and gets a new serial.
-//! Each attempt also has an attempt number, which increases. A shard that answers `moved` remembers the number of the
-//! refused attempt. If the key later moves back to this shard, the shard runs an attempt with a higher number. It still
-//! refuses a delayed duplicate of the refused attempt.
+//! The attempts are also numbered. When a shard answers `moved`, it remembers the number of that attempt. If the key
+//! later moves back, the shard accepts only attempts with higher numbers. So a delayed duplicate of the refused attempt
+//! cannot run.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -124,9 +124,9 @@ pub(crate) enum Reading {
     /// Any replica may answer if its data is at most this old.
     ///
     /// This is safe during a split or merge. A shard's log records which keys the shard owns. The new owner accepts
-    /// commands only after the old owner has committed that it stops serving the keys. Suppose that a replica is recent
-    /// enough and still owns a key. Then any command that ran at a new owner must be younger than the maximum age, so
-    /// the answer may leave that command out. A replica that no longer owns the key answers `Moved`.
+    /// commands only after the old owner has committed that it stops serving the keys. Suppose that a replica lags, and
+    /// still owns a key that has moved. Its data is within the maximum age, and all commands at the new owner are even
+    /// newer. So the answer may leave those commands out. A replica that no longer owns the key answers `Moved`.
     MaxAge(Duration),
 }
 
@@ -138,7 +138,8 @@ pub(crate) struct Moved {
     to: Option<Destination>,
 }
 
-/// Treats any unexpected reply as `Moved`. In practice, `ShardReply::Moved` is the only unexpected reply.
+/// Converts a reply that does not hold the command's result. In practice, that is always `ShardReply::Moved`. Any other
+/// such reply is treated as if the key were still moving.
 impl<R> From<ShardReply<R>> for Moved {
     fn from(reply: ShardReply<R>) -> Self {
         match reply {
@@ -167,9 +168,9 @@ const RETRIES_PER_REFRESH: u32 = 10;
 const MAX_REDIRECTS: u32 = 8;
 /// The timeout of an attempt at a shard that may no longer exist. There are two such cases. First, the target of a
 /// redirect may since have been merged into another shard. Second, this process may not know the shard's group, for
-/// example because the keyspace was deleted. The second case matters most for a client (a process that is not a node).
-/// A client gets no announcements of new tables, but it does learn that groups were removed. So it soon ends the
-/// attempt and requests the table, which shows the deletion.
+/// example because the keyspace was deleted. The timeout is short, so that the process soon requests the table, which
+/// shows the merge or deletion. This matters most for a client (a process that is not a node): it learns that groups
+/// were removed, but gets no announcements of new tables.
 const UNSURE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The minimum timeout for fetching the table. It matters when the deadline of the command or query is close or has
 /// passed.
@@ -195,8 +196,8 @@ impl Dispatcher {
     /// Runs a command on a key. Despite retries, the command runs at most once. `read` extracts the result from the
     /// reply, or returns `Moved` if the shard does not own the key.
     ///
-    /// Thousands of these futures exist at once. So the waits that are rarely needed are boxed, to keep the future
-    /// small.
+    /// Thousands of these futures exist at once. To keep each of them small, this method boxes the inner futures that
+    /// it rarely needs.
     pub(crate) async fn command<V: Value, T>(
         &self,
         target: Target<'_>,
@@ -536,8 +537,7 @@ impl<'a> Attempts<'a> {
         Ok(found)
     }
 
-    /// If all attempts are known to have failed without running the command, returns `error`. Otherwise returns an
-    /// unknown outcome.
+    /// Returns an unknown outcome if any attempt may have run the command. Otherwise returns `error`.
     fn refused(&self, error: KvError) -> KvError {
         self.may_have_run.clone().map_or(error, KvError::Unknown)
     }

@@ -11,8 +11,8 @@ use crate::routing::dispatcher::{CommandFuture, Groups, WaitForChange};
 
 /// Access to all groups of a fleet. The closure `forms` returns the version number of the newest data formats that the
 /// cluster allows this process to write. On a node, the closure also owns a `Fleet`, the handle that keeps the node
-/// running. Handles such as `Keyspace` send their requests through this struct. So the node keeps running as long as
-/// the user holds one of them.
+/// running. A `Keyspace` or similar handle keeps this struct alive. So the node keeps running as long as the user holds
+/// such a handle.
 pub(crate) struct FleetGroups<F> {
     pub(crate) client: GroupClient,
     pub(crate) clock: Arc<dyn Clock>,

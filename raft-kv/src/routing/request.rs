@@ -11,8 +11,9 @@ use crate::error::KvError;
 /// The timeout of a request, unless you set another one.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum timeout of one attempt to send a request to a group, unless the request is a large command. It is longer
-/// than an election takes. When an attempt times out, the sender checks whether the group still owns the key.
+/// The maximum timeout of one attempt to send a request to a group. It is longer than an election takes. A large
+/// command gets extra time for its transfer. When an attempt times out, the sender checks whether the group still owns
+/// the key.
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// If less time than this is left before the request's deadline, the next attempt may use all the remaining time.
 const LAST_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(50);

@@ -53,9 +53,9 @@ pub(crate) async fn announce(fleet: Fleet) {
         if let Some(keyspaces) = fleet.led::<Keyspaces>(KEYSPACES_GROUP) {
             announce_while_leading(&fleet, &keyspaces).await;
         }
-        // Check again after `REPEAT_INTERVAL`, even without an event. `FleetEvent::Leading` can arrive before the group
-        // appears in this node's list of groups. The check after that event then fails: `Fleet::led` returns `None`,
-        // although this node is the leader.
+        // Check again after `REPEAT_INTERVAL`, even without an event. The event `FleetEvent::Leading` can arrive too
+        // early, before the group is in this node's list of groups. `Fleet::led` then returns `None`, although this
+        // node is the leader.
         let _ = timeout(REPEAT_INTERVAL, wait_for_leadership(&mut events)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! The size and load of a shard, for monitoring. The *load* is the sum of the costs that commands and queries report.
-//! Monitoring needs no counters of its own. It computes both values on request, from the counters that each replica
-//! keeps in order to choose where to split the shard.
+//! Each replica already counts size and load, to choose where to split the shard. This module reads those counters on
+//! request.
 
 use rafted_value::LogTime;
 

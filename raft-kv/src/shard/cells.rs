@@ -114,8 +114,8 @@ impl<K: KeyedValue> Cells<K> {
         self.cell(hash)?.keys.get(key)
     }
 
-    /// Adds the load of a query to the cell of `hash`. Does nothing if no cell covers `hash`. That load is not needed:
-    /// it would only help to choose where to split the shard, and a range without a cell has no keys.
+    /// Adds the load of a query to the cell of `hash`. If no cell covers `hash`, the load is ignored. A cell's load is
+    /// used to choose where to split the shard, and a range without a cell has no keys to split.
     pub(crate) fn add_load(&self, hash: KeyHash, load: u32, now: LogTime) {
         if let Some(cell) = self.cell(hash) {
             cell.recent_load.add(hash, load, now);
@@ -556,10 +556,9 @@ impl<K: KeyedValue> Cell<K> {
     /// divided equally among the keys.
     fn weights(&self, measure: Measure, now: LogTime) -> Vec<Weight> {
         let hot = self.recent_load.hot(now).filter(|_| measure == Measure::Load);
-        // `remaining` is the cell's load without that of the hot hash. Each key gets an equal share of it. But the
-        // integer division `remaining / keys` would give 0 for a small load. Only the ratios of the weights matter, so
-        // multiply all weights by `keys` instead. Each key then gets `remaining`, and the hot hash gets
-        // `hot load * keys`.
+        // Each key's share is `(cell load - hot load) / keys`, but integer division would round a small share to 0.
+        // Only the ratios of the weights matter, so all weights are multiplied by `keys`. Each key then gets
+        // `cell load - hot load`, and the hot hash gets `hot load * keys`.
         let each = self.recent_load.load(now).saturating_sub(hot.map_or(0, |(_, load)| load));
         let mut hot = hot.map(|(hash, load)| (hash, load.saturating_mul(self.keys.len())));
         let weight = |(key, record): (&Key, &Arc<Record<K>>)| {

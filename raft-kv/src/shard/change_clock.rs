@@ -30,8 +30,8 @@ impl ChangeClock {
     pub(super) fn advance(&mut self, context: &Context<'_>) {
         self.index = context.index();
         // Before its first command, a replica does not know when its cells changed. So mark all cells as changed. Do
-        // the same in each new Raft term. If the group has lost its majority and was recovered, the new term may reuse
-        // the command indexes of an earlier term.
+        // the same in each new Raft term, because a new term may reuse earlier command indexes. That happens when a
+        // group is recovered after losing its majority.
         if self.term.replace(context.term()) != Some(context.term()) {
             self.mark_all();
         }
@@ -52,8 +52,8 @@ impl ChangeClock {
         ReadAt { shard, term: self.term, index: if self.term.is_some() { self.index } else { context.index() } }
     }
 
-    /// Takes the point `then` at which a reader last read the keys. Returns the command index up to which that reader
-    /// knows all changes. Returns `None` if the reader must read all cells again.
+    /// Returns the command index up to which a reader knows all changes. `then` is the point at which the reader last
+    /// read the keys. Returns `None` if the reader must read all cells again.
     pub(super) fn known_index(self, then: ReadAt, now: ReadAt) -> Option<u64> {
         let is_same_history = (then.shard, then.term) == (now.shard, now.term) && self.term.is_some();
         let is_recorded = is_same_history && (self.all_changed_at..=self.index).contains(&then.index);

@@ -1,9 +1,9 @@
 //! Answers the queries of a reader that watches all keys with a given prefix. The reader asks which of these keys are
 //! in cells that have changed since its last query.
 //!
-//! A *cell* holds up to 1,024 keys with adjacent hashes, and remembers the index of its last command. The answer has
-//! all keys with the prefix in each changed cell. The reader finds removed keys by comparing the answer with its own
-//! copy, so the shard need not record removals.
+//! A *cell* holds up to 1,024 keys with adjacent hashes, and remembers the index of its last command. For each changed
+//! cell, the answer lists all keys that have the prefix. The reader finds removed keys by comparing the answer with its
+//! own copy, so the shard need not record removals.
 
 use rafted_value::Context;
 
@@ -14,7 +14,8 @@ use super::ownership::Owner;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
-/// The maximum number of cells that one page reads. Commands on the shard wait meanwhile.
+/// A long answer is sent in pages. This is the maximum number of cells in a page. Commands on the shard wait while a
+/// page is built.
 const PAGE_CELLS: usize = 128;
 
 /// Once a page has this many keys, it ends after the current cell.
@@ -34,15 +35,15 @@ impl<K: KeyedValue> Shard<K> {
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
         self.fill_page(&mut page, &asked.prefix, range, asked.since);
-        // Keep the current command index out of the answer `Unchanged`. The reader's query waits at the leader until
-        // its answer changes. The index changes with every command, so it would make every command end the wait.
+        // The reader's query waits at the leader until its answer changes. So `Unchanged` must not contain the current
+        // command index. If it did, every command would change the answer and end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
             return ShardAnswer::Unchanged;
         }
         ShardAnswer::ChangedCells(Box::new(page))
     }
 
-    /// Adds the first cells of `range` that have changed after `since` to the page.
+    /// Adds cells of `range` to the page until it is full. Skips the cells that have not changed after `since`.
     fn fill_page(&self, page: &mut ChangedCells, prefix: &str, range: HashRange, since: Option<ReadAt>) {
         let known = since.and_then(|since| self.cells.clock.known_index(since, page.read_at));
         let mut cells = self.cells.cells_of(range).peekable();

@@ -1,5 +1,5 @@
-//! The checkpoints of one shard. A *checkpoint* is a copy of all shards at one moment. `kv/checkpoint.rs`
-//! takes it with two commands to each shard:
+//! A *checkpoint* is a copy of all shards at one moment. This module keeps one shard's part of each checkpoint. To take
+//! a checkpoint, `kv/checkpoint.rs` sends two commands to each shard:
 //!
 //! ```text
 //!   none --Pause--> paused: commands wait --Resume--> kept: commands run, and the copy can be read --+
@@ -93,8 +93,8 @@ impl<K: KeyedValue> Checkpoints<K> {
         !self.garbage.is_empty() || self.kept.iter().any(|(lease, _)| lease.until < now.as_millis())
     }
 
-    /// Deletes the expired checkpoints, and frees some memory. Frees more memory if the current command is a `Tick`. An
-    /// idle shard gets only one `Tick` per second and no other commands, so each `Tick` has to do more of the work.
+    /// Deletes the expired checkpoints, and frees some memory. A `Tick` frees more memory than other commands, because
+    /// an idle shard gets nothing but one `Tick` per second.
     pub(super) fn clean(&mut self, now: LogTime, is_tick: bool) {
         self.delete(|lease| lease.until < now.as_millis());
         let limit = if is_tick { SWEPT_AT_ONCE } else { 1 };

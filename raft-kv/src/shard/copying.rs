@@ -1,10 +1,10 @@
 //! Copies keys from one shard to another: the source exports chunks, and the target installs them.
 //!
-//! A chunk holds complete keys, or a fragment of one large key. For each key, the chunk has the value and the
-//! *clients*, which record the requests that have run on the key, so that retries are recognized. If a key has no
-//! value, the chunk says so, and the target removes any value that it received earlier for that key. The same holds for
-//! the clients. The source always exports a key's current state. The copy runs in *rounds*: a key that changes during
-//! one round is copied again in the next.
+//! A chunk holds complete keys, or a fragment of one large key. For each key, the chunk has the value and the key's
+//! *clients*. These are records of the requests that each client has run on the key, and are used to recognize retries.
+//! If a key has no value, the chunk says so, and the target removes any value that it received earlier for that key.
+//! Likewise, if a key has no clients, the target removes those that it received earlier. The source always exports a
+//! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next.
 //!
 //! A request with a name but no serial number is recorded separately, in a *receipt* (`receipts.rs`). A key may have
 //! millions of receipts, so they are sent after the keys, in separate chunks.
@@ -31,8 +31,8 @@ use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
 /// The maximum number of keys in a chunk.
 const MAX_KEYS_PER_CHUNK: usize = 512;
-/// The target size of a chunk in bytes, based on the sizes that the values report. Keys are added until the chunk
-/// reaches this size, so the last key may exceed it.
+/// The intended size of a chunk in bytes, based on the sizes that the values report. Keys are added until the chunk
+/// reaches this size, so the last key may push the chunk over it.
 const MAX_SIZE_PER_CHUNK: u64 = 256 << 10;
 /// The maximum encoded size of a chunk's keys. A single key that is larger is sent in fragments.
 pub(super) const MAX_BYTES_PER_CHUNK: usize = 512 << 10;

@@ -15,10 +15,10 @@
 //! actual value with the predicted one. If they differ, it rejects the command. The leader then decides the command
 //! again, based on the key's *applied value*: the value in the leader's replica.
 //!
-//! A slow call of [`KeyedValue::decide`] delays only its own key ([`Round::run`]). The round leaves out the command
-//! that is being decided, and continues with the other commands. When the slow call finally returns, its result is
-//! stored as a *late result*. Each later round retries the left-out command, and uses the late result as soon as it is
-//! available. The command stops waiting if the call takes longer than [`KeyedValue::decision_limit`].
+//! A slow call of [`KeyedValue::decide`] delays only its own key ([`Round::run`]). The round skips the slow command,
+//! and continues with the other commands. When the slow call finally returns, its result is stored as a *late result*.
+//! The skipped command is retried in each later round, until its late result is available. The command stops waiting if
+//! the call takes longer than [`KeyedValue::decision_limit`].
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -34,8 +34,8 @@ use super::message::{DueKey, Run, ShardCommand};
 use super::{Shard, clamp_limit};
 use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next};
 
-/// One command holds the timeouts of several keys. This constant limits the total size of the keys and values that
-/// those timeouts write. The command's last timeout may push the total over the limit.
+/// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
+/// have reached this total size.
 const MAX_TIMEOUT_BYTES: u64 = 256 << 10;
 
 /// The time limit for deciding the timeouts of one command. The remaining timeouts wait for the next command.
@@ -218,9 +218,8 @@ impl<K: KeyedValue> ShardDecider<K> {
         let mut has_late = false;
         for (key, record) in due {
             // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
-            // to avoid losing it. That result was removed from the plan, and now exists only in the command that is
-            // being built here. If the next key's decision were slow, the round would leave out this whole command, and
-            // the late result with it.
+            // because that result now exists only in the command that is being built here. If the next key's decision
+            // were slow, the round would skip this whole command, and the late result would be lost.
             if has_late || bytes >= MAX_TIMEOUT_BYTES || round.monotonic().saturating_sub(started) > MAX_TIMEOUT_TIME {
                 more = true;
                 break;
@@ -325,9 +324,8 @@ impl<K: KeyedValue> Plan<K> {
         self.busy.iter().any(|busy| *busy.key == *key && busy.late.is_some())
     }
 
-    /// Drops a wrong prediction. A prediction is known to be wrong if a command that was based on it was rejected, and
-    /// comes back as a retry (`candidate`). All later commands that were based on the same chain of predictions will be
-    /// rejected too.
+    /// If `candidate` is the retry of a rejected command, drops the chain of predictions on which that command was
+    /// based. The rejection shows that the chain is wrong, so all later commands based on it will be rejected too.
     fn forget_rejected(&mut self, candidate: &Candidate<ShardCommand<K::Command>>) {
         if let (Some(rejected_in), ShardCommand::Run(run)) = (candidate.rejected_in, &candidate.command)
             && let Some(planned) = self.keys.get_mut(run.key.as_str())

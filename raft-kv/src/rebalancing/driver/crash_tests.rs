@@ -179,8 +179,8 @@ fn key(item: u32) -> String {
 }
 
 impl Call {
-    /// The group that is called; `None` for the `keyspaces` group, and for the cluster group, which adds and removes
-    /// other groups.
+    /// The name of the called group, if that group is a shard. The other calls go to the `keyspaces` group or, to add
+    /// or remove a group, to the cluster group.
     fn group(&self) -> Option<&str> {
         match self {
             Self::Propose(_) | Self::Add(_) | Self::Remove(_) => None,

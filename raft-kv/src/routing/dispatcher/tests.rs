@@ -434,7 +434,7 @@ async fn a_client_follows_a_split_with_one_extra_message_and_no_table_query() {
     assert_eq!(needs(&world), (2, 0), "the first request after the split should be redirected once");
     assert_eq!((keyspace.query("k3", ()).await, keyspace.command("k1", ()).await), (Ok(1), Ok(2)));
     assert_eq!(needs(&world), (2, 0), "later requests should go directly to the owner");
-    // The ranges are merged, and another client, which knows neither the split nor the merge, sends a command.
+    // Merge the ranges again. Then send a query from this client, and a command from a new client.
     world.state.lock().transfer(lower, (0, 1));
     assert_eq!(keyspace.query("k1", ()).await, Ok(2));
     assert_eq!(needs(&world), (2, 0));

@@ -7,7 +7,7 @@ use crate::keyed_value::Outcome;
 use crate::shard::{Precondition, Run, ShardCommand, ShardId, Step, StepRefused, Ticked, Transfer};
 
 rafted_value::messages! {
-    /// A counter that its timeout removes at the log time of one second.
+    /// A counter. Its timeout is due at a log time of one second, and removes the counter.
     pub struct Count { count: u64 }
 }
 

@@ -10,7 +10,8 @@ async fn a_failed_removal_reports_the_removed_keys_of_all_shards() {
     for number in 0..KEYS {
         keyspace.command(&format!("k{number}"), ()).await.unwrap();
     }
-    // The first command at each shard runs. Then one shard fails, and the other removes the rest of its keys.
+    // The first command at each shard runs, because `Reads(u32::MAX)` refuses nothing. Then one shard fails, and the
+    // other removes the rest of its keys.
     let runs = Fault::Reads(u32::MAX);
     world.state.lock().faults = [runs, runs, Fault::Failed].into();
     let error = keyspace.remove_prefix("").await.unwrap_err();
