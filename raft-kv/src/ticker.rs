@@ -23,9 +23,9 @@ pub(crate) const MAX_TICK: Duration = Duration::from_secs(1);
 pub(crate) struct Ticker {
     pub(crate) fleet: Fleet,
     pub(crate) types: KeyedTypes,
-    /// An additional tick interval, set by `Kv::follow_ticks`. Some value types measure time in fixed steps, and this
-    /// interval is the length of one such step. The ticker checks for due timeouts at each multiple of this interval,
-    /// as well as at each multiple of `MAX_TICK`.
+    /// An additional tick interval, set by `Kv::follow_ticks`. The ticker checks for due timeouts at each multiple of
+    /// this interval, as well as at each multiple of `MAX_TICK`. This is for value types that measure time in fixed
+    /// steps, such as 100 ms.
     pub(crate) value_tick: watch::Receiver<Duration>,
 }
 

@@ -44,8 +44,8 @@ pub trait Route: Send + Sync + 'static {
     fn local(&self, group: &str) -> Option<UntypedReplica>;
     /// The nodes to try, best first.
     fn nodes(&self, group: &str) -> Vec<String>;
-    /// The tag that identifies the cluster, and the group's *incarnation*: a number that changes when the group is
-    /// recovered after losing its majority. `None` while this node does not know the group.
+    /// Returns the cluster's tag and the group's *incarnation*. The incarnation is a number that changes when the group
+    /// is recovered after losing its majority. Returns `None` while this node does not know the group.
     fn identity(&self, group: &str) -> Option<(ClusterTag, u64)>;
     /// The last known leader: the node that last answered as the leader, or that a redirect named.
     fn leader(&self, group: &str) -> Option<String>;
@@ -68,8 +68,8 @@ pub struct GroupClient {
 /// time for its transfer.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONGEST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// The client checks a command against the group's size limit only if the command is larger than this. The leader
-/// checks the size of every command.
+/// A command of up to this size goes straight to the last known leader, without a size check in the client. The leader
+/// checks the size of every command anyway.
 const MAX_UNCHECKED_BYTES: usize = 16 << 10;
 /// About thirty years. Replaces a timeout that would overflow when it is added to an `Instant`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
@@ -89,8 +89,8 @@ enum Outcome {
     TryOtherNode {
         leader: Option<String>,
     },
-    /// The request did not run. Either the replica has stopped, or its `Decider` (the code that computes a command's
-    /// result on the leader) cannot handle the command. Another node may be able to run the request.
+    /// The request did not run, but another node may be able to run it. Either this replica has stopped, or its
+    /// `Decider` cannot handle the command. A `Decider` computes a command's result on the leader.
     Unable(NotHappened),
     /// The request may have been carried out.
     MayHaveRun(UnknownOutcome),

@@ -13,8 +13,8 @@
 //! ```
 //!
 //! A leader stamps each command with the later of two times. One is the median of the nodes' reported times, which
-//! requires reports from a majority. The other is the previous stamp plus 99.9 % of the time elapsed since that stamp.
-//! The missing 0.1 % lets stamps that are too far ahead slowly return to the median.
+//! requires reports from a majority. The other is `previous stamp + 0.999 * elapsed time`. So if the stamps are ahead
+//! of the median, they advance 0.1 % slower than real time, until the median catches up.
 //!
 //! Suppose that a command grants a lease. With these rules, the lease lasts as long as intended, even if the machines'
 //! clocks are corrected in the meantime. In a cluster of at least three nodes, the lease also keeps its length during a
@@ -100,8 +100,8 @@ fn since_boot() -> Duration {
 /// To approach its machine's clock, a node's time runs faster or slower by at most `1 / SLEW_DIVISOR`, which is 0.1 %.
 /// So correcting one second takes 17 minutes, and correcting one minute takes 17 hours.
 const SLEW_DIVISOR: u32 = 1_000;
-/// How far a node's time may differ from the median of the times that a majority of the nodes report. Beyond this
-/// limit, the node adopts the median. Differences that come only from network delay stay below this limit.
+/// How far a node's time may differ from the median of the nodes' reported times. Beyond this limit, the node adopts
+/// the median. Differences that come only from network delay stay below this limit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
 /// If a machine's clock differs from the node's time by more than this, a warning is logged.
 const CLOCK_WARNING_OFFSET: Duration = Duration::from_secs(10);
@@ -134,8 +134,8 @@ impl SteadyClock {
         self.updated().has_joined
     }
 
-    /// Sets the node's time to `time`, the median of the times that a majority of the nodes report. After the first
-    /// call, the time is set only if it differs from `time` by more than [`MAX_CLOCK_SKEW`].
+    /// Sets the node's time to `time`, the median of the times that a majority of the nodes report. The first call
+    /// always takes effect. Later calls take effect only if the node is off by more than [`MAX_CLOCK_SKEW`].
     pub(crate) fn join(&self, time: LogTime) {
         let mut state = self.updated();
         let time = since_epoch(time);
@@ -158,9 +158,9 @@ impl SteadyClock {
         let mut state = self.state.lock();
         let (clock, at) = (since_epoch(self.clock.wall()), self.clock.monotonic());
         let passed = at.saturating_sub(state.at);
-        // `expected` is what the machine's clock shows if it has not been set since the last update. If it was set, the
-        // moment of that change is unknown, so assume that it happened just now. The node's time then begins to
-        // approach the clock's new value with the next update.
+        // The machine's clock should now show `expected`. If it shows another time, it has jumped since the last
+        // update. The moment of the jump is unknown, so assume that it happened just now. So the node's time begins to
+        // follow the jump only with the next update.
         let expected = state.clock.saturating_add(passed);
         let time = state.time.saturating_add(passed);
         let slewed = time.clamp(expected.min(clock), expected.max(clock));
@@ -243,10 +243,10 @@ impl Clock for TokioClock {
     }
 }
 
-/// Returns the median of the members' times, which `others` gives in milliseconds. Returns `None` if the known times,
-/// including `own`, are not from a majority. With an even number of times, returns the earlier of the two middle ones.
-/// The earlier one is safer: a time that is too far ahead cannot be corrected, because the group's time never goes
-/// back.
+/// Returns the median of the members' times. `others` has the other members' times in milliseconds, and `own` is this
+/// member's time. Returns `None` unless the times of a majority are known. With an even number of times, returns the
+/// earlier of the two middle ones. The earlier one is safer: a time that is too far ahead cannot be corrected, because
+/// the group's time never goes back.
 pub(crate) fn median(own: LogTime, others: impl ExactSizeIterator<Item = Option<i64>>) -> Option<LogTime> {
     let members = others.len() + 1;
     let own = i64::try_from(own.as_millis()).unwrap_or(i64::MAX);

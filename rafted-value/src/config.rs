@@ -82,9 +82,9 @@ impl GroupConfig {
 
     /// Sets how often a leader sends heartbeats, and the shortest and longest election timeout. All are whole
     /// milliseconds, up to an hour (defaults 50 ms, 150 ms, 300 ms). Each member picks a random timeout between
-    /// `election_min` and `election_max`. When heartbeats stop, a member first waits until the leader's lease expires,
-    /// which takes `election_max`. Only then does its random timeout begin. For example, with timeouts of 600 to
-    /// 1,200 ms, a member that receives no heartbeats asks for votes after 1.8 to 2.4 s.
+    /// `election_min` and `election_max`. When heartbeats stop, a member first waits for `election_max`, so that the
+    /// leader's lease expires. Then it waits for its random timeout. For example, with timeouts of 600 to 1,200 ms, a
+    /// member that receives no heartbeats asks for votes after 1.8 to 2.4 s.
     pub fn with_timing(
         mut self,
         heartbeat: Duration,
@@ -113,8 +113,8 @@ impl GroupConfig {
     /// A snapshot is taken earlier if the total size of the new entries reaches
     /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes.
     ///
-    /// Each replica picks a random factor of 75 to 100 %, so that the replicas take their snapshots at different times.
-    /// The factor scales both the limit on the size and the limit on the number of entries.
+    /// Each replica multiplies both limits by a random factor of 75 to 100 %, so that the replicas take their snapshots
+    /// at different times.
     pub fn with_snapshot_after_entries(mut self, entries: u64) -> Result<Self, ConfigError> {
         self.snapshot_after_entries = entries;
         self.checked()

@@ -1,7 +1,7 @@
-//! Makes sure that a named request runs only once per key. A request is *named* if it carries its client's name and a
-//! sequence number, called its *serial*. The two together are the request's name. Each key records which requests have
-//! run, and their replies. These records outlive the key's value. Each record has a *fingerprint*, a hash of the
-//! request, to detect that a name was reused for a different request.
+//! Makes sure that a named request runs only once on each key of the key-value store. A request is *named* if it
+//! carries its client's name and a sequence number, called its *serial*. The two together are the request's name. Each
+//! key records which requests have run, and their replies. These records outlive the key's value. Each record has a
+//! *fingerprint*, a hash of the request, to detect that a name was reused for a different request.
 //!
 //! ```text
 //!                      the client is new to the key --------------> run   (too many others: too_many_clients)
@@ -20,9 +20,9 @@
 //!
 //! For each client, a key keeps a *window*: the records of the 64 highest serials that have run. So serials can have
 //! gaps, and up to 64 requests can be in flight at the same time, in any order. A request can also be named by a
-//! free-form text instead of a client and a serial. It then gets a compact record, called a *receipt* (`receipts.rs`).
-//! Older data formats have no receipts. There, each such request is stored like a client that has sent only one
-//! request.
+//! free-form text instead of a client and a serial. Such a request gets a compact record, called a *receipt*
+//! (`receipts.rs`). Older data formats have no receipts, so they treat the text as the name of a client that sends only
+//! one request.
 //!
 //! Each client chooses a retention time. The key forgets a client that has been idle for that long, measured in *log
 //! time* (the group's replicated clock). A key remembers a limited number of clients. At that limit, it refuses new
@@ -56,8 +56,8 @@ pub const MAX_CLIENTS_PER_KEY: usize = 10_000;
 /// The maximum number of clients per key in the first published version of this crate (`Retention::FirstRelease`).
 const FIRST_MAX_CLIENTS: usize = 256;
 
-/// A separate limit per key for the clients whose names begin with [`PROGRAM`]. These clients do not count towards the
-/// limit for other clients.
+/// The maximum number of [`PROGRAM`] clients that a key remembers. These clients ask the key to forget them when they
+/// are done. They do not count towards `MAX_CLIENTS_PER_KEY`.
 pub const MAX_PROGRAMS_PER_KEY: usize = 2_048;
 
 /// The name prefix of clients that clean up after themselves: they send `ForgetClient` once they no longer need the
@@ -73,9 +73,9 @@ pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
 /// is dropped.
 ///
-/// This limit does not include the replies to requests without a serial number. Such a reply is always kept if it has
-/// at most 256 bytes. The larger ones count towards a second limit, which normally has the same value as this one. If a
-/// key has very many such requests, the second limit grows to at least 128 bytes per request.
+/// Requests without a serial number have separate rules. Their replies of up to 256 bytes are always kept. Their larger
+/// replies share a second budget of `MAX_KEPT_BYTES_PER_KEY` bytes. That budget grows if a key has very many such
+/// requests: it is always at least 128 bytes per request.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
 /// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for a shorter time.
@@ -89,8 +89,8 @@ pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
 const FEW_CLIENTS: usize = 8;
 
-/// The estimated memory in bytes for a key that has clients, for a client with its name, and for a record. The key's
-/// own name and the replies are counted separately.
+/// Estimates of the memory, in bytes, that each key, each client and each record needs. A client's estimate includes
+/// its name. The key's text and the replies are counted separately.
 const KEY_OVERHEAD_BYTES: u64 = 160;
 const CLIENT_OVERHEAD_BYTES: u64 = 80;
 const RECORD_OVERHEAD_BYTES: u64 = 80;
@@ -108,7 +108,7 @@ pub(crate) enum Retention {
 /// The delimiter before and after the retention time in [`Once::client`]. No client's name contains it.
 const RETENTION_DELIMITER: char = '\u{1}';
 
-/// The clients of a cell's keys.
+/// The clients of all keys in one *cell*, a part of the shard's hash range.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Clients {
     by_key: SharedMap<KeyClients>,
@@ -117,7 +117,7 @@ pub(crate) struct Clients {
     memory_bytes: u64,
 }
 
-/// The clients of one key by name; never empty.
+/// The clients of one key, sorted by name; never empty.
 #[derive(Debug, Clone, Default, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
 pub(crate) struct KeyClients {
@@ -141,12 +141,12 @@ struct Totals {
 #[rkyv(crate = rafted_value::rkyv)]
 struct ClientWindow {
     name: Box<str>,
-    /// The client is forgotten one day after this time. Normally, this is the time of the client's last request. If the
-    /// client asked to be remembered for less than a day, this field holds an earlier time: the time of the request
-    /// minus `1 day - retention time`.
+    /// The client is forgotten one day after this time. Normally, this is the time of the client's last request. A
+    /// shorter retention time is stored by backdating. For example, for a retention time of one hour, this field is set
+    /// to 23 hours before the request.
     #[rkyv(with = AsMillis)]
     used: LogTime,
-    /// The requests by serial; at least one, and at most [`WINDOW`].
+    /// The records, sorted by serial; at least one, and at most [`WINDOW`].
     records: Vec<RequestRecord>,
 }
 
@@ -252,8 +252,8 @@ impl Clients {
         self.by_key.get(key).and_then(|known| known.find(client)).is_some_and(|client| !client.is_idle(now))
     }
 
-    /// Returns the timestamp of the client that expires next. Considers only those clients of the key that count
-    /// towards the same limit as the client `name`.
+    /// Returns the timestamp of the key's client that expires next. `PROGRAM` clients and other clients have separate
+    /// limits, so this method considers only clients of the same kind as `name`.
     pub(crate) fn next_idle_since(&self, key: &str, name: &str, now: LogTime) -> Option<LogTime> {
         self.by_key.get(key)?.counted_with(name, now).map(|client| client.used).min()
     }

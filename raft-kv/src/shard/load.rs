@@ -25,9 +25,9 @@ pub(crate) struct RecentLoad {
     /// time.
     load: AtomicU64,
     /// The state of a Boyer-Moore majority vote, which finds a *hot* hash: one that dominates the load. Upper 32 bits:
-    /// the *candidate*. If any hash has more than half of the load, it is the candidate. Lower 32 bits: the candidate's
-    /// *lead*. The candidate's own load increases the lead, and the load of any other hash decreases it. The lead is
-    /// halved together with the load.
+    /// the *candidate*, the hash that is currently winning the vote. A hash with more than half of the load always
+    /// wins. Lower 32 bits: the candidate's *lead*. The candidate's own load increases the lead, and the load of any
+    /// other hash decreases it. The lead is halved together with the load.
     hot: AtomicU64,
 }
 
@@ -151,10 +151,10 @@ impl Clone for QueryLoads {
     }
 }
 
-/// Converts a recorded load to a load per second: `load / (8 s + time elapsed in the current period)`. The divisor is
-/// the time that the recorded load stands for. The current period counts in full. The previous period counts 1/2, the
-/// one before it 1/4, and so on. These fractions add up to 1, so all earlier periods together count as one period of 8
-/// s.
+/// Converts a recorded load to a load per second: `load / (8 s + time elapsed in the current period)`.
+///
+/// The 8 s account for all earlier periods. The recorded load still contains 1/2 of the previous period's load, 1/4 of
+/// the load of the period before that, and so on. With a steady load, these fractions add up to one full period.
 pub(crate) fn per_second(load: u64, now: LogTime) -> f64 {
     let every = HALF_LIFE.as_millis() as u64;
     load as f64 * 1_000.0 / (every + now.as_millis() % every) as f64

@@ -128,7 +128,7 @@ rafted_value::messages! {
         pub last_version: u64,
         /// The round that this shard is exporting; 0 if the shard is not the source of a move.
         pub round: u32,
-        /// The number of removed cells (batches of keys) whose memory is not freed yet: see [`Step::Sweep`].
+        /// The number of cells that were removed, but whose memory is not freed yet: see [`Step::Sweep`].
         pub unswept: u64,
     }
 
@@ -158,7 +158,8 @@ rafted_value::messages! {
         VersionIs(u64),
     }
 
-    /// The id that a client has given to a request, so that the request runs once however often it is sent.
+    /// The id that a client has given to a request. With an id, the request runs only once, even if it is sent many
+    /// times.
     #[derive(Eq)]
     pub struct Once {
         /// The name of the client. An optional prefix says how long the key must remember the client: see
@@ -363,8 +364,8 @@ rafted_value::messages! {
         /// The keys of a hash range.
         Scanned(Scanned<A>),
         /// The reason why a scan or export failed. A scan fails if its query cannot be decoded, or if an answer cannot
-        /// be encoded. An export fails if the older program cannot read the moving keys, and the upgrade from that
-        /// program can still be rolled back.
+        /// be encoded. An export fails if the older program could not read the exported values. This applies only while
+        /// an upgrade can still be rolled back.
         Unreadable(String),
         /// The keys of a hash range, and for each of them its deadline in milliseconds of log time.
         ScannedWithDeadlines(Box<(Scanned<A>, Vec<Option<u64>>)>),
@@ -397,7 +398,8 @@ rafted_value::messages! {
     pub enum CheckpointRead {
         /// The fields are those of [`ShardQuery::ScanWithDeadlines`].
         Scan { range: HashRange, after: Option<String>, limit: u32, query: Option<Vec<u8>> },
-        /// Asks whether these named requests had run. They are sorted by the hashes of their keys.
+        /// Asks whether these named requests had run before the checkpoint. They are sorted by the hashes of their
+        /// keys.
         Requests(Vec<(String, Once)>),
     }
 

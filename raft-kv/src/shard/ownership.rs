@@ -30,9 +30,11 @@
 //! The target shard stores how far the copy has progressed, and accepts a chunk only if it begins where the previous
 //! chunk ended. So all keys of a round are copied in order, even if several drivers run at the same time by mistake. A
 //! driver treats a round as finished only after the target has confirmed it. The target accepts `Own` only after the
-//! end of the last round. The progress is deliberately kept out of the `keyspaces` group. If that group stored it
-//! instead of the target, two drivers could interfere with each other. That group would also have to commit one command
-//! per chunk, instead of one per step.
+//! end of the last round.
+//!
+//! The progress is deliberately stored in the target, and not in the `keyspaces` group. Otherwise two drivers could
+//! interfere with each other. The `keyspaces` group would also have to commit one command per chunk, instead of one per
+//! step.
 
 use super::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 use crate::hash::{HashRange, KeyHash, Remainder};

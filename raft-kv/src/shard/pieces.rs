@@ -3,9 +3,10 @@
 //! those keys also stay in memory until the snapshot is complete.
 //!
 //! A *cell* holds the keys of one part of the shard's hash range. For each key, the shard also records which requests
-//! have run, so that it can recognize retries. The records are grouped by client, so they are called the key's
-//! *clients*. A request without a serial number gets a separate, compact record, called a *receipt*. A *move* transfers
-//! a hash range to another shard, and copies the keys in several *rounds*. The pieces have this order:
+//! have run, so that it can recognize retries. These records are grouped by the client that sent the requests, and this
+//! file calls them the key's *clients*. A request without a serial number gets a separate, compact record, called a
+//! *receipt*. A *move* transfers a hash range to another shard, and copies the keys in several *rounds*. The pieces
+//! have this order:
 //!
 //! ```text
 //! 1. the header
@@ -60,9 +61,8 @@ struct ShardHeader {
 enum Piece<K: Archive> {
     Keys(CellId, #[rkyv(with = AsList)] Entries<Record<K>>),
     Clients(CellId, #[rkyv(with = AsList)] Entries<KeyClients>),
-    /// Keys that changed while their range was being copied to another shard. If the field `since` is `true`, they
-    /// changed after the current round of copying began. Otherwise they changed earlier, and the current round copies
-    /// them.
+    /// Keys that changed during a move. If the field `since` is `true`, they changed during the current round, and the
+    /// next round will copy them. Otherwise they changed earlier, and the current round copies them.
     ChangedKeys {
         since: bool,
         keys: Vec<Key>,

@@ -37,9 +37,8 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
             // While an upgrade can still be rolled back, refuse to export values that the older program cannot read.
-            // The exception is a hash range that is already *frozen*: its move to another shard is nearly complete, and
-            // no shard serves it until the move ends. Export such a range anyway, because a refusal would keep it
-            // unavailable for longer.
+            // But always export a *frozen* range, that is, a range in the last phase of its move. No shard serves a
+            // frozen range, so a refusal would keep its keys unavailable for longer.
             ShardQuery::Export { .. } if context.keeps_log() && self.ownership.tracked_range().is_some() => {
                 ShardAnswer::Unreadable(
                     "an older program could not read these values; they can move once the upgrade is released".into(),

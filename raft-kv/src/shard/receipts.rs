@@ -36,8 +36,8 @@ const MAX_PAGE_RECEIPTS: usize = 64;
 /// A reply of up to this size is kept until its receipt is removed.
 const SMALL_REPLY_BYTES: usize = 256;
 
-/// A key may use [`MAX_KEPT_BYTES_PER_KEY`] for replies that are larger than [`SMALL_REPLY_BYTES`]. These bytes are
-/// shared out among the key's pages, but each page gets at least this many.
+/// The minimum budget of a page for large replies, which are those above [`SMALL_REPLY_BYTES`]. A page's budget is
+/// normally its share of the key's budget, [`MAX_KEPT_BYTES_PER_KEY`].
 const MIN_PAGE_REPLY_BYTES: u64 = 2 * MAX_KEPT_REPLY_BYTES as u64;
 
 /// The memory that a page needs in addition to its receipts: its entries in the maps, and its allocation.

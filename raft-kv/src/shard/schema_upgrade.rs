@@ -80,8 +80,8 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
             ShardCommand::ForgetClient { key, client, after } => {
                 ShardCommand::ForgetClient { key: key.clone(), client: client.clone(), after: *after }
             }
-            // This command has no older format. None is needed: a leader proposes `Timeouts` only when all replicas run
-            // a program that can read this command.
+            // This command needs no older format: a leader proposes `Timeouts` only when all replicas run a program
+            // that can read this command.
             ShardCommand::Timeouts { .. } => return None,
             // A chunk is a batch of keys that move here from another shard. Its values are already encoded, and this
             // function does not convert them. So accept the chunk only if its values are already in the older version,

@@ -5,8 +5,9 @@
 //! which half of the size or load lies. The totals of the cells show which cell contains the midpoint. Only that cell
 //! is examined key by key. If one key has most of the load, the shard is split directly before or after that key,
 //! whichever is closer to the midpoint. The busy key is then at one end of its new shard. If that shard is split again,
-//! the second split is on the key's other side. So after two splits, the key is alone in a shard. Each part must have
-//! at least one key.
+//! the second split is on the key's other side. So after two splits, the key is alone in a shard.
+//!
+//! A split must leave at least one key in each part.
 
 use super::cells::{CellStats, Measure, Weight};
 use crate::hash::{HashRange, KeyHash};
@@ -24,10 +25,10 @@ impl Search {
     /// Considers a split at the hash `at`. `below` is the weight that the lower part would have, and `keys` is that
     /// part's number of keys.
     ///
-    /// Every hash between two neighbouring keys divides the weight in the same way. In such a tie, the lower hash
-    /// normally wins. If `wins_tie` is set, `at` wins instead. The caller sets `wins_tie` if the key at `at` is heavier
-    /// than the previous key. Either way, the split ends up right next to the heavier of the two keys. So the part with
-    /// the heavier key covers as few hashes as possible.
+    /// All hashes between two neighbouring keys divide the weight in the same way. The search prefers the hash next to
+    /// the heavier key, so that this key's part covers as few hashes as possible. For this purpose, the caller sets
+    /// `wins_tie` if the key at `at` is heavier than the previous key. `at` then replaces an equally good split that
+    /// was found earlier.
     fn consider(&mut self, at: KeyHash, (below, keys): (u128, u64), wins_tie: bool) {
         let is_valid = at > self.range.lower() && self.range.contains(at) && keys > 0 && keys < self.total.1;
         let distance = (below * 2).abs_diff(self.total.0);

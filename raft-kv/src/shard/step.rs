@@ -29,8 +29,8 @@ rafted_value::messages! {
     /// ranges do not overlap.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
     pub struct Tenure {
-        /// The number of the last workflow that has ended at the shard. If there is none, this is the id of the
-        /// keyspace, which is lower than all of the keyspace's workflow numbers.
+        /// The number of the last workflow that has ended at the shard. If no workflow has ended there yet, this is
+        /// `ShardId::keyspace`. That number is lower than all workflow numbers in the keyspace.
         pub since: u64,
         /// The hash range that the shard owns.
         pub range: HashRange,
@@ -93,9 +93,9 @@ rafted_value::messages! {
         pub round: u32,
         /// An upper bound for the versions of all keys that the source has ever had.
         pub last_version: u64,
-        /// The source's log time in milliseconds. A shard records the requests that have run, to recognize retries. The
-        /// source may already have deleted the records that expired before this time. The target must treat those
-        /// requests as expired too, so it must advance its log time to at least this value.
+        /// The source's log time in milliseconds. The target must advance its own log time to at least this value, so
+        /// that no request runs twice. The source may already have deleted its records of expired requests. With an
+        /// earlier log time, the target would not see that those requests have expired, and would run their retries.
         pub log_time: u64,
     }
 

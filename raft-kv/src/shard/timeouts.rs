@@ -13,8 +13,8 @@ use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 
 /// Limits the cleanup in one *tick*, the command that runs timeouts. A shard keeps records of the requests that have
-/// run, to recognize retries. One tick removes the expired records of at most this many keys. Some records are stored
-/// in small arrays called pages (`receipts.rs`), and the tick also cleans at most this many pages.
+/// run, to recognize retries. One tick removes the expired records of at most this many keys. The same limit applies to
+/// the number of *pages*, which are small arrays of such records (`receipts.rs`).
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 /// A key with its current value.

@@ -73,11 +73,14 @@ impl<K: KeyedValue> LedShard<K> {
         self.read(|shard, context| shard.accounts(context)).flatten()
     }
 
-    /// Proposes ticks until no more keys are due. A key may still be due after its timeout has run. Each further tick
-    /// then runs that key's timeout again. A tick handles a limited number of keys, so such keys could crowd out the
-    /// others. This method therefore raises the next tick's limit by the number of repeated keys. The limit has a
-    /// maximum. If a tick at that maximum handles only repeated keys, the method returns, to avoid an endless loop.
-    /// Keys that are still due wait for the next call.
+    /// Proposes ticks until no more keys are due.
+    ///
+    /// A key may stay due after its timeout has run, so that every further tick repeats that key. A tick handles a
+    /// limited number of keys, so repeated keys could crowd out the others. This method therefore raises the next
+    /// tick's limit by the number of repeated keys, up to `MAX_KEYS_PER_REQUEST`.
+    ///
+    /// To avoid an endless loop, the method returns once a tick with that maximum limit finds no new key. The keys that
+    /// are still due then wait for the next call.
     pub(crate) async fn run_timeouts(&self) {
         let (mut ran, mut limit) = (HashSet::new(), TIMEOUTS_PER_ENTRY);
         loop {

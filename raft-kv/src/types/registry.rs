@@ -41,9 +41,9 @@ pub(crate) trait KeyedType: Send + Sync {
     /// call. This method blocks while a command runs, so call it only where blocking is allowed.
     fn sample(&self, fleet: &Fleet, group: &str, policy: &Policy, passed: Duration) -> Option<Sample>;
     /// Whether this node leads the shard, and the shard's keys can move to another shard. During an upgrade, a shard
-    /// may have values that the older program cannot read. A move would write these values to the target's log, which
-    /// the older program could then not read after a rollback. So the shard's keys stay where they are as long as a
-    /// rollback is possible.
+    /// may have values that the older program cannot read. A move would write these values to the target shard's log.
+    /// After a rollback, the older program would fail to read that log. So the shard's keys stay where they are as long
+    /// as a rollback is possible.
     fn can_split(&self, fleet: &Fleet, group: &str) -> bool;
     /// Returns the hash at which to split a shard that this node leads. The split balances the load if `by_load` is
     /// set, and the size otherwise. This may take a long time, so call it only where blocking is allowed.
@@ -201,15 +201,15 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         let is_due = shard.read(|shard, context| {
             shard.next_deadline().is_some_and(|deadline| deadline <= now) || shard.needs_cleaning(context, now)
         })?;
-        // After an upgrade, a shard switches to the newest format when it applies a command in that format. Until then,
-        // the shard has two restrictions. Its leader does not compute the results of commands in advance
-        // (`K::DECIDES`). And the shard refuses new kinds of commands whenever one of its replicas is down.
+        // After an upgrade, a shard switches to the newest format when it applies a command in that format. The switch
+        // should happen soon, for two reasons. In the old format, the leader does not compute the results of commands
+        // in advance (`K::DECIDES`). The shard also refuses new kinds of commands whenever one of its replicas is down.
         //
-        // Such a command may never come from a client, because clients may still run older programs. But a `Tick`, the
-        // command that runs timeouts, comes from this node and has the newest format. So once the upgrade is *released*
-        // (can no longer be rolled back), propose a `Tick` even if no timeout is due. Skip this `Tick` while an
-        // operator has put upgrades on *hold*. A hold keeps the shard on its current format, so the `Tick` would not
-        // help.
+        // Clients may still run older programs, so they may never send a command in the newest format. But a `Tick`,
+        // the command that runs timeouts, comes from this node and has the newest format. So propose a `Tick` even if
+        // no timeout is due, as soon as the upgrade is *released*, which means that it can no longer be rolled back.
+        // Skip this `Tick` while an operator has put upgrades on *hold*, because a hold keeps the shard on its current
+        // format.
         let released = K::version_in(fleet.written_forms());
         let is_behind = released > K::version_in(Forms::FIRST)
             && shard.read(|_, context| written_version(context) < released)?

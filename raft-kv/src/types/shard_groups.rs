@@ -93,8 +93,9 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
             let query = ShardQuery::Export { workflow, round, chunk, from };
             match shard.query(query).timeout(timeout).await? {
                 // This node cannot read the chunk, because another version of the program wrote it. Fail, so that the
-                // move is aborted and tried again later. The move cannot wait until all nodes are upgraded: the source
-                // may already have stopped serving the range, so the range would be unavailable during the whole wait.
+                // move is aborted and tried again later. Do not keep the move open until all nodes are upgraded. The
+                // source may already have stopped serving the range, which would then be unavailable for that whole
+                // time.
                 ShardAnswer::Exported(chunk) if !Shard::<K>::reads_schema(chunk.schema) => {
                     let (found, here) = (chunk.schema, K::VERSION);
                     Err(QueryError::Failed(format!("the chunk has value version {found}, this node has {here}")))
