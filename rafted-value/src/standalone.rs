@@ -138,12 +138,14 @@ impl<V: Value> Replica<V> {
         QueryRequest { replica: self.clone(), query, max_staleness: None, timeout: DEFAULT_TIMEOUT }
     }
 
-    /// Answers a query with bounded staleness, from a member's local state. The answer reflects every command that was
-    /// acknowledged at least `max` before this call. With `Duration::ZERO`, the answer is linearizable. To guarantee
-    /// this bound, the member asks the leader to confirm that the member is up to date. If the latest confirmation is
-    /// at most `max` old, the query needs no round trip. Otherwise, all waiting queries share one round trip to the
-    /// leader. The member measures the confirmation's age with its monotonic clock, so wrong wall clocks do no harm. On
-    /// Linux, the age includes any time during which the machine was suspended.
+    /// Answers a query with bounded staleness, from a member's local state. The answer is at most `max` out of date: it
+    /// reflects every command that was acknowledged longer ago than that. With `Duration::ZERO`, the answer is
+    /// linearizable.
+    ///
+    /// To bound the staleness, the member asks the leader to confirm that the member's state is up to date. If the
+    /// latest confirmation is at most `max` old, the query needs no round trip. Otherwise, all waiting queries share
+    /// one round trip to the leader. The member measures the confirmation's age with its monotonic clock, so wrong wall
+    /// clocks do no harm. On Linux, the age includes any time during which the machine was suspended.
     pub fn query_with_staleness(&self, query: V::Query, max: Duration) -> QueryRequest<V> {
         QueryRequest { replica: self.clone(), query, max_staleness: Some(max), timeout: DEFAULT_TIMEOUT }
     }
@@ -180,9 +182,9 @@ impl Inner {
     async fn open(&self, timeout: Duration) -> Result<RequestId, NotHappened> {
         let wall = self.clock.wall();
         let (log_time, stamp) = (self.member.replica.log_time(), self.member.replica.stamp_at(wall));
-        // An id has an expiry time, which refers to the group's clock (the log time). The caller keeps this id, so its
-        // expiry time cannot be corrected later. This node's clock may be behind the log time, and would then give an
-        // expiry time that is too early. So compute the expiry time from the log time that the local replica knows.
+        // An id expires by the group's clock (the log time). This node's clock may be behind, and would then give an
+        // expiry time that is too early. That could not be corrected later, because the caller keeps the id. So compute
+        // the expiry time from the log time that the local replica knows.
         let (corrected_for, now, earliest) =
             if stamp > wall { (None, stamp, stamp) } else { (Some(&*self.group), wall, log_time) };
         let opening = self.session.open_by(corrected_for, now, earliest, timeout);
@@ -252,9 +254,8 @@ impl<V: Value> ReplicaBuilder<V> {
         self.enter(JoinChoice::Waiting)
     }
 
-    /// Sets the address at which the other members reach this node. You need this only if they cannot use the default.
-    /// The default is this node's address in the list of members. If the node is not in that list, the default is the
-    /// endpoint's local address.
+    /// Sets the address at which the other members reach this node. By default, they use this node's address from the
+    /// list of members. If the node is not in that list, they use the endpoint's local address.
     pub fn address(mut self, address: SocketAddr) -> Self {
         self.address = Some(address);
         self

@@ -56,9 +56,8 @@ pub struct Member {
     /// membership, as the cluster group of `raft-fleet` does. The managing group records each membership change as an
     /// entry in its own log. The index of that entry is the change's *decision index*.
     ///
-    /// At first, this field holds the decision index of the change that added this member. A later membership change
-    /// may store its own, higher decision index here. The field is 0 for a group's initial members. See
-    /// [`Members::decided_at`].
+    /// This field holds the decision index of the change that added this member, unless a later change has raised it.
+    /// The field is 0 for a group's initial members. See [`Members::decided_at`].
     pub decided_at: u64,
     /// The node's addresses, in order of preference. The list is empty if the code that uses this crate manages
     /// addresses itself. A member whose address has changed reports the new address to the leader. The leader writes it
@@ -180,10 +179,10 @@ pub enum Role {
     /// The replica belongs to a standalone group (one that runs without `raft-fleet`). It has restarted, and does not
     /// vote or accept entries yet. It first checks that its data directory was not restored from an older copy.
     ///
-    /// The directory records each start of the node. The other members report the latest start of this node that they
-    /// know of, and how many entries the replica has acknowledged to the leader. If the directory is missing that start
-    /// or some of those entries, it is an older copy. The replica waits until a majority of the voters has answered;
-    /// the replica itself counts towards that majority.
+    /// The directory records each start of the node. The other members report this node's latest start, as far as they
+    /// know it. They also report how many entries the replica has acknowledged to the leader. If the directory is
+    /// missing that start or some of those entries, it is an older copy. The replica waits until a majority of the
+    /// voters has answered; the replica itself counts towards that majority.
     Returning,
     /// The replica has stopped because its directory was restored from an older copy. The copy lacks votes and entries
     /// that other members rely on. Wipe the directory, so that the node joins as a new member.

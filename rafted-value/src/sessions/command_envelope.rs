@@ -57,8 +57,8 @@ pub struct CommandId {
     /// command ran.
     pub not_after: LogTime,
     /// The number of the attempt. The replicated value can refuse to run an attempt (see
-    /// [`Value::ran`](crate::Value::ran)). The client then resends the command with a higher number, which lets it run.
-    /// Late duplicates of the refused attempt do not run.
+    /// [`Value::ran`](crate::Value::ran)). To retry, the client must resend the command with a higher `attempt`. Late
+    /// duplicates of the refused attempt do not run.
     pub attempt: u32,
 }
 

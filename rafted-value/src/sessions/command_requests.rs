@@ -25,9 +25,8 @@ pub(crate) struct GroupRequests {
     pub(crate) log_time: LogTime,
     /// Why this program cannot run the command, if it cannot.
     pub(crate) unsupported_reason: Option<String>,
-    /// Whether the command must stay in the log as long as the nodes may be downgraded to an older program. That
-    /// program may be unable to read the resulting value from a snapshot. It then rebuilds the value by replaying the
-    /// command.
+    /// Whether the log must keep this command, in case the nodes are downgraded. The older program may be unable to
+    /// read a snapshot that was taken after the command. It then rebuilds the value by replaying the log.
     pub(crate) keeps_log: bool,
     /// Whether the command's result must be computed again. The leader's `Decider` computes results in advance, and a
     /// result is outdated if the value has changed since then.

@@ -48,9 +48,11 @@ pub async fn send_readable<V: Value, F: Future<Output = Result<Bytes, CommandErr
 }
 
 /// Like [`send_readable`], but for use during an upgrade. At that time, the cluster might not accept this program's
-/// newest formats yet. `forms` is a cluster-wide version number that selects which data formats the cluster may write.
-/// [`Value::version_in`] maps that number to the newest version of the value's format that the cluster accepts. The
-/// command is sent in that version if it can be converted, and otherwise in this program's version.
+/// newest formats yet.
+///
+/// The number `forms` says which data formats the cluster may write. From it, [`Value::version_in`] derives the version
+/// in which to send the command. If the command cannot be converted to that version, it is sent in this program's
+/// version.
 pub async fn send_in_forms<V: Value, F: Future<Output = Result<Bytes, CommandError>>>(
     forms: u32,
     command: &V::Command,
@@ -74,8 +76,8 @@ pub async fn send_in_forms<V: Value, F: Future<Output = Result<Bytes, CommandErr
             return Err(refusal.into());
         };
         // If the value is a container for another type, its version has two parts: one for the container and one for
-        // the content (see `VersionParts`). The version that the group can read (`readable`) may be older than the sent
-        // `version` in one part, but newer in the other. So take the minimum of each part.
+        // the content (see `VersionParts`). The group can read `readable`, and has refused `version`. `readable` may be
+        // older than `version` in one part, but newer in the other. So take the minimum of each part.
         let older = VersionParts { inner_bits: V::INNER_VERSION_BITS }.older(*readable, version);
         // Each iteration sends an older version, so the loop ends.
         if older == version {

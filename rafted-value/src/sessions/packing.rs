@@ -6,8 +6,9 @@
 //!   | length (u32) | bitmap | the words that are not zero | the last `length % 8` bytes |
 //! ```
 //!
-//! `length` is the size of the original payload. Bit `n % 8` of byte `n / 8` in the bitmap is set if word `n` is not
-//! zero. Unlike LZ4, this encoding needs no hash table, so it is cheap enough for every command.
+//! `length` is the size of the original payload. The bitmap has one bit per word, beginning with the lowest bit of its
+//! first byte. A bit is set if its word is not zero. Unlike LZ4, this encoding needs no hash table, so it is cheap
+//! enough for every command.
 
 /// The maximum size of a payload that is packed. Larger payloads are not packed, because their share of padding is
 /// negligible.

@@ -18,8 +18,9 @@
 //!
 //! With these rules, no command runs twice. A record is removed only when its session's low-water mark reaches its
 //! serial, or when log time passes its `not_after`. A retry that arrives after the removal is refused, either because
-//! of the mark or because of its `not_after`. The mark itself is kept until every command that ran in the session has
-//! expired. After that, the mark is not needed: an expired command stays expired, because log time never goes back.
+//! of the mark or because of its `not_after`. The mark itself is kept until log time passes the `not_after` of every
+//! command that ran in the session. After that, the mark is not needed: an expired command stays expired, because log
+//! time never goes back.
 //!
 //! The client numbers its attempts to send a command. The replicated value (the user's state machine) can refuse an
 //! attempt. It does so with a reply for which `Value::ran` returns `false`. The record then stores the number of that
@@ -86,17 +87,18 @@ pub(crate) struct Sessions {
     /// No record in `recent` expires before this time. If this is `None`, `recent` is empty.
     recent_until: Option<LogTime>,
     records: OrdMap<(SessionId, u64), CommandRecord>,
-    /// The expiry queue for `records` and `sessions`. Each session has one entry, whose serial is `SESSION_SENTINEL`.
-    /// That entry is queued with the session's expiry time, `Session::until`. Later commands may extend `until` without
-    /// updating the entry. So when the entry is due, the session is removed only if `until` has passed, too. Otherwise
-    /// the entry is queued again.
+    /// The expiry queue for `records` and `sessions`. An entry is `(due time, session, serial)`. The entry for a
+    /// session itself has the serial `SESSION_SENTINEL`.
+    ///
+    /// A session's entry is due at the time that `Session::until` had when the entry was queued. Later commands may
+    /// have extended `until`. In that case the session stays, and its entry is queued again.
     expiry: OrdSet<(LogTime, SessionId, u64)>,
     /// Nothing expires before this time. This lets `expire` return immediately for nearly every command.
     nothing_before: LogTime,
     /// The size of the replies in all records.
     reply_bytes: usize,
-    /// The newest version of the value's format in which any applied command was encoded. If a member cannot read this
-    /// version, its program is outdated.
+    /// The newest format version among the applied commands. If a member cannot read this version, its program is
+    /// outdated.
     version_in_use: Option<u32>,
 }
 
@@ -241,10 +243,9 @@ impl Sessions {
         }
     }
 
-    /// Exports one size-limited part of the table, starting after the position `after`. The export scans the sessions
-    /// in order until the part is full. It includes the low-water mark of every scanned session, but only some of the
-    /// records. It includes a record only if two conditions hold: the command ran, and the hash of the command's key is
-    /// in `range`.
+    /// Exports one part of the table. Scans the sessions in order until the part is full, starting after the position
+    /// `after` (a session and a serial). The part contains the low-water mark of every scanned session. It contains a
+    /// command's record only if the command ran and its key hash is in `range`.
     fn export_part(&self, range: RangeInclusive<u32>, after: Option<(u128, u64)>) -> SessionRecords {
         let mut exported = Export::default();
         let from = SessionId(after.map_or(0, |(session, _)| session));

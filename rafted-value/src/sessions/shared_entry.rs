@@ -23,14 +23,14 @@ pub(crate) const MAX_COMMANDS: usize = 1_024;
 /// The maximum total size of the commands in a shared entry. A larger command gets its own entry.
 const MAX_BYTES: usize = 64 << 10;
 
-/// Returns the [`Context::index`](crate::Context::index) of a command, for a value that shares entries. `entry` is the
-/// log index, and `position` is the command's position in the entry.
+/// Returns a command's [`Context::index`](crate::Context::index) if the value has opted in to shared entries. `entry`
+/// is the log index, and `position` is the command's position in the entry.
 pub(crate) fn command_index(entry: u64, position: usize) -> u64 {
     entry * MAX_COMMANDS as u64 + position as u64
 }
 
-/// Returns how many of the first `commands` go into the next entry. The result is at least 1. `may_share` says whether
-/// a command of a given version may share an entry.
+/// Returns how many commands from the front of `commands` go into the next entry. The result is at least 1. `may_share`
+/// says whether a command of a given version may share an entry.
 pub(crate) fn count_for_entry<'a>(commands: impl Iterator<Item = &'a [u8]>, may_share: impl Fn(u32) -> bool) -> usize {
     let mut bytes = 0;
     let fits = |command: &&[u8]| {

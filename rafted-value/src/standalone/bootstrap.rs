@@ -12,8 +12,10 @@
 //! A replica's own log may show that the replica is not a voter. A new replica must then ask to be admitted, but a
 //! removed replica must not. To tell these cases apart, the replica needs to know whether the group has ever admitted
 //! it. The log cannot answer this question: a snapshot may have replaced it, and a snapshot contains only the latest
-//! membership. So the replica records its admission separately. The following table shows when a replica asks to be
-//! admitted. *Unknown* means that the replica's log has the entry that admits it, but that entry may be uncommitted:
+//! membership. So the replica records its admission separately.
+//!
+//! The following table shows when a replica asks to be admitted. *Unknown* means that the admission is in the replica's
+//! log, but may not be committed yet:
 //!
 //! ```text
 //! members in its log    admitted?   action of the replica
@@ -154,8 +156,8 @@ impl Formation {
 
     /// Asks each of the other members for its replica id and its node id, and whether it is initialized. If `founder`
     /// is `true`, each member must also promise that only this replica may create the group. The `bool` in a member's
-    /// result means that this replica must not create the group. It is `true` if the member is initialized or refuses
-    /// the promise.
+    /// result is `true` if the member is initialized or refuses the promise. In both cases, this replica must not
+    /// create the group.
     async fn ask_all(&self, founder: bool) -> BTreeMap<String, (ReplicaId, Member, bool)> {
         let mut answers = BTreeMap::new();
         for (node, addresses) in &self.others {
@@ -206,7 +208,8 @@ impl Formation {
     }
 
     async fn ask_to_join(&self) {
-        // This replica may have been removed while it was down. Then it must not be admitted again.
+        // A replica that was admitted earlier may have been removed while it was down, and must then stay out. So
+        // continue only if a leader confirms that it is still a member.
         let may_be_gone = self.member.replica.was_admitted().await;
         if may_be_gone && self.member.is_member(MAX_ANSWER_TIMEOUT).await != Some(true) {
             return;

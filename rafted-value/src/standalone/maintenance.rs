@@ -12,10 +12,11 @@
 //! ```
 //!
 //! If a group has lost its majority, an operator can *recover* it with the surviving members. A replica that was left
-//! out of a recovery stops. Apart from that, this task stops the replica only if two conditions both hold. First, the
-//! leader must report that the replica is not a member. (Before it answers, the leader confirms with a majority that it
-//! still leads.) Second, the replica must have been a member before. Without the second condition, a replica that is
-//! still being admitted would be mistaken for a removed one.
+//! out of a recovery stops.
+//!
+//! A replica also stops if it was once a member, and the leader reports that it no longer is. Before the leader
+//! answers, it confirms with a majority that it still leads. A replica that has never been a member keeps running,
+//! because it may still be waiting for its admission.
 
 use std::time::Duration;
 
@@ -135,9 +136,9 @@ impl LocalMember {
     }
 
     /// Sends this member's address to members that are silent. A silent member may have restarted. Before a restarted
-    /// member may vote or accept entries, it must ask other members whether it has lost data (`rejoin.rs`). But it can
-    /// ask only the members that its own log lists, and all of these may have been removed or changed their addresses.
-    /// So the current members contact the silent member, with exponential backoff.
+    /// member may vote or accept entries, it must ask other members whether it has lost data (`rejoin.rs`). But it
+    /// knows only the members in its own log, which may all have moved or left the group. So the current members send
+    /// it their addresses, with exponential backoff.
     async fn announce_address(&self, status: &Status, state: &mut CheckState) {
         let silent: Vec<ReplicaId> = match status.role {
             Role::Leader | Role::Isolated => status.unresponsive.keys().copied().collect(),

@@ -121,8 +121,8 @@ impl RollbackCheck {
     }
 
     fn decide(&self, stored: &StoredState, reports: &[PeerReport]) -> RejoinDecision {
-        // Once the replica participates, it gets new entries and `stored.entries` is stale. A number that is too low
-        // would look like lost entries, which are evidence of a rollback. So use `u64::MAX` instead.
+        // Once the replica participates, it gets new entries and `stored.entries` is stale. With that stale count, the
+        // replica would seem to have lost entries, which is evidence of a rollback. So use `u64::MAX` instead.
         let entries =
             if self.member.replica.rejoin_state() == RejoinState::Waiting { stored.entries } else { u64::MAX };
         decide(&StoredState { entries, ..stored.clone() }, &self.initial_peers, reports)
@@ -152,11 +152,12 @@ impl RollbackCheck {
 
     /// Reports the current start to `node`, and returns the node's report, or `None` if the request fails.
     ///
-    /// The other node stores one start of this directory: the latest one that it knows of. The request is a
-    /// compare-and-swap: it replaces the stored start only if that start equals the request's field `after`. This
-    /// replica sets `after` only to a start from the directory's *history*, the list of its own starts. If the stored
-    /// start is missing from that history, it is evidence of a rollback. Such a start never equals `after`, so it is
-    /// never overwritten. The other node can therefore send the evidence again if its answer is lost.
+    /// This directory keeps a *history* of its own starts. The other node stores only the latest start that was
+    /// reported to it. If that start is missing from the history, it is evidence of a rollback. The evidence must not
+    /// be overwritten, because the answer that carries it may be lost.
+    ///
+    /// So the request is a compare-and-swap: it replaces the stored start only if that start equals the request's field
+    /// `after`. This replica takes `after` only from the history.
     ///
     /// The request is repeated until `node` returns either the current start or a start that is missing from the
     /// history.

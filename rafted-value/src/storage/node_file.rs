@@ -47,8 +47,8 @@ pub(crate) struct NodeFile {
     pub(crate) name: String,
     pub(crate) cluster: Option<ClusterTag>,
     pub(crate) extra: Vec<u8>,
-    /// For each standalone group (one that runs without `raft-fleet`), the id of the replica that may create the group.
-    /// This node has promised that it will not let any other replica create the group.
+    /// This node's promises, by the name of a standalone group (one that runs without `raft-fleet`). The node has
+    /// promised that only the replica with this id may create that group.
     pub(crate) founders: BTreeMap<String, u64>,
     /// The ids of local replicas that were removed from their standalone groups. An id stays here until the replica's
     /// data is deleted.

@@ -241,9 +241,9 @@ impl PieceSource for ValueSource {
     }
 }
 
-/// A snapshot that openraft passes to the code that sends or installs snapshots. The state is boxed to keep this type
-/// small. openraft has an enum of internal commands, and one of its variants contains this type. Each replica has
-/// queues with thousands of slots for that enum. So a large type here would make all of these slots large.
+/// A snapshot that openraft passes to the code that sends or installs snapshots. The state is boxed, because this type
+/// is part of openraft's enum of internal commands. Each replica has queues with thousands of slots for that enum, and
+/// a large variant would enlarge every slot.
 pub(crate) struct SnapshotBody(Box<BodyState>);
 
 struct BodyState {
@@ -472,8 +472,8 @@ impl SnapshotStore {
 
     /// Runs a step of a snapshot build, which takes long if the value is large. If the previous snapshot was large,
     /// `work` runs at a lower priority than commands. Otherwise it runs at normal priority, so that small builds finish
-    /// quickly. They must be quick, because a node may have thousands of small groups, and builds only two snapshots at
-    /// a time.
+    /// quickly. That matters because a node builds only two snapshots at a time, and may have thousands of small
+    /// groups.
     async fn run_build<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let was_large = |last: SnapshotPointer| !last.file.is_empty() || last.inline.len() > MAX_INLINE_BYTES;
         if self.pointer().is_some_and(was_large) {
@@ -488,8 +488,8 @@ impl SnapshotStore {
         SnapshotBody::new(&self.threads, Source::Inline(bytes::Bytes::new()), None)
     }
 
-    /// Returns the reason why this program cannot read a snapshot, or `None` if it can. `form` contains the version of
-    /// the snapshot's format and the version of the value's type.
+    /// Checks whether this program supports the two versions in `form`: that of the snapshot format, and that of the
+    /// value's type. If it does not, returns the reason.
     pub(crate) fn cannot_read(form: SnapshotForm, factory: &ValueFactory) -> Option<String> {
         let (known, own) = (format::format(), factory.version());
         if form.format != known {

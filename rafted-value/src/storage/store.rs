@@ -465,10 +465,8 @@ impl Store {
         self.inner.wal.record(replica.get()).is_some_and(|record| record.detail == ADMITTED)
     }
 
-    /// Raises the *incarnation* that a replica has stored, provided that the replica has no data yet. The incarnation
-    /// is a number that rises each time the group is recovered after losing its majority. The change is durable when
-    /// this returns. Returns `false`, and changes nothing, if the replica has data or if the stored number is already
-    /// at least `incarnation`.
+    /// Raises the replica's `StoredReplica::incarnation` to `incarnation`. The change is durable when this returns.
+    /// Returns `false`, and changes nothing, if the replica already has data or its incarnation is already that high.
     pub(crate) async fn raise_incarnation(&self, replica: ReplicaId, incarnation: u64) -> Result<bool, StoreError> {
         self.amend(replica, |record, held| {
             let holds_nothing = held.last.is_none() && held.snapshot.is_none() && held.vote.is_none();

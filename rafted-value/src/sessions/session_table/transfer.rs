@@ -11,7 +11,7 @@
 //! needs each session's *low-water mark*, the sequence number up to which the client's commands are finished. A late
 //! duplicate of a finished command may arrive at the new group, which must then refuse it.
 //!
-//! Moving the keys and their values takes several rounds of copying. All parts with records are sent in the last round.
+//! The keys and their values are copied in several rounds. The records are sent only in the last round.
 
 use bytes::Bytes;
 

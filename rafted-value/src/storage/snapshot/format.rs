@@ -58,7 +58,7 @@ impl Kind {
 pub(super) struct Head {
     pub(super) version: u32,
     pub(super) log_time: LogTime,
-    /// The newest version of the value's format in which any applied command was encoded.
+    /// Each command is encoded in a version of the value's format. This is the newest such version that was applied.
     pub(super) version_in_use: Option<u32>,
     /// The settings on which the group has agreed, if any.
     pub(super) config: Option<GroupConfig>,

@@ -28,8 +28,8 @@ use crate::runtime;
 use crate::sync::Mutex;
 
 /// The maximum number of snapshots that a node receives concurrently. Further senders are refused and must try again
-/// later. A second limit applies to concurrent sends: each sender needs a permit from its own node. A refused sender
-/// releases that permit. So nodes that send to each other cannot deadlock on the two limits.
+/// later. Senders are refused instead of queued, because each holds one of its own node's few permits to send. A
+/// refused sender releases its permit, so nodes that send to each other cannot deadlock.
 pub(crate) const MAX_RECEIVES: usize = 2;
 /// The maximum number of parts that a node keeps. A replica has at most one part. When the node has too many parts, the
 /// oldest one is evicted.

@@ -26,17 +26,18 @@ impl Store {
         (self.inner.node_id, self.inner.starts.latest())
     }
 
-    /// Whether the start `seen` is missing from this directory's history. Another node remembers `seen` as a start of
-    /// this directory. So if it is missing, the directory was restored from an older copy.
+    /// Whether this directory's history is missing `seen`, a start that another node remembers. If so, the directory
+    /// was restored from an older copy.
     pub(crate) fn lacks_start(&self, seen: Start) -> bool {
         self.inner.starts.lack(seen)
     }
 
     /// Records `start` as the latest start of the node `node_id`, but only if the currently recorded start equals
-    /// `after` (compare-and-swap). The node `node_id` sends `after`, which is one of the starts in its own history. If
-    /// a different start is recorded here, that start may be missing from the node's history. It may then be the only
-    /// proof that the node's directory was restored from an older copy, so it must be kept. Returns the start that is
-    /// recorded after this call. The record is durable when this returns.
+    /// `after` (compare-and-swap). Returns the start that is now recorded. The record is durable when this returns.
+    ///
+    /// With `after`, the other node confirms that it has the recorded start in its history. Without that confirmation,
+    /// the recorded start must be kept. It may be the only proof that the node's directory was restored from an older
+    /// copy.
     pub(crate) async fn note_start(
         &self,
         node_id: u64,
