@@ -364,10 +364,10 @@ impl Wal {
         }
     }
 
-    /// Returns a channel that notifies the replica when its records *pin* the oldest segment, that is, prevent the log
-    /// from freeing the segment. The log sends the notification when it is about to free that segment. Replicas with
-    /// only a little live data there are not notified. Unless the replica purges these records, the log must copy them
-    /// to a newer segment.
+    /// Returns a channel that notifies the replica when it should purge its records from the oldest segment. Live
+    /// records *pin* a segment: before the log can free the segment, it must copy these records to a newer segment. The
+    /// log sends the notification shortly before it starts to copy, and only to replicas with a lot of live data in
+    /// that segment.
     pub(crate) fn pinned(&self, replica: u64) -> watch::Receiver<Option<Pinned>> {
         let pinned = watch::Sender::new(None);
         let receiver = pinned.subscribe();
@@ -434,8 +434,8 @@ impl Wal {
     }
 
     fn submit(&self, done: Option<Done>, queue: impl FnOnce(&mut QueueState) -> io::Result<()>) {
-        // `append_with_others` may be delaying the appender's wake-up, to collect more entries for one sync. Cut that
-        // delay short only if a caller waits for this record.
+        // `append_with_others` may be delaying the appender's wake-up, to collect more entries for one sync. If a
+        // caller waits for this record, wake the appender now anyway.
         let wake = if done.is_some() { Wake::Now } else { Wake::UnlessPending };
         self.submit_with(wake, done, queue);
     }
@@ -563,8 +563,8 @@ impl WalShared {
 /// can leave the data half updated.
 #[cfg_attr(test, track_caller)]
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // To provoke races, tests pause threads at random before they take a lock. The mutex of `crate::sync` does this
-    // automatically. The log needs the mutex of `std` for its `Condvar`, so it pauses here instead.
+    // To provoke races, tests pause threads at random before they take a lock. The mutex of `crate::sync` has this
+    // pause built in. The log's `Condvar` needs the mutex of `std`, so the pause is added here.
     #[cfg(test)]
     crate::sync::pauses::pause();
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -24,8 +24,8 @@ pub struct DeciderHarness<V: Value> {
     decider: Arc<dyn AnyDecider>,
     now: Duration,
     gate: Arc<SlowCode>,
-    /// The threads of decider calls that took too long, so that their rounds continued without them.
-    /// [`DeciderHarness::finish_slow`] joins these threads.
+    /// The threads of slow decider calls. The rounds did not wait for these calls. [`DeciderHarness::finish_slow`]
+    /// joins these threads.
     late: Vec<JoinHandle<()>>,
     value: PhantomData<fn() -> V>,
 }
@@ -51,8 +51,8 @@ pub struct HarnessRound {
 pub struct HarnessCommand<C> {
     /// The command's id, which stays the same if the command is decided again in a later round.
     pub id: u128,
-    /// Set if the command was decided before, but that decision did not take effect, for example because the state had
-    /// changed in the meantime. The number identifies the round in which that decision was made.
+    /// The number of the round that made an earlier, rejected decision on this command, if any. A decision is rejected,
+    /// for example, if the state has changed before the decision is applied.
     pub rejected_in: Option<u64>,
     /// The command.
     pub command: C,

@@ -87,10 +87,11 @@ impl Store {
     }
 
     /// Applies a plan to the replica on this node. This sets the replica's vote and its incarnation (a number that
-    /// rises with each recovery of the group). The plan's `chosen` replica is the one with the newest log. That replica
-    /// also gets a log entry with the new membership. All changes are written as one atomic batch, so a crash leaves
-    /// either the old state or the new one. The change is durable when this returns. You may call this again with the
-    /// same plan.
+    /// rises with each recovery of the group). If the replica is `plan.chosen`, the survivor with the newest log, it
+    /// also gets a log entry with the new membership.
+    ///
+    /// All changes are written as one atomic batch, so a crash leaves either the old state or the new one. The change
+    /// is durable when this returns. You may call this again with the same plan.
     pub fn recover<'a>(
         &'a self,
         plan: &'a RecoveryPlan,
@@ -134,9 +135,9 @@ impl Store {
             let follows = of_snapshot.filter(|&snapshot| is_chosen && state.last < Some(snapshot));
             let batch = AtomicBatch { record, vote, follows, entry: payload.map(|payload| (position, payload)) };
             self.write_log(|done| self.inner.wal.write_atomically(replica.get(), batch, done)).await?;
-            // Clear the replica's `removed` mark, because the plan makes it a member again. The replica may have set
-            // the mark by mistake. That happens if another node applies the plan first, while this replica is still
-            // running. This replica then sees that the group was recovered, and concludes that it was left out.
+            // The plan makes the replica a member, so clear its `removed` mark. The mark may be set if another node
+            // applied the plan while this replica was still running. This replica then saw that the group was
+            // recovered, and wrongly concluded that it was no longer a member.
             self.forget_removed(replica).await?;
             drop(claim);
             Ok(Recovered::Done)

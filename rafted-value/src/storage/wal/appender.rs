@@ -20,9 +20,10 @@ const MIN_ALLOWED_SEGMENTS: u64 = 4;
 /// While a segment is being reclaimed, each step reads at least this many bytes from it, or all remaining bytes if
 /// there are fewer. The step copies the live records among these bytes.
 const MIN_RECLAIM_BYTES: usize = 256 * 1024;
-/// A step reads at least `RECLAIM_FACTOR * (size of the new batch)` bytes from the segment that is being reclaimed. So
-/// the oldest segment is emptied faster than new segments are filled, even if every record in it is live and must be
-/// copied. This limits the size of the log: see [`QueueState::segment_to_reclaim`].
+/// For large batches, a step reads more than `MIN_RECLAIM_BYTES`: it reads `RECLAIM_FACTOR * (size of the new batch)`
+/// bytes from the segment that is being reclaimed. So the oldest segment is emptied faster than new segments are
+/// filled, even if every record in it is live and must be copied. This limits the size of the log: see
+/// [`QueueState::segment_to_reclaim`].
 const RECLAIM_FACTOR: usize = 4;
 /// Live records *pin* the oldest segment: they prevent it from being freed. The log notifies a replica that has more
 /// than `min(PINNING_BYTES, segment capacity / PINNING_SHARE)` live bytes in that segment. The replica can then take a
@@ -57,8 +58,7 @@ pub(crate) struct Appender {
     waits_for: Option<&'static str>,
     /// The position in the oldest segment up to which the live records were copied.
     reclaimed: Slot,
-    /// Replicas are notified when their records prevent the reuse of a segment. This field identifies the last segment
-    /// for which that was done, so that it is done only once per segment.
+    /// The last segment for which `notify_pinning` has notified the replicas. It notifies them only once per segment.
     notified: u64,
     /// The total numbers of entries and syncs at the last update of the metrics.
     measured: (u64, u64),
@@ -69,9 +69,8 @@ pub(crate) struct Appender {
 struct Candidates {
     bytes: Vec<u8>,
     records: Vec<Candidate>,
-    /// The offset in the segment at which the next step continues reading. It applies only if all live candidates fit
-    /// into the batch that is being written. Otherwise, the next step continues at the `Candidate::batch_offset` of the
-    /// first one that did not fit.
+    /// The offset in the segment at which reading stopped. The next step normally continues here. If a live candidate
+    /// does not fit into the new batch, the next step goes back to that candidate's `batch_offset` instead.
     next: u64,
 }
 
@@ -87,10 +86,12 @@ struct Candidate {
 }
 
 impl QueueState {
-    /// Returns the oldest segment with live records, and `used - allowed`, which may be negative. `used` is the number
-    /// of segments from that one to the newest. `allowed` depends on `live`, the number of segments that all live bytes
-    /// would fill. Normally, `allowed` is `max(MIN_ALLOWED_SEGMENTS, 2 * live + 2)`. If the disk is full, `allowed` is
-    /// `live + 2`.
+    /// Returns the oldest segment with live records, and the number of segments by which the log exceeds its allowed
+    /// size. The number is negative if the log may still grow.
+    ///
+    /// The log's size is counted from that oldest segment to the newest. The allowed size depends on `live`, the number
+    /// of segments that all live bytes would fill. It is normally `max(MIN_ALLOWED_SEGMENTS, 2 * live + 2)`, but only
+    /// `live + 2` on a full disk.
     fn oldest(&self, capacity: u64) -> Option<(u64, i64)> {
         let oldest = (self.oldest_use..self.active_use).find(|&at| self.index.live_in(at) > 0)?;
         let used = self.active_use - oldest + 1;

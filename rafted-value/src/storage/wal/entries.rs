@@ -1,8 +1,8 @@
 //! A map from log index to entry, for one replica. The entries are stored in *runs*: sequences of consecutive indexes.
-//! Usually there is a single run, with new entries added at its end and purged entries removed from its front. There
-//! are several runs only while the log is read at startup. The reason is that the log's files may hold the entries out
-//! of order. Before the log frees its oldest file, it copies the entries that are still needed to the end of the log.
-//! These old entries then come after newer ones.
+//! Usually there is a single run, with new entries added at its end and purged entries removed from its front.
+//!
+//! There are several runs only while the log is read at startup, because the log's files may hold the entries out of
+//! order. When the oldest file is freed, its needed entries are copied to the end of the log, after newer entries.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -1,16 +1,17 @@
 //! The in-memory index of the log's live records. A record is *live* until a later record makes it obsolete. For each
 //! replica, the index stores the locations of the replica's entries. It also locates the replica's latest record of
 //! each of these kinds: vote, purge, committed position and snapshot pointer. For each segment (file of the log), it
-//! counts the bytes of live records. In addition, it caches the payloads of recent entries. [`Index::apply`] runs for
-//! each record that is queued for writing. It also runs for each record that *recovery* finds. Recovery reads the log
-//! at startup.
+//! counts the bytes of live records. In addition, it caches the payloads of recent entries.
+//!
+//! [`Index::apply`] adds each record to the index when the record is queued for writing. At startup, *recovery*
+//! rebuilds the index: it reads the log, and applies each record again.
 //!
 //! Segment files are reused, so a segment is identified by its *use number* (`use_number`). A file gets the next use
 //! number each time it becomes the active segment.
 //!
-//! Recovery starts at the oldest segment that is still needed. Before the older segments were freed, their live records
-//! were copied to the end of the log. So recovery may find a replica's entries in any order, and even before the
-//! replica's `Created` record. At the end, [`Index::check`] checks that no record is missing.
+//! Recovery starts at the oldest segment that is still needed. Before the log frees a segment, it copies the segment's
+//! live records to the end of the log, after newer records. So recovery may find a replica's entries in any order, and
+//! even before the replica's `Created` record. At the end, [`Index::check`] checks that no record is missing.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
@@ -72,8 +73,7 @@ struct Located<T> {
 struct EntryLocation {
     term: u64,
     location: Location,
-    /// The key (*stamp*) under which the cache stores the entry's payload, or [`NO_STAMP`] if the payload was never
-    /// cached.
+    /// The key of the entry's payload in the cache, or [`NO_STAMP`] if the payload was never cached.
     stamp: u64,
 }
 
@@ -311,7 +311,8 @@ impl Index {
         self.live.get(&use_number).copied().unwrap_or(0)
     }
 
-    /// Returns the replicas that have at least one entry and more than `bytes` live bytes in the given segment.
+    /// Returns the replicas whose live records in the given segment take more than `bytes` bytes. Omits replicas that
+    /// have no entry in that segment.
     pub(crate) fn pinning(&self, use_number: u64, bytes: u64) -> Vec<(u64, Pinned)> {
         let live_there = |state: &ReplicaIndex| {
             let found = state.live.iter().find(|&&(at, live)| at == use_number && live > bytes);

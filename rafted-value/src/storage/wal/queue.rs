@@ -10,9 +10,11 @@
 //! A segment (one file of the log) is identified by its *use number*, which is higher for newer segments. Each batch
 //! stores `oldest_use`, the use number of the oldest segment that is still needed. This number is computed from the
 //! index when the batch is *sealed*, that is, closed to new records. At that moment, the index includes the records of
-//! this batch, but no records of later batches. The timing matters, because old segments are freed as soon as the batch
-//! is synced. If `oldest_use` were computed later, it could reflect a purge in a later batch. A segment would then be
-//! freed before that purge is on disk. If a crash lost the purge, the recovered log would need entries from the freed
+//! this batch, but no records of later batches.
+//!
+//! Computing `oldest_use` after that moment could lose data, because the segments before `oldest_use` are freed as soon
+//! as the batch is synced. The index might by then include a purge from the next batch, so a segment could be freed
+//! before that purge is on disk. If a crash lost the purge, the recovered log would need entries from the freed
 //! segment.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -59,8 +61,9 @@ pub(super) struct Batch {
     pub(super) urgent: bool,
     /// Once this batch is synced, segments with smaller use numbers are no longer needed. Set when the batch is sealed.
     pub(super) oldest_use: u64,
-    /// The cache gives each entry's payload a sequence number, called its *stamp*. Once this batch is synced, all
-    /// payloads whose stamp is less than this field are on disk. Set when the batch is sealed.
+    /// The cache gives each entry's payload a sequence number, called its *stamp*. This field is the first stamp after
+    /// those of this batch. Once the batch is synced, all payloads with smaller stamps are on disk. Set when the batch
+    /// is sealed.
     pub(super) stamp: u64,
     /// Whether this is the last batch, which records that the log was closed properly.
     pub(super) closes: bool,

@@ -1,6 +1,7 @@
 //! The on-disk format of the log. The log consists of files (*segments*), each of which contains batches of records.
-//! Numbers are little endian. Records and batches are padded with zeros to a multiple of 8 bytes. Below, a header field
-//! is written as `offset name size`, and a field of a record's body as `name size`.
+//! Numbers are little endian. Records and batches are padded with zeros to a multiple of 8 bytes. In the headers below,
+//! `8 version 4` means that the field `version` starts at byte 8 and has 4 bytes. The fields of a record's body are
+//! shown with their size only.
 //!
 //! ```text
 //! segment  0        4096                                                   segment_bytes
@@ -65,8 +66,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) use_number: u64,
     /// The sequence number of the segment's first batch.
     pub(crate) first_sequence: u64,
-    /// The use number of the oldest segment that must be read at startup. This field is used only if the segment has no
-    /// batch. Otherwise, the `oldest_use` in the header of the segment's last batch overrides it.
+    /// The use number of the oldest segment that must be read at startup. If the segment has batches, the `oldest_use`
+    /// of its last batch overrides this field.
     pub(crate) oldest_use: u64,
 }
 
@@ -167,9 +168,9 @@ impl BatchHeader {
         })
     }
 
-    /// If `bytes` begins with a valid batch header of an unknown format version, returns that version. Even a header of
-    /// an unknown version can be validated, because every format stores the version, the use number and the checksum at
-    /// the same offsets.
+    /// Returns the format version of the batch header at the start of `bytes`, if the header is valid but the version
+    /// is unknown. Such a header can still be validated, because every format stores the version, the use number and
+    /// the checksum at the same offsets.
     pub(crate) fn other_version(bytes: &[u8], salt: &Salt, use_number: u64, offset: u64) -> Option<u16> {
         let magic = bytes.len() >= BATCH_HEADER_BYTES && bytes[0..4] == BATCH_MAGIC;
         let is_whole = magic

@@ -8,10 +8,10 @@
 //! 1. `segment_survey` reads the header of every segment.
 //! 2. `replay` reads the batches of the newest segment. The last batch names the oldest segment that is still needed.
 //!    `replay` then reads all segments in order, beginning with that oldest one. It stops at the first batch that is
-//!    invalid or out of sequence. If another batch follows this bad batch, the log is damaged. A crash can leave only
-//!    the last batch incomplete, because a batch is written only after the previous one was synced. `replay` detects a
-//!    following batch in two ways. Either it finds a valid batch header later in the same segment, or the next segment
-//!    begins with a higher sequence number than expected.
+//!    invalid or out of sequence. A crash can leave only the last batch incomplete, because a batch is written only
+//!    after the previous one was synced. So if another batch follows the bad one, the log is damaged. `replay` detects
+//!    this in two ways: it finds a valid batch header later in the same segment, or the next segment begins with a
+//!    higher sequence number than expected.
 //! 3. `rewrite_tail` makes the end of the log durable before the log is used. The last valid batch may be only in the
 //!    page cache, and not on the disk. So `rewrite_tail` writes the batch again at the same offset, writes zeros where
 //!    the next batch header would be, and syncs. After that, a crash can neither remove the last valid batch nor bring
@@ -119,8 +119,8 @@ fn rewrite_tail(segments: &mut Segments, last: Option<LastBatch>) -> Result<(), 
     segments.disk.sync_dir(&dir).map_err(failed("sync", &dir))
 }
 
-/// Rewrites `bytes`, which the file already contains at `offset`, and syncs the file. Also zeroes the space for the
-/// next batch header, as far as that space lies within the file. The file does not grow, so this also works on a full
+/// Rewrites `bytes`, which the file already contains at `offset`, and syncs the file. Also writes zeros where the next
+/// batch header would be, but stops at the end of the file. So the file does not grow, and this works even on a full
 /// disk.
 fn rewrite_at(segments: &mut Segments, use_number: u64, offset: u64, mut bytes: Vec<u8>) -> Result<(), WalError> {
     let Some(used) = segments.used.get(&use_number) else {

@@ -25,7 +25,7 @@ pub(super) struct Extent {
     pub(super) closed: bool,
 }
 
-/// Data that has valid checksums, but is malformed or in an unknown format.
+/// A problem in a batch whose checksums are valid: the batch is malformed, or has an unknown format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Flaw {
     Damage {

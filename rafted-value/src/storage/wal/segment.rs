@@ -25,8 +25,8 @@ const FILL_BYTES: u64 = 256 * 1024;
 const FILL_SYNC_BYTES: u64 = 4 * 1024 * 1024;
 /// If the disk is too full to prepare a segment, the next attempt is made after this many batches.
 const FULL_RETRY_BATCHES: u32 = 64;
-/// The maximum number of preparation steps in one call of [`Segments::prepare_again`]. The log's writer thread calls
-/// that function when it is idle, but only after the preparation of a spare has run out of disk space.
+/// The maximum number of preparation steps in one call of [`Segments::prepare_again`]. While the disk is too full to
+/// prepare a spare, the log's writer thread calls that function in its idle time.
 const FULL_RETRY_STEPS: u32 = 64;
 
 /// One file of the log.
@@ -139,10 +139,9 @@ impl Segments {
                 self.spares.len() - 1
             }
         };
-        // `oldest_use` is the use number of the oldest segment that must be read at startup. Set it to the oldest
-        // segment that is in use now. The batch that is about to be written may have a higher `oldest_use`, but that
-        // number is valid only once the batch is synced. If a crash loses the batch, the older segments are still
-        // needed.
+        // The header's `oldest_use` names the oldest segment that must be read at startup. Do not take it from the
+        // batch that is about to be written. That batch may make old segments obsolete, but if a crash loses it, they
+        // are still needed.
         let oldest_use = self.used.first_key_value().map_or(use_number, |(&first, _)| first);
         let header = SegmentHeader { salt: self.salt, use_number, first_sequence: sequence, oldest_use };
         let spare = &mut self.spares[at];

@@ -142,9 +142,10 @@ fn common_salt(found: &[SurveyedSegment]) -> Result<Option<Salt>, WalError> {
 
 /// Checks that a segment without a valid header contains no needed data. An invalid header is harmless if the node
 /// crashed while creating or activating the segment. In that case, the segment has no new batch, because the header is
-/// synced before any batch is written. So this function searches for a batch with the use number `next_use`, which is
-/// the number that the next active segment gets. If there is such a batch, the header was once valid and is now
-/// damaged.
+/// synced before any batch is written.
+///
+/// So this function searches the segment for a new batch: one with the use number `next_use`, which follows the highest
+/// number in any valid header. If it finds such a batch, the header was once valid and is now damaged.
 fn check_unused(suspect: &SurveyedSegment, salt: Option<Salt>, next_use: u64) -> Result<(), WalError> {
     let mut bytes = Vec::new();
     read_into(&suspect.segment, suspect.length, &mut bytes)?;

@@ -71,9 +71,8 @@ async fn a_plan_is_applied_once_and_is_refused_if_the_replica_has_changed() {
     let other = RecoveryPlan { members: BTreeMap::new(), ..plan.clone() };
     assert_eq!(store.recover(&other).await.unwrap(), Recovered::NotHere);
     assert_eq!(reports(&store).await, before, "a refused plan must change nothing");
-    // Mark the replica as removed. In practice, this can happen by mistake while only some nodes have applied the plan.
-    // A replica that is still running then concludes that the recovery has left it out. The test later sets the mark
-    // again, to simulate a crash between writing the plan and clearing the mark.
+    // Mark the replica as removed. A running replica can set this mark by mistake if another node applies the plan
+    // first. The test later sets the mark again, to simulate a crash between writing the plan and clearing the mark.
     store.note_removed(plan.chosen).await.unwrap();
     assert_eq!(store.recover(&plan).await.unwrap(), Recovered::Done);
     assert!(!store.is_removed(plan.chosen), "the replica is a member again");

@@ -50,8 +50,8 @@ fn a_sync_serves_at_least_half_of_the_writers_however_many_start_early() {
     check_syncs(&[1, 128, 255]);
 }
 
-/// Checks how many entries share a sync. The check runs once for each number `n` in `coming_first`. In that run, `n`
-/// writers begin before the first sync, and the others begin during it.
+/// Checks how many entries share a sync. Each element of `coming_first` is one run, and gives the number of writers
+/// that begin before the first sync. The other writers begin during that sync.
 fn check_syncs(coming_first: &[u64]) {
     for &first in coming_first {
         let disk = FaultyDisk::default();

@@ -74,7 +74,7 @@ impl Run {
 }
 
 /// Returns the disk as a power loss would leave it. For every fourth seed, it instead returns the disk as a killed
-/// process would leave it. A kill loses no data, but unsynced data stays unsynced.
+/// process would leave it. A kill loses no data, but a later power loss can still lose the unsynced data.
 fn after_crash(disk: &FaultyDisk, seed: u64) -> FaultyDisk {
     if seed.is_multiple_of(4) { disk.reopen() } else { disk.restart(seed) }
 }
@@ -109,8 +109,8 @@ fn check_continued_use(disk: &FaultyDisk, found: LogContents, seed: u64, context
     assert_eq!(contents(&wal), *again.states.last().unwrap(), "{context}: after more calls and a close");
 }
 
-/// Runs the workload once per disk operation, and injects `fault` at that operation. Returns how many bytes the log
-/// copies out of old segments, in order to free them, in a run without a fault.
+/// Runs the workload once per disk operation, and injects `fault` at that operation. Also runs the workload once
+/// without a fault, and returns how many bytes that run copied out of old segments.
 fn with_each_operation_failing(seed: u64, fault: Fault) -> u64 {
     let (base, start) = used(seed);
     let whole = base.reopen();

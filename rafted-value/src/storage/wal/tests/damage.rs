@@ -270,9 +270,8 @@ fn a_bit_flipped_anywhere_gives_damage_a_torn_tail_or_nothing_and_never_other_co
     flip_bits(3, 61);
 }
 
-/// Flips one bit at a time, and opens the log after each flip. Every byte of each segment's header is tested. The rest
-/// of the segment is sampled: every `step_of_first` bytes in the first 700 bytes of batch data, and every
-/// `step_of_rest` bytes after that.
+/// Flips one bit at a time, and opens the log after each flip. Every byte of each segment's header is tested. In the
+/// batches, the tested bytes are `step_of_first` apart for the first 700 bytes, and `step_of_rest` apart after that.
 fn flip_bits(step_of_first: usize, step_of_rest: usize) {
     let not_closed = FaultyDisk::default();
     long(&not_closed);
