@@ -60,21 +60,22 @@ pub trait Value: Wire + Clone + Default {
     /// has reported that its program can read them. Until then, such commands are refused. To avoid these refusals,
     /// convert the commands to an older format in [`Value::downgrade_command`].
     ///
-    /// The first command of the new version also switches the group's snapshots to the new format. Once that command
-    /// has run, you can no longer roll back to the older program. Until then you can roll back, provided that the new
-    /// program can write snapshots in the older format ([`Value::write_pieces_as`]). If an older program finds newer
-    /// commands or snapshots, it reports an error and changes nothing.
+    /// You can roll back to the older program until the first command of the new version has run. That command switches
+    /// the group's snapshots to the new format. To allow a rollback before then, the new program must be able to write
+    /// snapshots in the older format ([`Value::write_pieces_as`]). If an older program finds newer commands or
+    /// snapshots, it reports an error and changes nothing.
     ///
     /// Queries, answers and replies carry no version. Their serialized format must stay the same while two versions run
-    /// side by side. To add a kind of query without changing the format, use a spare field that you reserved in the
-    /// query type in an earlier release. If there is no such field, stop all nodes for the upgrade.
+    /// side by side. So reserve a spare field in your query type, which a later release can use for new kinds of
+    /// queries. If you must change the format, stop all nodes for the upgrade.
     const VERSION: u32 = 1;
-    /// The number of low bits of [`Value::VERSION`] that hold a second, inner version. Use this if the value is a
-    /// container, and its format changes independently of the format of its contents. The outer version then describes
-    /// the container, and the inner version describes its contents. The two versions are compared separately. For
-    /// example, a program with outer version 5 and inner version 2 may be unable to read data with outer version 4 and
-    /// inner version 3, because the data's inner version is newer. The default is 0, which means that there is no inner
-    /// version.
+    /// Splits [`Value::VERSION`] into two versions: this many low bits hold an *inner* version, and the other bits hold
+    /// an *outer* version. Use this if the value is a container whose contents have their own format. The outer version
+    /// describes the container, and the inner version describes the contents.
+    ///
+    /// The two versions are compared separately. For example, a program with outer version 5 and inner version 2 may be
+    /// unable to read data with outer version 4 and inner version 3, because the data's inner version is newer. The
+    /// default is 0, which means that there is no inner version.
     const INNER_VERSION_BITS: u32 = 0;
     /// A command, which changes the value.
     type Command: Wire;
@@ -85,14 +86,15 @@ pub trait Value: Wire + Clone + Default {
     /// The answer to a query.
     type Answer: Wire;
 
-    /// Returns the newest [`Value::VERSION`] that new commands may use. The argument `forms` is the *cluster version*.
-    /// The cluster version is a number that all nodes share. It selects which data formats may be written ([`Forms`]).
-    /// The number is raised when an upgrade is finalized, which means that it can no longer be rolled back. Raising the
-    /// number does not change the format of a group's snapshots. They switch to the newer format only when the first
-    /// command of the newer `Value::VERSION` runs in the group ([`Value::write_pieces_as`]).
+    /// Returns the newest [`Value::VERSION`] that new commands may use while the cluster version is `forms`.
+    ///
+    /// The *cluster version* is a number that all nodes share. It selects which data formats may be written
+    /// ([`Forms`]). It is raised when you finalize an upgrade, after which you cannot roll back. Even then, a group's
+    /// snapshots keep the older format until the group has run a command of the newer `Value::VERSION`
+    /// ([`Value::write_pieces_as`]).
     ///
     /// The default ignores `forms`, so a group uses the newest version that every member can read. This suits your own
-    /// value types. The built-in types of `raft-kv` and `dist-agent` override it.
+    /// value types. The built-in types of `raft-kv` and `dist-agent` override this method.
     ///
     /// [`Forms`]: crate::Forms
     fn version_in(forms: u32) -> u32 {
@@ -137,9 +139,9 @@ pub trait Value: Wire + Clone + Default {
         true
     }
 
-    /// Whether this command may exceed the group's `max_command_bytes`. The limit for such a command is 8 MiB minus 64
-    /// KiB. Allow this only for rare commands, such as one that restores a backup, because a large command delays all
-    /// others. During an upgrade, a command that is encoded for an earlier version has the usual limit.
+    /// Whether this command may exceed the group's `max_command_bytes`. Such a command may be as large as 8 MiB minus
+    /// 64 KiB. Allow this only for rare commands, such as one that restores a backup, because a large command delays
+    /// all others. During an upgrade, a command that is encoded for an earlier version has the usual limit.
     fn may_be_large(command: &Self::Command) -> bool {
         let _ = command;
         false
@@ -215,9 +217,8 @@ pub trait Value: Wire + Clone + Default {
     ///
     /// If you cannot write `version`, return `false` without writing anything. The default returns `false` for every
     /// version except [`Value::VERSION`]. If this method returns `false` or an error, the group skips the snapshot and
-    /// keeps its log. If the log reaches a size limit
-    /// ([`Forms::with_max_kept_log_bytes`](crate::Forms::with_max_kept_log_bytes)), the group takes a snapshot in the
-    /// new format instead.
+    /// keeps its log. Once the log has grown too large, the group stops skipping, and takes a snapshot in the new
+    /// format. [`Forms::with_max_kept_log_bytes`](crate::Forms::with_max_kept_log_bytes) sets the limit.
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
         if version == Self::VERSION {
             self.write_pieces(pieces)?;
@@ -341,16 +342,18 @@ impl<'a> Context<'a> {
     }
 
     /// In a query: returns one page of the group's session records. A group uses these records to detect duplicate
-    /// commands. Use this method if your value's data is divided into keys that can move to another group. The records
-    /// must then move with the keys. Each record describes one command, and contains the hash of that command's key.
-    /// Only records with a hash in `range` are returned. The group that takes over these keys imports the records with
-    /// [`Context::adopt_sessions`]. Pass `None` as `after` for the first page, and then the previous page's
+    /// commands. Use this method if your value is a key-value store that moves keys to another group. The records must
+    /// move with the keys: the other group imports them with [`Context::adopt_sessions`].
+    ///
+    /// Each record describes one command, and contains the hash of that command's key. Only records with a hash in
+    /// `range` are returned. Pass `None` as `after` for the first page, and then the previous page's
     /// [`SessionRecords::next`].
     ///
-    /// Records of commands that the value refused ([`Value::ran`]) are left out. Such a record only keeps a delayed
-    /// duplicate of the refused attempt from running. That duplicate is addressed to this group, so the group that
-    /// takes over the keys does not need the record. This method returns no records if it is called in a command, or if
-    /// the value runs outside a group.
+    /// Records of commands that the value refused ([`Value::ran`]) are left out. Their only purpose is to stop delayed
+    /// duplicates of the refused commands. Such duplicates are addressed to this group, so the other group does not
+    /// need these records.
+    ///
+    /// This method returns no records if it is called in a command, or if the value runs outside a group.
     pub fn session_records(&self, range: RangeInclusive<u32>, after: Option<(u128, u64)>) -> SessionRecords {
         self.host.export_sessions(range, after)
     }
@@ -363,9 +366,9 @@ impl<'a> Context<'a> {
     }
 
     /// In a command: advances the group's log time to at least `time`, once the command has succeeded. When this group
-    /// takes over keys from another group, call this with the other group's log time. Session records expire at a
-    /// certain log time. After the call, records that had expired in the other group also count as expired here.
-    /// Outside a group, this does nothing.
+    /// takes over keys from another group, call this with the other group's log time. Session records expire by log
+    /// time. So after the call, a record that had expired in the other group is expired here, too. Outside a group,
+    /// this does nothing.
     pub fn advance_log_time(&self, time: LogTime) {
         self.host.advance_log_time(time);
     }
@@ -405,16 +408,16 @@ impl<'a> Context<'a> {
         self.host.keep_log();
     }
 
-    /// In a query: whether the value has content that an older program cannot read ([`Context::keep_log`]). Do not copy
-    /// such content into another group's log, because the older program could not read it there after a downgrade.
+    /// In a query: whether the value has content that an older program cannot read ([`Context::keep_log`]). Do not send
+    /// such content to another group in a command. After a downgrade, the older program could not read that command.
     pub fn keeps_log(&self) -> bool {
         self.keeps_log
     }
 
     /// In a query: the version in which the group's snapshots are written now. After an upgrade, this remains the older
-    /// version until a command of the new [`Value::VERSION`] has run. Your query may return data that will be written
-    /// to another group's log. Encode such data in the version that this method returns, so that all members of the
-    /// other group can read it.
+    /// version until a command of the new [`Value::VERSION`] has run. If your query exports data for another group's
+    /// log, encode the data in this version. Members of that group can then read it even if they still run the older
+    /// program.
     ///
     /// In a command: the version with which the command was written. Once you have shipped a program with a given
     /// `Value::VERSION`, all later programs must produce the same results for commands of that version. You may change

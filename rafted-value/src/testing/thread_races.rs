@@ -1,7 +1,9 @@
-//! Tests the concurrent parts of a replica on real threads that pause at random (`batched-comm/tests/threads`). A lost
-//! wake-up must make a test hang, so nothing else may wake the sleeping task. For that reason, timers are stopped.
-//! Further work could also wake the task, so each test runs in many short rounds, and waits for each round to finish.
+//! Tests the concurrent parts of a replica on real threads that pause at random (`batched-comm/tests/threads`).
 //! `simulation/thread_races.rs` tests a whole group.
+//!
+//! A lost wake-up should make a test hang. A timer or new work could wake the sleeping task anyway, and so hide the
+//! bug. Therefore timers are stopped, and each test works in short rounds. A round starts only after the previous one
+//! has finished.
 
 use std::path::Path;
 use std::sync::Arc;

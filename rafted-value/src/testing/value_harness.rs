@@ -1,6 +1,6 @@
 //! Runs a value without a Raft group. Like a group, the harness detects duplicate commands by keeping *session records*
-//! of the commands that have run. Some values divide their data into keys, and move keys from one group to another. Use
-//! this harness to test such values. Such tests need the session records, because the records move with the keys.
+//! of the commands that have run. Use the harness to test a key-value store that moves keys from one group to another.
+//! The session records must move with the keys, so such a test needs them.
 
 use std::io;
 

@@ -38,8 +38,9 @@ pub trait Decider<V: Value>: Send + Sync + 'static {
     /// Decides the commands of one round, and calls [`Round::decided`] for each command. The commands are in the order
     /// in which they will be appended to the log.
     ///
-    /// If some code may be slow, pass it to [`Round::run`] as a closure. If the closure takes too long, a new call of
-    /// `decide` takes over the remaining commands, and `run` returns [`Late`]. In that case, return immediately.
+    /// Wrap code that may be slow in [`Round::run`]. If that code takes too long, the replica does not wait for it, but
+    /// calls `decide` again with the remaining commands. When the slow code finally ends, `run` returns [`Late`]. Your
+    /// call of `decide` should then return immediately.
     fn decide(&self, round: &Round<'_, V>, commands: Vec<Candidate<V::Command>>);
 
     /// Called when no round is pending, which means that the outcomes of all commands in all rounds are known. `round`
@@ -77,8 +78,8 @@ pub enum Decision<C> {
     /// The command cannot be decided yet. It is retried in a later round. By then, the commands before it may have been
     /// applied.
     Later,
-    /// A closure that was passed to `Round::run`, for this command or an earlier one, is slow and has not returned yet.
-    /// The command is retried after a pause.
+    /// The command must wait for slow code that is still running in `Round::run`. That code may belong to this command
+    /// or to an earlier one. The command is retried after a pause.
     Busy,
     /// The command cannot be decoded, so it does not run. The string is the reason.
     Malformed(String),
@@ -122,8 +123,8 @@ pub(crate) struct RoundBasis {
     pub(crate) call: u32,
 }
 
-/// The result of a closure that took too long in `Round::run`. The closure was deciding a command, but the round has
-/// already continued without that command.
+/// The result of code that took too long in `Round::run`. The round has already continued without the command for which
+/// the code ran.
 #[derive(Debug)]
 pub struct Late<T>(pub T);
 
@@ -151,8 +152,8 @@ impl<V: Value> Round<'_, V> {
         self.basis.progress.monotonic()
     }
 
-    /// Returns a context for this round's commands. It has the value's environment, and the term and log time that the
-    /// commands will get, unless the leader changes.
+    /// Returns a context for this round's commands. It has the value's environment, a term and a log time. The commands
+    /// will get this term and log time, unless the leader changes.
     pub fn context(&self) -> Context<'_> {
         let RoundBasis { source, term, log_time, .. } = self.basis;
         Context::new(*log_time, 0, source.environment()).with_term(*term).with_version(V::VERSION)

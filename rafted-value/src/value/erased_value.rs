@@ -1,10 +1,10 @@
 //! A type-erased [`Value`]. Replicas run the value's commands, queries and snapshot code through this module, under
 //! `catch_unwind`.
 //!
-//! Replicas do not check that their values are equal. Only impure code or faulty memory can make the values differ.
-//! Even a panic in the middle of a command has the same effect on every replica. There would be two ways to detect such
-//! a difference automatically, but both cost too much. Each replica could read its whole value at the same log index,
-//! which blocks commands. Or every value could update a digest with each change, which burdens users' code.
+//! Replicas do not check that their values are equal. Only impure code or faulty memory can make the values differ. A
+//! panic in the middle of a command cannot, because it has the same effect on every replica. An automatic check would
+//! cost too much. Either each replica would read its whole value at the same log index, which blocks commands, or the
+//! user's code would have to update a digest with each change.
 //!
 //! If you need this check, give your value a query that returns a digest. Send the query to each replica
 //! (`query_local`) while nothing is written, and compare the answers.
@@ -196,10 +196,10 @@ impl ValueFactory {
     /// Checks a new command before it is logged. This program must be able to decode `payload` as a command of
     /// `version`, which may differ from the program's own version.
     ///
-    /// The check keeps invalid bytes out of the log. If every replica's program has the command's version, such bytes
-    /// are harmless: the command fails in the same way everywhere. But a replica with a later version cannot tell
-    /// whether the bytes are invalid or merely in a format that it can no longer read. So that replica would stop when
-    /// it replays the command.
+    /// The check keeps invalid bytes out of the log. Such bytes would be harmless while all replicas run the command's
+    /// version, because the command would fail in the same way everywhere. But after an upgrade, a replica that replays
+    /// the command would stop. It could not tell whether the bytes are invalid, or merely in an old format that it can
+    /// no longer read.
     pub(crate) fn check(&self, version: u32, payload: &[u8]) -> Result<(), UpgradeError> {
         if version == self.version { (self.check)(payload) } else { self.can_read(version, payload) }
     }
@@ -230,10 +230,11 @@ impl std::fmt::Debug for ValueFactory {
     }
 }
 
-/// Decodes a command of any version. If the code that reads another version panics, this returns an `UpgradeError`. For
-/// a logged command, that error stops the replica. The panic must not count as an ordinary failure of the command.
-/// Other replicas may run the version in which the command was written. They need no conversion, so they run the
-/// command normally. If the command failed only here, this replica would diverge from them.
+/// Decodes a command of any version. A command of another version must be converted. If the conversion panics, this
+/// returns an `UpgradeError`. For a logged command, that error stops the replica.
+///
+/// The replica must stop, because other replicas may need no conversion, and run the command normally. If this replica
+/// merely treated the command as failed, it would diverge from them.
 fn decode_command<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Command, UpgradeError> {
     if version == V::VERSION {
         return read_command::<V>(version, bytes);

@@ -246,8 +246,8 @@ pub(crate) struct HookQueue {
     calls: mpsc::Sender<Queued>,
     bytes: Arc<Semaphore>,
     /// The term in which this replica leads, or 0 if it does not lead. All entries of that term were proposed by this
-    /// replica. The field changes whenever `Call::Elected` or `Call::SteppedDown` is queued. Lock `applied_term` before
-    /// you change this field. The lock ensures that calls are queued in order.
+    /// replica. The field changes whenever `Call::Elected` or `Call::SteppedDown` is queued. Hold the lock of
+    /// `applied_term` while you change it, so that these calls are queued in order.
     leading_term: AtomicU64,
     /// The term of the last applied entry.
     applied_term: Mutex<u64>,

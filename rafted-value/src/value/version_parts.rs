@@ -2,8 +2,9 @@
 //! then have two parts: the outer version belongs to the container, and the inner version belongs to the content
 //! ([`Value::INNER_VERSION_BITS`](crate::Value::INNER_VERSION_BITS)).
 //!
-//! The parts must be compared separately. Packed into one number, (outer 5, inner 2) is greater than (outer 4, inner
-//! 3). But a program that reads (5, 2) may be unable to read (4, 3), because it may not know inner version 3.
+//! The parts must be compared separately. For example, take a program with outer version 5 and inner version 2, and
+//! data with outer version 4 and inner version 3. As a single number, the program's version is higher. Yet the program
+//! may be unable to read the data, because the data's inner version is newer.
 
 /// Compares the versions of one value type, part by part.
 #[derive(Debug, Clone, Copy)]

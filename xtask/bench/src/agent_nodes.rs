@@ -17,8 +17,8 @@ use super::profile;
 use super::protocols::{AGENTS, Protocol};
 
 /// How long the logs must stay unchanged before the nodes count as idle. A command causes two kinds of delayed work,
-/// and both happen within this time. First, the agent's *quota* (a limit on the number of agents) is updated. Second,
-/// the Raft groups hibernate (stop their heartbeats) once they are idle.
+/// and both happen within this time. First, the *quota*, which limits the number of agents, is updated. Second, idle
+/// Raft groups *hibernate*: they stop their heartbeats.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for the nodes to become idle.
@@ -86,8 +86,8 @@ impl AgentNodes {
         first.json().map(drop)
     }
 
-    /// Divides the range `agents` into one part per node, and sends each node `command` together with its part. The
-    /// nodes work in parallel. Returns their answers.
+    /// Divides the range `agents` into one part per node, and sends each node the line `COMMAND START END` for its
+    /// part. The nodes work in parallel. Returns their answers.
     pub fn divide_among_nodes(&mut self, command: &str, agents: Range<u64>) -> Result<Vec<Value>> {
         for (share, node) in shares(agents, self.nodes.len()).zip(&mut self.nodes) {
             node.send_command(&format!("{command} {} {}", share.start, share.end))?;

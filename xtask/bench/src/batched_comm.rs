@@ -67,9 +67,9 @@ impl<'a> Bench<'a> {
         Work { kind, bytes, tasks, warm_up: WARM_UP, measure }
     }
 
-    /// Measures the `sides` of a comparison alternately, each once per round. Each side consists of a protocol, a
-    /// prefix such as `bulk`, and a workload. The side's client process gets the prefix and the workload as one line:
-    /// `PREFIX work …`.
+    /// Measures the `sides` of a comparison in turn, each once per round. A side consists of a protocol, a prefix and a
+    /// workload. The prefix selects a variant of the workload, such as `bulk`. The client process gets both in one
+    /// line: `PREFIX work …`.
     fn interleave(&mut self, sides: &[(Protocol, &str, Work)]) -> Result<Vec<Measured>> {
         for (protocol, _, _) in sides {
             if !self.pairs.contains_key(protocol) {

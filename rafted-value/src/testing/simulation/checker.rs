@@ -35,9 +35,8 @@ struct CheckerState {
     votes: BTreeMap<(u64, u64), u64>,
     /// The targets of the leadership transfers that were requested since the last election.
     expected_leaders: BTreeSet<u64>,
-    /// The decision that `Checker::late_decision` remembers, with its term. A *decision* is the result of a command,
-    /// which the leader computes in advance. Only one kind of decision is stored here: the kind that is valid only in
-    /// the term in which it was made (see `decider.rs`).
+    /// The decision that was last passed to `Checker::late_decision`, and its term. A *decision* is a command's result,
+    /// computed in advance by the leader (see `decider.rs`).
     late: Option<(u64, ChainDecision)>,
     violations: Vec<String>,
     trace: DefaultHasher,
@@ -82,9 +81,11 @@ impl Checker {
         }
     }
 
-    /// Simulates a leader whose machine is paused: its decision reaches the log only in a later term. Each call stores
-    /// `decision` for the next call. If the previous call's decision is from an earlier term, this call returns it with
-    /// a probability of 50 %. The caller then uses the old decision instead of `decision`.
+    /// Simulates a paused leader, whose decision reaches the log only in a later term. Pass only decisions that are
+    /// valid in `term` alone, because the value is expected to reject the late decision.
+    ///
+    /// Each call stores `decision` for the next call. If the previous call's decision is from an earlier term, this
+    /// call returns it with a probability of 50 %. The caller then uses the old decision instead of `decision`.
     pub(crate) fn late_decision(&self, term: u64, decision: ChainDecision) -> Option<ChainDecision> {
         let late = self.inner.lock().late.replace((term, decision));
         late.filter(|(earlier, _)| *earlier < term && random_range(0..2) == 0).map(|(_, late)| late)

@@ -100,8 +100,8 @@ impl Client {
                 session = ClientSession::random();
             }
             tokio::time::sleep(Duration::from_millis(random_range(0..self.max_pause_millis))).await;
-            // Mix short and long timeouts. A client with a short timeout gives up on a node, tries another one, and
-            // returns to the first. Meanwhile, clients with long timeouts are still waiting for the first node.
+            // Mix short and long timeouts. With a short timeout, a client leaves a slow node, tries another one, and
+            // comes back. Meanwhile, clients with long timeouts are still waiting for the slow node.
             let timeout = match random_range(0..2) {
                 _ if self.is_stubborn => random_range(50..200),
                 0 => random_range(50..400),

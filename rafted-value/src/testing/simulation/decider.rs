@@ -7,8 +7,9 @@
 //! state after the append. The value applies the command only if the list still has the first name. A decision also
 //! records the list's length, so that the test can detect a command that runs on the wrong state.
 //!
-//! After an append without a decision, the list has no name. A decision on an unnamed list is valid only in the term in
-//! which it was made. The leader may make such a decision only while no other command is in flight.
+//! Some appends enter the log without a decision. After such an append, the list has no name, so the value cannot
+//! recognize the state that the decider saw. Two rules then replace the comparison of names. The leader may decide only
+//! while no other command is in flight. And its decision is valid only in the term in which it was made.
 
 use parking_lot::Mutex;
 

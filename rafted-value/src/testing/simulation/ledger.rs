@@ -22,7 +22,7 @@ use crate::sessions::shared_entry::MAX_COMMANDS;
 /// The commands and answers of one simulation run.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// The commands that ran, keyed by log index. Each command is stored with its result on the first node that ran it.
+    /// The commands that ran, keyed by their `Context::index`. The first node that runs a command records the result.
     ran: BTreeMap<u64, Ran>,
     /// The hash of each prefix of the list. `hashes[0]` is the hash of the prefix of length 1.
     hashes: Vec<u64>,
@@ -32,11 +32,11 @@ pub(crate) struct Ledger {
     asked_for: u64,
     /// The items whose clients were told that the append did not happen.
     refused: BTreeSet<u64>,
-    /// Whenever a client is told a list length that exceeds all lengths reported before, a `(time, length)` pair is
-    /// added. So the pairs are sorted both by time and by length.
+    /// The maximum list length that has been reported to any client, over time. A `(time, length)` pair is added
+    /// whenever the maximum grows.
     reported: Vec<(Duration, u64)>,
-    /// The group's settings at each log index. When a replica is checked, its settings are stored under its last
-    /// applied index. Each version of the settings is identified by a number: see `settings.rs`.
+    /// Maps a replica's last applied index to the settings that the replica had at that index. The settings are
+    /// represented by a number: see `settings.rs`.
     settings: BTreeMap<u64, u64>,
 }
 
@@ -66,7 +66,7 @@ impl Ledger {
         before.checked_sub(1).map_or(0, |last| self.reported[last].1)
     }
 
-    /// The log index of the last command that ran.
+    /// The `Context::index` of the last command that ran.
     pub(crate) fn last_index(&self) -> u64 {
         self.ran.last_key_value().map_or(0, |(&index, _)| index)
     }

@@ -169,8 +169,8 @@ impl Node {
 
     pub(crate) fn end(&mut self, environment: &SharedEnvironment, how: End, seed: u64) {
         if environment.has_threads {
-            // The node's threads may keep running for a moment, but the next start will not see their writes. So make
-            // these writes fail, to keep the threads from acknowledging them.
+            // The node's threads may keep running for a moment. Anything that they still write is lost at the restart,
+            // so they must not acknowledge it. Cut the power to make these writes fail.
             self.disk.cut_power();
         }
         if let Some(running) = self.running.take() {

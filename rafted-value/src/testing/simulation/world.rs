@@ -309,8 +309,9 @@ impl World {
     }
 
     /// Tries to make the voters vote twice in one term. Partitions two nodes from each other, and makes them start
-    /// elections, one after the other. Before each election, all other nodes restart. The first restart makes the
-    /// voters forget the leader. This is necessary, because a node refuses to vote if it has recently heard from a
+    /// elections, one after the other. Before each election, all other nodes restart.
+    ///
+    /// A node refuses to vote if it has recently heard from a leader, so the first restart makes the voters forget the
     /// leader. At the second restart, the planted bug `ForgetVote` erases the votes of the first election.
     async fn ask_for_votes_in_one_term(&mut self, one: usize, other: usize) -> Result<(), String> {
         let sides = [one, other].map(|at| BTreeSet::from([self.nodes[at].name.clone()]));
@@ -428,8 +429,8 @@ impl World {
         }
     }
 
-    /// Cuts off the leader from the other nodes, which then elect a new leader. The client `c1` is on the old leader's
-    /// side of the partition. `c1` keeps sending its requests to the old leader.
+    /// Cuts off the leader from the other nodes, which then elect a new leader. The client `c1` can still reach the old
+    /// leader, and keeps sending requests to it.
     fn leave_an_old_leader(&mut self) {
         let Some((leads, _)) = leader(&self.nodes) else { return };
         let side = BTreeSet::from([self.nodes[leads].name.clone(), "c1".to_owned()]);

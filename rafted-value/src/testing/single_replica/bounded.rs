@@ -14,10 +14,9 @@ const VALUE_BYTES: usize = 80_000;
 const COMMAND_BYTES: usize = 2_000;
 const ROUNDS: usize = 60;
 const COMMANDS_PER_ROUND: usize = 100;
-/// The maximum size of the log. The test sends its commands in rounds. The size includes room for three kinds of
-/// entries: the commands of one round, the entries that arrive while a snapshot is taken, and the entries that are kept
-/// after a snapshot. It also includes room for the log file that is being written, and for the preallocated spare
-/// files. It does not depend on the number of rounds.
+/// The maximum size of the log, regardless of the number of rounds. This limit leaves room for the commands of one
+/// round, the entries that arrive while a snapshot is taken, and the entries that are kept after a snapshot. It also
+/// leaves room for the log file that is being written, and for the preallocated spare files.
 const MAX_LOG_BYTES: u64 = 24 * SEGMENT_BYTES;
 const MAX_SNAPSHOT_FILES: usize = 3;
 

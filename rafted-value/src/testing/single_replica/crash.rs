@@ -1,7 +1,6 @@
 //! Runs commands and takes snapshots in a store, and simulates a power loss at each write, sync or directory change.
 //! After a restart, the store must have all acknowledged commands, and no command that was never proposed. It must also
-//! keep the node's identity. Every snapshot file to which the log points must exist, and there must be no other
-//! snapshot files.
+//! keep the node's identity. The snapshot files on the disk must be exactly those to which the log points.
 
 use std::path::Path;
 
@@ -120,9 +119,8 @@ async fn check(disk: FaultyDisk, progress: &Progress, context: &str) {
     store.close().await;
 }
 
-/// The fractions of unsynced sectors and of unsynced directory changes that survive a crash. The four cases are: only
-/// synced data survives, file names survive without their content, content survives without its file names, and half of
-/// each survives.
+/// How much unsynced data survives a crash. Each pair holds two fractions: the first for disk sectors (file content),
+/// and the second for directory changes (file names).
 const KEPT: [(f64, f64); 4] = [(0.0, 0.0), (0.0, 1.0), (1.0, 0.0), (0.5, 0.5)];
 
 async fn with_failing_operations(fault: Fault, step: usize, kept: &[(f64, f64)]) {

@@ -1,9 +1,10 @@
 //! Tests when an idle group takes a snapshot. All groups of a node share one log, which consists of segments (files).
 //! The idle group's entries *pin* the oldest segment: they prevent it from being freed. To free that segment, the log
 //! copies the entries to a newer one. The newer segment eventually becomes the oldest, too, and the entries are copied
-//! again. A snapshot would let the group purge the entries instead. The group takes a snapshot only when the copying
-//! has cost as much as a snapshot would. So a group with a large state does not write that state merely to purge a few
-//! entries.
+//! again.
+//!
+//! A snapshot ends this copying, because the group can then purge the entries. But a group should not write a large
+//! state merely to purge a few entries. So it waits until the copying has cost as much as a snapshot would.
 
 use super::*;
 use crate::disk::{Disk, RealDisk};

@@ -53,8 +53,8 @@ async fn a_node_starts_on_a_full_disk_under_a_new_boot_number_each_time() {
 async fn leftover_files_of_a_crash_do_not_block_a_start_on_a_full_disk() {
     let disk = FaultyDisk::default();
     open(&disk).close().await;
-    // The file `reserve` sets aside disk space for the node's identity file, which is rewritten at each start. Older
-    // versions of the program did not create `reserve`. Remove the file to simulate their data directory.
+    // The file `reserve` sets aside disk space for the node's identity file, which is rewritten at each start. Remove
+    // `reserve`, to simulate the data directory of an older program that did not create it.
     disk.remove(&Path::new(DIR).join("reserve")).unwrap();
     let left = Path::new(DIR).join("snapshots/0000000000000001-0000000000000002.snap.tmp");
     disk.create(&left).unwrap().write_at(&[7; 100_000], 0).unwrap();

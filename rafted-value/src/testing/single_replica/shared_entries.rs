@@ -12,7 +12,7 @@ use crate::value::wire::{decode, encode_to_vec};
 use crate::value::{Context, LogTime, UpgradeError};
 
 /// A value that stores the `Context::index` of each command, and replies with that index. A command is a `bool`, and
-/// `true` makes it fail. Commands share entries if they are encoded in version 2 of the value or later.
+/// `true` makes it fail. Only commands of `Value::VERSION` 2 or later share entries.
 #[derive(Debug, Clone, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct Indexes(Vec<u64>);
 

@@ -15,8 +15,8 @@ use crate::storage::wal::{AppendStep, Appender, WalConfig};
 /// step.
 const STEP: Duration = Duration::from_millis(1);
 /// The maximum latency of a command. This limit is below the minimum election timeout, so the test fails if a command
-/// has to wait for an election. Most of the latency comes from worker threads. They are simulated, and some of their
-/// jobs get a random delay in virtual time.
+/// has to wait for an election. Most of the latency comes from the simulated worker threads, which delay some jobs at
+/// random.
 const MAX_LATENCY: Duration = Duration::from_millis(40);
 
 async fn write(mut appender: Appender) {
