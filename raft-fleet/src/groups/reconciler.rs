@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::PeerEvent;
-use rafted_value::ReplicaId;
+use rafted_value::{ReplicaId, UntypedReplica};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
@@ -153,7 +153,10 @@ impl ReconcilerState {
         for id in replicas {
             // Poll a leader that has lost contact with its majority, or has not had contact yet. Polling is needed
             // because no event reports when the majority starts to answer.
-            if self.node.replicas.get(id).is_some_and(|hosted| hosted.replica.is_unanswered()) {
+            // The answers may also have resumed just after `observe`, so that the leader still has to be reported.
+            let is_unreported = |replica: &UntypedReplica| replica.leads() && !self.reported.leads(id);
+            let needs_polling = |replica: &UntypedReplica| replica.is_unanswered() || is_unreported(replica);
+            if self.node.replicas.get(id).is_some_and(|hosted| needs_polling(&hosted.replica)) {
                 self.isolated.insert(id);
             } else {
                 self.isolated.remove(&id);

@@ -14,6 +14,8 @@ const LONG: Duration = Duration::from_secs(2);
 /// Sleeping members periodically check that their leader is still the leader. This time is shorter than the interval
 /// between those checks.
 const BEFORE_LEADER_CHECK: Duration = Duration::from_secs(7);
+/// Each node announces its groups again within this time.
+const UNTIL_LEADERS_ARE_RESENT: Duration = Duration::from_secs(38);
 
 fn name(group: usize) -> String {
     format!("g{group}")
@@ -68,6 +70,26 @@ async fn idle_groups_sleep_queries_leave_them_asleep_and_commands_wake_them_with
     }
     nothing_happens(&fleets).await;
     assert_eq!(leaders(&fleets[0]), before, "there was no election");
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_knows_again_that_it_leads_after_one_of_its_requests_has_failed() {
+    let world = World::new(3, 3).sleepy();
+    let fleets = world.start_all(0..3).await;
+    add_groups(&fleets).await;
+    all_sleep(&fleets).await;
+    let group = name(0);
+    let leads = |node: &usize| leader(&fleets[*node], &group) == Some(world.name(*node));
+    let node = (0..3).find(leads).unwrap();
+    // The partition is too short for the other nodes to notice it.
+    let others: Vec<_> = (0..3).filter(|other| *other != node).map(|other| world.address(other)).collect();
+    world.net().partition(&[&[world.address(node)], &others]);
+    fleets[node].group::<Int>(&group).query(()).timeout(Duration::from_millis(50)).await.unwrap_err();
+    world.net().heal_all();
+    assert!(!leads(&node), "the failed request should have removed the leader from the node's cache");
+    tokio::time::sleep(UNTIL_LEADERS_ARE_RESENT).await;
+    assert!(leads(&node));
     shutdown_all(fleets).await;
 }
 

@@ -90,8 +90,12 @@ impl ReportedGroups {
         }
     }
 
-    /// Tells all nodes again which groups this node leads, because earlier messages may have been lost.
+    /// Tells all nodes again which groups this node leads, because earlier messages may have been lost. This node's own
+    /// cache needs the reminder, too: each failed request removes the group's leader from the cache.
     pub(super) fn send_to_all(&self, node: &Node) {
+        for led in self.led.values() {
+            node.leaders.learn(node.name.as_str(), led.clone());
+        }
         cast_to_all(node, &self.led.values().cloned().collect::<Vec<_>>());
     }
 }
