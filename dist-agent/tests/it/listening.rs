@@ -3,8 +3,11 @@
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
-use dist_agent::{Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages};
-use raft_kv::Policy;
+use dist_agent::{
+    AGENTS_KEYSPACE, Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages,
+};
+use raft_kv::{KvError, Policy};
+use rafted_value::NotHappened;
 
 use crate::in_process::{Node, Site, cluster, eventually, registry};
 use crate::support::{Cluster, until};
@@ -160,12 +163,33 @@ async fn after_an_upgrade_listening_is_refused_until_the_shard_stores_messages()
     cry(&nodes[0], 1).await;
     nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
     let refused = crier(&nodes[0]).listen(None).await.unwrap_err();
-    assert!(refused.is_retryable(), "{refused}");
+    assert!(matches!(refused, AgentError::NotHappened { .. }), "{refused:?}");
     nodes.push(site.start(2, registry::<Crier>()).await.unwrap());
     eventually("listening begins", true, async || crier(&nodes[0]).listen(None).await.is_ok()).await;
     let mut listener = crier(&nodes[0]).listen(None).await.unwrap();
     cry(&nodes[1], 1).await;
     assert_eq!(next(&mut listener).await, Received::Message(2));
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn switching_the_format_waits_for_all_replicas_and_then_outlasts_the_loss_of_one() {
+    let site = Site::new(3, 1).upgraded().on_disk();
+    let mut nodes = site.start_all(|_| registry::<Crier>()).await;
+    cry(&nodes[0], 1).await;
+    nodes.pop().unwrap().crash().await;
+    cry(&nodes[0], 1).await;
+    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    let refused = nodes[0].kv.switch_format(AGENTS_KEYSPACE).await.unwrap_err();
+    assert!(matches!(refused, KvError::NotHappened(NotHappened::VersionNotReadable { .. })), "{refused:?}");
+    nodes.push(site.start(2, registry::<Crier>()).await.unwrap());
+    nodes[0].kv.switch_format(AGENTS_KEYSPACE).timeout(TIMEOUT).await.unwrap();
+    nodes.pop().unwrap().crash().await;
+    // Only a shard in the newest format accepts listeners.
+    crier(&nodes[0]).listen(None).timeout(TIMEOUT).await.unwrap();
+    nodes[0].kv.switch_format(AGENTS_KEYSPACE).timeout(TIMEOUT).await.unwrap();
     for node in nodes {
         node.stop().await;
     }

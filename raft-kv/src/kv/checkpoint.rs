@@ -34,6 +34,8 @@ const MAX_ATTEMPTS: u32 = 5;
 /// After a failed attempt, the shards run undisturbed for `REST_FACTOR * duration of the attempt + MIN_REST`.
 const REST_FACTOR: u32 = 3;
 const MIN_REST: Duration = Duration::from_millis(100);
+/// An id that no checkpoint has, except with a probability of 2^-64.
+const NO_CHECKPOINT: u64 = 0;
 
 /// Identifies a checkpoint. Any node can read a checkpoint, not only the node that took it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +107,30 @@ impl Kv {
         })
     }
 
+    /// Makes all shards of a keyspace switch to the newest format, and waits until they have done so. A shard can switch
+    /// only after an upgrade is released (made final), and only while all its replicas answer.
+    #[doc(hidden)]
+    pub fn switch_format(&self, keyspace: &str) -> Request<()> {
+        let (kv, name) = (self.clone(), keyspace.to_owned());
+        Request::new(DEFAULT_TIMEOUT, async move |limit| {
+            loop {
+                kv.dispatcher.refresh(limit).await?;
+                let route = kv.dispatcher.routing.get(&name);
+                let shards = [kv.shards_of(route.ok_or_else(|| KvError::KeyspaceNotFound { name: name.clone() })?)?];
+                // A shard switches when it applies a command in the newest format. `Resume` exists in no older format,
+                // and it changes nothing if its checkpoint is unknown.
+                let timeout = limit.attempt_timeout();
+                let resume =
+                    |groups: &dyn ShardGroups, group| groups.resume(group, NO_CHECKPOINT, Duration::ZERO, timeout);
+                match to_each(&shards, resume).await.into_iter().flatten().find_map(Result::err) {
+                    None => return Ok(()),
+                    Some(error) if limit.left() < 2 * MIN_REST => return Err(error.into()),
+                    Some(_) => limit.pause(MIN_REST).await,
+                }
+            }
+        })
+    }
+
     /// Whether the keyspace with this name was created before the checkpoint, according to this node's routing table.
     #[doc(hidden)]
     pub fn is_in_checkpoint(&self, keyspace: &str, checkpoint: Checkpoint) -> bool {
@@ -119,7 +145,7 @@ impl Kv {
         let time = self.fleet.store().clock().wall();
         let is_whole = paused.into_iter().all(|ranges| are_all_hashes(ranges.into_iter().flatten()));
         let resume = |keep| to_each(all, move |groups, group| groups.resume(group, id, keep, MAX_PAUSE));
-        if is_whole && resume(keep).await.into_iter().flatten().all(|was_paused| was_paused) {
+        if is_whole && resume(keep).await.into_iter().flatten().all(|resumed| matches!(resumed, Ok(true))) {
             let newest_keyspace = all.iter().map(|shards| shards.route.id).max().unwrap_or(0);
             return Some(Checkpoint { id, time, newest_keyspace });
         }

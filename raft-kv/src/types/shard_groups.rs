@@ -27,13 +27,15 @@ pub(crate) trait ShardGroups: Send + Sync {
     /// Pauses a shard, so that it copies its keys for the checkpoint `id`. A *checkpoint* is a copy of all shards at
     /// one moment. Returns the range that the shard serves; `None` if the shard serves nothing, or has not replied.
     fn pause(&self, group: String, id: u64, timeout: Duration) -> BoxFuture<Option<HashRange>>;
-    /// Resumes a shard, which then keeps the checkpoint `id` for the time `keep`. Returns `true` if the shard confirms
-    /// that it still had the checkpoint.
-    fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<bool>;
+    /// Resumes a shard, which then keeps the checkpoint `id` for the time `keep`.
+    fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<Resumed>;
 }
 
 /// The reply of a shard to a step or chunk.
 pub(crate) type StepResult = Result<StepTaken, StepRefused>;
+
+/// The reply of a shard to `Resume`: whether it still had the checkpoint.
+pub(crate) type Resumed = Result<bool, CommandError>;
 
 /// The result of an export: the chunk, or the reason why the shard cannot export it.
 pub(crate) type Exported = Result<Chunk, String>;
@@ -117,10 +119,10 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
         })
     }
 
-    fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<bool> {
+    fn resume(&self, group: String, id: u64, keep: Duration, timeout: Duration) -> BoxFuture<Resumed> {
         let shard = self.fleet.group::<Shard<K>>(&group);
         let resume = ShardCommand::Resume { id, keep_ms: u64::try_from(keep.as_millis()).unwrap_or(u64::MAX) };
-        Box::pin(async move { matches!(shard.command(resume).timeout(timeout).await, Ok(ShardReply::Resumed(true))) })
+        Box::pin(async move { Ok(matches!(shard.command(resume).timeout(timeout).await?, ShardReply::Resumed(true))) })
     }
 
     fn stats(&self, group: String, timeout: Duration) -> BoxFuture<Result<ShardStats, QueryError>> {

@@ -8,14 +8,16 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::Json;
 use raft_fleet::{NodeUpgrade, UpgradeInfo, UpgradeRefused};
-use rafted_value::LogTime;
+use rafted_value::{LogTime, deadline_in};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::Shared;
 use super::error::{ApiError, Code};
 use super::request::{Options, from_json};
 use super::state::Serving;
+use crate::agent::message::AGENTS_KEYSPACE;
 use crate::error::AgentError;
 
 /// A hold that lasts this long is reported as a problem, because the operator may have forgotten it.
@@ -44,9 +46,19 @@ pub(super) async fn hold(State(shared): State<Shared>, options: Options, body: B
     Ok(Json(describe(&serving, false)))
 }
 
+/// Answers only once the agents' shards use the new format. Until then, every replica may still run the handlers, so
+/// the operator must not rely on handlers that read the clock or draw random numbers.
 pub(super) async fn release(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
-    let serving = shared.serving()?;
+    let (serving, deadline) = (shared.serving()?, deadline_in(options.timeout()));
     serving.fleet().release_upgrade(options.timeout()).await?;
+    let left = deadline.saturating_duration_since(Instant::now());
+    serving.kv.switch_format(AGENTS_KEYSPACE).timeout(left).await.map_err(|error| {
+        let message = format!(
+            "the upgrade is released, but a shard may still run handlers on every replica ({error}): start or replace \
+             any node that is down, end any hold, and repeat this request"
+        );
+        ApiError::new(Code::NOT_READY, message)
+    })?;
     Ok(Json(describe(&serving, false)))
 }
 

@@ -564,7 +564,7 @@ impl ShardGroups for World {
         unreachable!("the driver takes no checkpoints")
     }
 
-    fn resume(&self, _: String, _: u64, _: Duration, _: Duration) -> BoxFuture<bool> {
+    fn resume(&self, _: String, _: u64, _: Duration, _: Duration) -> BoxFuture<Result<bool, CommandError>> {
         unreachable!("the driver takes no checkpoints")
     }
 
