@@ -274,10 +274,12 @@ impl Dispatcher {
         limit: TimeLimit,
         read: impl Fn(V::Answer) -> Result<T, Moved>,
     ) -> Result<(T, u64), KvError> {
-        self.query_by::<V, T>(target, query, until.map_or(Reading::Latest, Reading::Changed), limit, read).await
+        let reading = until.map_or(Reading::Latest, Reading::Changed);
+        let (done, answer) = self.query_by::<V, T>(target, query, reading, limit, read).await?;
+        Ok((done, answer_fingerprint(&answer)))
     }
 
-    /// Reads a key as `reading` says, and also returns the fingerprint of the answer.
+    /// Reads a key as `reading` says, and also returns the encoded answer.
     pub(crate) async fn query_by<V: Value, T>(
         &self,
         target: Target<'_>,
@@ -285,7 +287,7 @@ impl Dispatcher {
         mut reading: Reading,
         limit: TimeLimit,
         read: impl Fn(V::Answer) -> Result<T, Moved>,
-    ) -> Result<(T, u64), KvError> {
+    ) -> Result<(T, Bytes), KvError> {
         let mut attempts = Attempts::new(self, target, limit);
         let mut route = self.route_to(target, limit).await?;
         let bytes = encode_query::<V>(query).map_err(malformed)?;
@@ -302,7 +304,7 @@ impl Dispatcher {
             };
             match asked.instrument(debug_span!("query of a group", %group, attempt = attempts.started)).await {
                 Ok(answer) => match read(decode_answer::<V>(&answer).map_err(malformed)?) {
-                    Ok(done) => return Ok((done, answer_fingerprint(&answer))),
+                    Ok(done) => return Ok((done, answer)),
                     Err(elsewhere) => moved = Some(elsewhere),
                 },
                 Err(QueryError::Failed(message)) => return Err(KvError::Failed(message)),

@@ -58,9 +58,8 @@ impl<K: KeyedValue> Shard<K> {
                 // A cell that follows another one begins above 0, so the subtraction cannot underflow.
                 && let Some(part) = HashRange::new(lower, next.map_or(range.upper(), |next| KeyHash(next.0 - 1)))
             {
-                let keys = cell.keys.list(prefix, None).map(|key| key.as_str());
-                let keys = keys.filter(|key| part.contains(KeyHash::of(key)));
-                let keys: Vec<_> = keys.filter_map(|key| Some((key.to_owned(), cell.keys.get(key)?.version))).collect();
+                let keys = cell.keys.records(prefix, None).filter(|(key, _)| part.contains(KeyHash::of(key.as_str())));
+                let keys: Vec<_> = keys.map(|(key, record)| (key.as_str().to_owned(), record.version)).collect();
                 count += keys.len();
                 page.ranges.push((part, keys));
                 if page.ranges.len() == PAGE_CELLS || count >= PAGE_KEYS {

@@ -100,13 +100,21 @@ impl<K: KeyedValue> Keys<K> {
         prefix: &'a str,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a Key> + use<'a, K> {
+        self.records(prefix, after).map(|(key, _)| key)
+    }
+
+    /// Like [`Self::list`], but also returns each key's record.
+    pub(crate) fn records<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record<K>>)> + use<'a, K> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let lower = match after {
             Some(after) if after >= prefix => Excluded(after),
             _ => Included(prefix),
         };
-        let keys = self.by_key.range::<_, str>((lower, Unbounded)).map(|(key, _)| key);
-        keys.take_while(move |key| key.as_str().starts_with(prefix))
+        self.by_key.range::<_, str>((lower, Unbounded)).take_while(move |(key, _)| key.as_str().starts_with(prefix))
     }
 
     /// Returns the keys whose timeouts are due at `now`, with their deadlines, the earliest first.

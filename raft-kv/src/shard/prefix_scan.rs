@@ -50,15 +50,15 @@ impl<K: KeyedValue> Shard<K> {
             if began.is_some_and(is_late) {
                 return PrefixPage { keys, upper: KeyHash(first_hash.0 - 1), next: None };
             }
-            let mut found: Vec<(KeyHash, &str)> = (cell.keys.list(&scan.prefix, None))
-                .map(|key| (KeyHash::of(key.as_str()), key.as_str()))
-                .filter(|place| range.contains(place.0) && start.is_none_or(|start| *place > start))
+            let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))
+                .map(|(key, record)| ((KeyHash::of(key.as_str()), key.as_str()), record))
+                .filter(|(place, _)| range.contains(place.0) && start.is_none_or(|start| *place > start))
                 .collect();
-            found.sort_unstable();
+            found.sort_unstable_by_key(|(place, _)| *place);
             // Start measuring the time only after the first cell's keys are sorted. On a slow machine, that sort alone
             // could take all of `PAGE_TIME`.
             let began = *began.get_or_insert_with(|| K::scan_clock(context));
-            for (key, record) in found.into_iter().filter_map(|(_, key)| Some((key, cell.keys.get(key)?))) {
+            for ((_, key), record) in found {
                 let answer = answer_of(context, key, &record.value, &scan.query);
                 bytes += key.len() + answer.bytes();
                 keys.push((key.to_owned(), answer));
