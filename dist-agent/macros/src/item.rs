@@ -230,7 +230,8 @@ impl Field {
             Member::Unnamed(_) => String::new(),
         };
         let ways = self.attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
-        let ways = ways.map(|list| text(list.tokens.clone())).filter(|way| way.starts_with("with"));
+        let ways = ways.map(|list| text(list.tokens.clone()));
+        let ways = ways.filter_map(|settings| Some(settings[settings.find("with=")?..].to_owned()));
         ways.fold(name, |name, way| format!("{name} {way}"))
     }
 }
@@ -292,4 +293,23 @@ pub fn text(tokens: TokenStream) -> String {
         text.push_str(&next);
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_description_has_the_setting_with_even_after_other_settings() -> syn::Result<()> {
+        let item = Item::new(syn::parse_quote! {
+            struct Node {
+                #[rkyv(with = Skip)] first: u8,
+                #[rkyv(omit_bounds, with = AsBox)] second: u8,
+                #[rkyv(omit_bounds)] third: u8,
+            }
+        })?;
+        let described: Vec<_> = item.variants[0].fields.iter().map(Field::described).collect();
+        assert_eq!(described, ["first with=Skip", "second with=AsBox", "third"]);
+        Ok(())
+    }
 }
