@@ -218,6 +218,21 @@ impl Hubs {
     }
 }
 
+impl SwitchedShards {
+    fn contains(&self, range: Option<HashRange>) -> bool {
+        range.is_some_and(|range| self.0.lock().contains(&range))
+    }
+
+    /// If the set is full, this first forgets all ranges. Each shard is then asked again.
+    fn add(&self, range: Option<HashRange>) {
+        let mut ranges = self.0.lock();
+        if ranges.len() >= MAX_SWITCHED_SHARDS {
+            ranges.clear();
+        }
+        ranges.extend(range);
+    }
+}
+
 impl Drop for Hub {
     fn drop(&mut self) {
         self.task.abort();
@@ -305,7 +320,7 @@ impl HubTask {
         let inner = &self.agents.inner;
         let range = inner.keyspace.range_of(self.id.as_stored());
         let has_feed = self.publish.borrow().copy.end() != Position::START;
-        if has_feed || range.is_some_and(|range| inner.switched_shards.0.lock().contains(&range)) {
+        if has_feed || inner.switched_shards.contains(range) {
             return Ok(());
         }
         let request = inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
@@ -313,11 +328,7 @@ impl HubTask {
         // Remember the range only if it is unchanged. If shards have split or merged meanwhile, the command may have
         // reached a different shard.
         if range == inner.keyspace.range_of(self.id.as_stored()) {
-            let mut switched = inner.switched_shards.0.lock();
-            if switched.len() >= MAX_SWITCHED_SHARDS {
-                switched.clear();
-            }
-            switched.extend(range);
+            inner.switched_shards.add(range);
         }
         Ok(())
     }
@@ -344,5 +355,22 @@ impl HubTask {
             state.error = None;
             state.copy.update(news.as_deref())
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::KeyHash;
+
+    use super::*;
+
+    #[test]
+    fn a_full_set_of_switched_shards_starts_again() {
+        let (shards, range) = (SwitchedShards::default(), |hash| HashRange::new(KeyHash(hash), KeyHash(hash)));
+        let max = MAX_SWITCHED_SHARDS as u32;
+        (0..max).for_each(|hash| shards.add(range(hash)));
+        assert!(shards.contains(range(0)) && !shards.contains(range(max)) && !shards.contains(None));
+        shards.add(range(max));
+        assert_eq!((shards.0.lock().len(), shards.contains(range(max))), (1, true));
     }
 }
