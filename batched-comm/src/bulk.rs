@@ -306,7 +306,7 @@ impl BulkReceiver {
     /// Replies to the sender, which ends the transfer. Bytes that were not read are discarded.
     ///
     /// # Errors
-    /// If the sender or the connection no longer exists, or if the reply is larger than 8 MiB.
+    /// If the sender or the connection no longer exists, or if a reply to another node is larger than 8 MiB.
     pub fn reply(mut self, reply: &[u8]) -> impl Future<Output = Result<(), BulkError>> + Send {
         async move {
             let ended = self.ended;

@@ -509,8 +509,8 @@ async fn refuse(connection: quinn::Connection, mut send: SendStream, own: &Intro
 
 fn invalid_answer(address: SocketAddr, error: HelloError) -> ConnectError {
     match error {
-        HelloError::Version { given } => {
-            let refusal = Refusal::OtherVersion { given, spoken: hello::VERSION };
+        HelloError::Version { given: answered } => {
+            let refusal = Refusal::OtherVersion { given: hello::VERSION, spoken: answered };
             ConnectError::Refused { address, refusal }
         }
         HelloError::Malformed(reason) => ConnectError::Malformed { address, reason: reason.to_owned() },

@@ -79,7 +79,7 @@ pub(crate) struct ServerParts {
     pub(crate) metrics: Option<PrometheusHandle>,
 }
 
-/// A running node. [`Server::stop`] shuts it down gracefully. Dropping it stops it immediately.
+/// A running node. [`Server::stop`] shuts it down gracefully. Drop it only if the process is about to exit.
 pub(crate) struct Server {
     node: LocalNode,
     serving: watch::Sender<Option<Arc<Serving>>>,

@@ -156,6 +156,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
     (
         "xtask",
         &[
+            "cluster/chaos/faults.rs",
             "cluster/history/linearizability.rs",
             "cluster/history/minimize.rs",
             "cluster/history/operation.rs",
