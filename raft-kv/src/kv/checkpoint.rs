@@ -107,8 +107,8 @@ impl Kv {
         })
     }
 
-    /// Makes all shards of a keyspace switch to the newest format, and waits until they have done so. A shard can switch
-    /// only after an upgrade is released (made final), and only while all its replicas answer.
+    /// Makes all shards of a keyspace switch to the newest format, and waits until they have done so. A shard can
+    /// switch only after an upgrade is released (made final), and only while all its replicas answer.
     #[doc(hidden)]
     pub fn switch_format(&self, keyspace: &str) -> Request<()> {
         let (kv, name) = (self.clone(), keyspace.to_owned());

@@ -38,7 +38,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shard's leader waits for a change before it confirms that nothing has changed.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// The pause after a shard has reported changes, or after an error. It limits the load of a watch on a busy shard.
+/// The minimum pause after a shard has reported changes, or after an error. It limits the load of a watch on a busy
+/// shard.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Watches the keys with a prefix: see [`Keyspace::watch_prefix`]. Drop it to end the watch.
@@ -272,7 +273,10 @@ impl<K: KeyedValue> PrefixWatch<K> {
     /// request asks for the changes since the first page.
     fn finish_reading(&mut self, part: Part, began: ReadAt) {
         self.unread.remove(&part.range.lower());
-        self.start(Part { since: Some(began), step: Step::Ask { pause: PAUSE }, ..part });
+        // Vary the pause. Otherwise, watches that were answered together would keep asking together, and each such
+        // burst would delay commands.
+        let pause = PAUSE.mul_f64(rand::random_range(1.0..2.0));
+        self.start(Part { since: Some(began), step: Step::Ask { pause }, ..part });
         if !self.is_ready && self.unread.is_empty() {
             self.is_ready = true;
             let sorted: BTreeMap<_, _> = self.copy.iter().map(|((_, key), version)| (key.clone(), *version)).collect();

@@ -15,9 +15,8 @@ use crate::node::http::error::{ApiError, Code};
 use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
 use crate::node::json::codec::Codec;
 
-/// Converting answers to JSON blocks a thread that commands need, too. So the node rests after this many rows.
-const ROWS_PER_STEP: usize = 48;
-/// The timer extends this time to its next full millisecond.
+/// The pause before a page is converted to JSON. It keeps a client that reads page after page from using the threads
+/// that commands need. The timer extends this time to its next full millisecond.
 const REST: Duration = Duration::from_micros(100);
 
 /// Answers with one page.
@@ -41,13 +40,8 @@ pub(in crate::node::http) async fn query_all(
     let request =
         PageRequest { quota: &quota, module: &module, query: &query, cursor: after.as_deref(), limit, timeout };
     let found = agents.answer_page(registered, request).await?;
-    let mut rows = Vec::with_capacity(found.rows.len());
-    for found in found.rows {
-        rows.push(row(&*codec, found));
-        if rows.len().is_multiple_of(ROWS_PER_STEP) {
-            tokio::time::sleep(REST).await;
-        }
-    }
+    tokio::time::sleep(REST).await;
+    let rows: Vec<String> = found.rows.into_iter().map(|found| row(&*codec, found)).collect();
     let next = found.next.map(|next| format!(",\"next\":\"{}\"", cursor(&next))).unwrap_or_default();
     let text = format!("{{\"agents\":[{}]{next}}}", rows.join(","));
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
