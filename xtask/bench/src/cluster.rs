@@ -48,6 +48,8 @@ pub enum Side {
     HttpKeys,
     /// The `dist-agent` program, with its log on disk: budgets over HTTP.
     HttpBudgets,
+    /// The `dist-agent` program, with its log on disk: writes over HTTP at a constant rate.
+    HttpPaced,
     /// etcd.
     Etcd,
     /// The `dist-agent` program, with its log on disk: commands to agents over HTTP, sent to chosen nodes.
@@ -130,6 +132,7 @@ impl Cluster {
             Side::HttpDurable => http(Protocol::Http, tls, Some(data.path()), layout)?,
             Side::HttpKeys => http(Protocol::HttpKeys, tls, Some(data.path()), layout)?,
             Side::HttpBudgets => http(Protocol::HttpBudgets, tls, Some(data.path()), layout)?,
+            Side::HttpPaced => http(Protocol::HttpPaced, tls, Some(data.path()), layout)?,
             Side::HttpZones => http(Protocol::HttpZones, tls, Some(data.path()), layout)?,
             Side::Etcd => etcd(Protocol::Etcd, data.path(), layout)?,
             Side::EtcdZones => etcd(Protocol::EtcdZones, data.path(), layout)?,
@@ -259,6 +262,12 @@ impl Cluster {
     pub fn command_client(&mut self, command: &str) -> Result<serde_json::Value> {
         self.client.send_command(command)?;
         self.client.json()
+    }
+
+    /// Returns the address at which the first node serves clients.
+    pub fn client_address(&self) -> Result<SocketAddr> {
+        let Some(Node::Program { client, .. }) = self.nodes.first() else { bail!("the nodes serve no such clients") };
+        Ok(*client)
     }
 
     /// Returns the ids of the nodes' processes.

@@ -2,10 +2,11 @@
 //! compared with calls through the library and with etcd. Further rows of the result table measure activations (the
 //! creation of agents), the memory of an idle agent, and the cost of running many timeouts at once. Agents can set
 //! timeouts, and the nodes run the due timeouts at a fixed interval. Each such run is a *tick*. A *round* is one timed
-//! run of a workload. The submodules measure budgets and idempotency keys.
+//! run of a workload. The submodules measure budgets, idempotency keys, and the delay that readers cause.
 
 mod budgets;
 mod orders;
+mod readers;
 
 use std::ops::Range;
 use std::path::Path;
@@ -71,7 +72,7 @@ type Group = fn(&Options, &Path) -> Result<Vec<Row>>;
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     let tls = tempfile::tempdir().context("cannot create a folder for certificates")?;
     protocols::make_certificates(tls.path(), &NODES)?;
-    let groups: [(&[&str], Group); 14] = [
+    let groups: [(&[&str], Group); 16] = [
         (&COMMAND, command),
         (&ACTIVATE, activate),
         (&AGENT, agent),
@@ -84,6 +85,8 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
         (budgets::MANY.as_flattened(), budgets::many),
         (budgets::LARGE.as_flattened(), budgets::large),
         (&orders::NAMES, orders::measure),
+        (&readers::QUERY_ALL, readers::query_all),
+        (&readers::WATCHES, readers::watches),
         (&MEMORY, memory),
         (&TICKS, ticks),
     ];

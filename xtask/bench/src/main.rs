@@ -115,12 +115,11 @@ enum Internal {
     Peer(protocols::PeerOptions),
 }
 
-/// If this is the first argument, the program runs as a dist-agent node. The other arguments are those of
-/// `dist-agent node`.
-const NODE: &str = "node";
+/// If the first argument is one of these commands, the program behaves like the program `dist-agent`.
+const DIST_AGENT_COMMANDS: [&str; 2] = ["node", "ctl"];
 
 fn main() -> ExitCode {
-    if std::env::args_os().nth(1).is_some_and(|first| first == NODE) {
+    if std::env::args_os().nth(1).is_some_and(|first| DIST_AGENT_COMMANDS.iter().any(|command| first == *command)) {
         return ::dist_agent::Node::builder().built_in_modules().main();
     }
     let cli = Cli::parse();

@@ -45,8 +45,8 @@ pub struct Options {
     /// The total number of log entries that the row `restart-1000` writes before it restarts all nodes
     #[arg(long, default_value_t = 1_000_000)]
     pub entries: usize,
-    /// The number of agents in the rows `ticks-million` and `idle-agent-bytes`, of orders in the row `orders`, and of
-    /// worker names in the row `names-memory`
+    /// The number of agents in the rows `ticks-million`, `idle-agent-bytes` and `query-all`, of keys in `watches-p99`,
+    /// of orders in `orders`, and of worker names in `names-memory`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..=100_000_000))]
     pub agents: u64,
     /// The maximum percentage of the machine's CPU that processes outside the benchmark may use during a round. If they

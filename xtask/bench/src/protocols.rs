@@ -32,7 +32,7 @@ mod streams;
 mod tcp;
 mod tls;
 
-pub use agents::{AGENTS, TICK};
+pub use agents::{AGENTS, QUOTA, TICK};
 pub use shard::{KEYS as SHARD_KEYS, VALUE_BYTES as SHARD_VALUE_BYTES};
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -148,6 +148,8 @@ pub enum Protocol {
     HttpKeys,
     /// An HTTP client that uses budgets on regular dist-agent nodes
     HttpBudgets,
+    /// An HTTP client that writes to budgets or keys at a constant rate
+    HttpPaced,
     /// A client that keeps budgets in PostgreSQL
     Postgres,
     /// A client that keeps budgets in Redis
@@ -211,6 +213,7 @@ pub fn run(options: PeerOptions) -> Result<()> {
                 | Protocol::HttpZones
                 | Protocol::HttpKeys
                 | Protocol::HttpBudgets
+                | Protocol::HttpPaced
                 | Protocol::Postgres
                 | Protocol::Redis,
             ) => bail!("this protocol has no server of its own"),
@@ -230,6 +233,7 @@ pub fn run(options: PeerOptions) -> Result<()> {
             (Role::Client, Protocol::Http) => work(http::connect_to_agents(&options).await?).await,
             (Role::Client, Protocol::HttpKeys) => work(http::connect_to_keys(&options).await?).await,
             (Role::Client, Protocol::HttpBudgets) => budget_load::run(http::connect_to_budgets(&options).await?).await,
+            (Role::Client, Protocol::HttpPaced) => http::paced::run(&options).await,
             (Role::Client, Protocol::Postgres) => budget_load::run(postgres::connect(&options).await?).await,
             (Role::Client, Protocol::Redis) => budget_load::run(redis::connect(&options).await?).await,
         }
@@ -244,7 +248,7 @@ fn runtime(options: &PeerOptions) -> io::Result<Runtime> {
     let has_one_thread = match options.protocol {
         Protocol::Raft | Protocol::Shard | Protocol::RaftInMemory => options.groups == 1,
         Protocol::Etcd | Protocol::EtcdZones | Protocol::Http | Protocol::HttpZones | Protocol::HttpKeys => true,
-        Protocol::HttpBudgets | Protocol::Postgres | Protocol::Redis => true,
+        Protocol::HttpBudgets | Protocol::HttpPaced | Protocol::Postgres | Protocol::Redis => true,
         Protocol::Agents | Protocol::AgentsInMemory if agents::has_one_thread() => {
             // Use the same runtime settings as a node of the `dist-agent` program.
             return Builder::new_multi_thread().worker_threads(1).enable_all().build();

@@ -2,6 +2,8 @@
 //! put and get keys. They implement a minimal subset of HTTP, so that the benchmark measures the nodes and not the
 //! client.
 
+pub mod paced;
+
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -98,6 +100,13 @@ impl Nodes {
     /// Creates the quota of the benchmark's agents, without a limit.
     async fn create_quota(&self) -> Result<()> {
         self.put(&request("PUT", &format!("/v1/quotas/{QUOTA}"), JSON, br#"{"limit":null}"#), 204).await
+    }
+
+    async fn create_keyspace(&self, policy: &str) -> Result<()> {
+        // Raise the timeout. The node responds only once the new keyspace's shards are ready for requests, which may
+        // take longer than the default timeout.
+        let timeout_header = format!("x-timeout-ms: {}\r\n", WAIT_LIMIT.as_millis());
+        self.put(&request("PUT", &format!("/v1/keyspaces/{KEYSPACE}"), &timeout_header, policy.as_bytes()), 201).await
     }
 
     /// Sends a `GET`, and returns the JSON in its answer.
@@ -274,10 +283,7 @@ const POLICY: &str = r#"{"min_shards":1,"max_load_per_shard":700000}"#;
 /// Waits until all nodes are ready for requests, and creates the keyspace.
 pub async fn connect_to_keys(options: &PeerOptions) -> Result<Keys> {
     let nodes = Nodes::ready(options).await?;
-    // Raise the timeout. The node responds only once the new keyspace's shards are ready for requests, which may take
-    // longer than the default timeout.
-    let timeout_header = format!("x-timeout-ms: {}\r\n", WAIT_LIMIT.as_millis());
-    nodes.put(&request("PUT", &format!("/v1/keyspaces/{KEYSPACE}"), &timeout_header, POLICY.as_bytes()), 201).await?;
+    nodes.create_keyspace(POLICY).await?;
     Ok(Keys { nodes })
 }
 
