@@ -220,6 +220,9 @@ pub trait Agent: Wire {
     /// If the method returns `None`, which is the default, the state is written in the current format. The older
     /// program cannot read that format, so after a rollback it must rebuild the state by replaying the commands in the
     /// log. To keep these commands, the agent's shard takes no snapshots as long as a rollback is possible.
+    ///
+    /// The commands of a module that uses `versions!()` are never replayed. After a rollback, the older program cannot
+    /// serve an agent whose state has the new format. To prevent such states, set a hold.
     fn downgrade(&self, version: u32) -> Option<Vec<u8>> {
         let _ = version;
         None

@@ -85,8 +85,9 @@ impl Agents {
         match answer {
             Ok(AgentAnswer::Answer(_)) => Ok(true),
             Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
-            // `Failed` means that the cell is too large to be sent, so its incarnation is not known. Count it as stored,
-            // because it may have waiting effects. If it is left over from a deleted quota, deleting it does no harm.
+            // `Failed` means that the cell is too large to be sent, so its incarnation is not known. Count it as
+            // stored, because it may have waiting effects. If it is left over from a deleted quota, deleting it does no
+            // harm.
             Ok(AgentAnswer::Failed(_)) => Ok(true),
             Err(KvError::KeyNotFound { .. }) => Ok(false),
             Ok(_) => Err(unexpected_answer()),

@@ -84,7 +84,8 @@ impl<W: Worker<Message: Wire, Reply: Wire>> RemoteMembers<W> for RemoteGroup {
     }
 
     /// Sends the message once to each other node that may have members of the group. Each of those nodes delivers it to
-    /// all its members. If a node does not answer, the result contains an error for each member that the node last reported.
+    /// all its members. If a node does not answer, the result contains an error for each member that the node last
+    /// reported.
     fn everyone(
         &self,
         message: W::Message,
