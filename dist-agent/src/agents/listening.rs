@@ -371,6 +371,7 @@ mod tests {
         (0..max).for_each(|hash| shards.add(range(hash)));
         assert!(shards.contains(range(0)) && !shards.contains(range(max)) && !shards.contains(None));
         shards.add(range(max));
-        assert_eq!((shards.0.lock().len(), shards.contains(range(max))), (1, true));
+        assert!(shards.contains(range(max)));
+        assert_eq!(shards.0.lock().len(), 1);
     }
 }
