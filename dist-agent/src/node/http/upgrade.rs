@@ -57,7 +57,8 @@ pub(super) async fn release(State(shared): State<Shared>, options: Options) -> R
             "the upgrade is released, but a shard may still run handlers on every replica ({error}): start or replace \
              any node that is down, end any hold, and repeat this request"
         );
-        ApiError::new(Code::NOT_READY, message)
+        // A 503 would claim that the request had no effect.
+        ApiError::new(Code::UNKNOWN_OUTCOME, message)
     })?;
     Ok(Json(describe(&serving, false)))
 }
