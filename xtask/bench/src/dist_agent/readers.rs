@@ -22,12 +22,14 @@ pub const WATCHES: [&str; 2] = ["watches-p50", "watches-p99"];
 const TOP: usize = 20;
 /// The number of watches that are open at the same time.
 const STREAMS: usize = 32;
+/// With more keys, a watched prefix would match more keys than a watch allows.
+const MAX_KEYS: u64 = 1_000_000;
 /// How long the client writes before the first round. The nodes can finish their snapshots of the new data meanwhile.
 const WARM_UP: Duration = Duration::from_secs(15);
 /// The readers should make the p99 of commands at most this many times as long.
 const MAX_SLOWDOWN: f64 = 1.5;
 
-/// A cluster with `options.agents` budgets or keys, and the latencies of its commands so far.
+/// A cluster with many budgets or keys, and the latencies of its commands so far.
 struct Writes {
     cluster: Cluster,
     /// The control command that starts the writes.
@@ -44,7 +46,7 @@ struct Latencies {
 
 /// Runs `ctl query-all --top` over all budgets, once in each round.
 pub fn query_all(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    let (mut writes, mut seconds) = (Writes::prepare("budgets", options, tls)?, Rounds::default());
+    let (mut writes, mut seconds) = (Writes::prepare("budgets", options.agents, tls)?, Rounds::default());
     let mut ctl = Command::new(program()?);
     ctl.args(["ctl", "--http", &format!("http://{}", writes.cluster.client_address()?)]);
     ctl.args(["query-all", QUOTA, "budget", r#""usage""#, "--top", &format!("credits.used:{TOP}")]);
@@ -68,7 +70,7 @@ pub fn query_all(options: &Options, tls: &Path) -> Result<Vec<Row>> {
 
 /// Watches [`STREAMS`] prefixes in the shard that gets the writes.
 pub fn watches(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    let mut writes = Writes::prepare("keys", options, tls)?;
+    let mut writes = Writes::prepare("keys", options.agents.min(MAX_KEYS), tls)?;
     for _ in 0..options.rounds {
         writes.cluster.command_client(&format!("watch {STREAMS}"))?;
         let took = writes.round_with_readers(|| sleep(Duration::from_secs_f64(options.seconds)))?;
@@ -79,9 +81,9 @@ pub fn watches(options: &Options, tls: &Path) -> Result<Vec<Row>> {
 }
 
 impl Writes {
-    fn prepare(kind: &str, options: &Options, tls: &Path) -> Result<Writes> {
-        let (mut cluster, start) = (Cluster::start(Side::HttpPaced, tls)?, format!("write {kind} {}", options.agents));
-        cluster.command_client(&format!("create {kind} {}", options.agents))?;
+    fn prepare(kind: &str, count: u64, tls: &Path) -> Result<Writes> {
+        let (mut cluster, start) = (Cluster::start(Side::HttpPaced, tls)?, format!("write {kind} {count}"));
+        cluster.command_client(&format!("create {kind} {count}"))?;
         Latencies::default().round("warm-up", &mut cluster, &start, || sleep(WARM_UP))?;
         Ok(Writes { cluster, start, with_readers: Latencies::default(), alone: Latencies::default() })
     }

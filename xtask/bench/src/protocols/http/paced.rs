@@ -110,9 +110,9 @@ async fn watch(nodes: &Nodes, streams: usize) -> Result<JoinSet<std::io::Result<
     let mut readers = JoinSet::new();
     for (prefix, node) in (FIRST_PREFIX..FIRST_PREFIX + streams).zip(nodes.inner.addresses.iter().cycle()) {
         let mut stream = Connection::open(*node).await?.stream;
-        stream
-            .write_all(&request("GET", &format!("/v1/kv/{KEYSPACE}?prefix=key-{prefix}&watch=true"), "", &[]))
-            .await?;
+        let path = format!("/v1/kv/{KEYSPACE}?prefix=key-{prefix}&watch=true");
+        // Without this header, the connection would stay open if the watch ended, and the end would go unnoticed.
+        stream.write_all(&request("GET", &path, "connection: close\r\n", &[])).await?;
         let mut lines = BufReader::new(stream).lines();
         let status = lines.next_line().await?.unwrap_or_default();
         ensure!(status.starts_with("HTTP/1.1 200"), "a watch was answered with {status:?}");
