@@ -46,7 +46,7 @@ pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6_500;
 /// small: the large probe packets of MTU discovery could fill the whole window. QUIC could then send nothing else, not
 /// even the packet that closes the connection.
 const INITIAL_WINDOW_BYTES: u64 = 10 * MAX_DATAGRAM_BYTES as u64;
-/// A node delays its acknowledgement for up to this many received packets. It acknowledges them together with its next
+/// The number of received packets that a node may leave unacknowledged. It acknowledges them together with its next
 /// message, or after 25 ms. If more packets arrive before then, it acknowledges them immediately.
 ///
 /// The delay saves work, because a separate acknowledgement costs as much as a small batch of messages. But this limit

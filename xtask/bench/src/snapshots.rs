@@ -58,9 +58,9 @@ pub fn measure(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     ])
 }
 
-/// Fills the shard, and waits until every node has taken a snapshot of it. This postpones the next automatic snapshot,
-/// which would disturb the measurement. A node takes an automatic snapshot when its new log entries are as large as its
-/// last snapshot.
+/// Fills the shard, and waits until every node has taken a snapshot of it. A node takes an automatic snapshot when its
+/// new log entries are as large as its last snapshot. So after this large snapshot, no automatic one disturbs the
+/// measurement.
 fn fill(cluster: &mut Cluster) -> Result<()> {
     let filled = cluster.command_client(&format!("fill {SHARD_KEYS} {SHARD_VALUE_BYTES}"))?;
     println!("  {SHARD_KEYS} keys of {SHARD_VALUE_BYTES} bytes were written in {:.1} s", number(&filled, "seconds")?);

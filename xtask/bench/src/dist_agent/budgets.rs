@@ -17,7 +17,7 @@ use crate::protocols::Protocol;
 use crate::row::Row;
 use crate::side::{Measured, describe, undisturbed};
 
-/// The number of budgets in the benchmark whose result rows are named in [`MANY`].
+/// The number of budgets in the rows `budget-many`.
 const MANY_BUDGETS: u64 = 10_000;
 /// The number of connections to PostgreSQL in the benchmark that imitates a connection pooler. In that benchmark,
 /// callers share these connections, and wait for their turn.
