@@ -172,8 +172,8 @@ impl SimulatedNetwork {
         self.state.lock().hosts.get(node).cloned()
     }
 
-    /// Adds a request to the trace. If the request carries log entries or a snapshot, also records the sender as the
-    /// leader of the request's term, because only leaders send these.
+    /// Adds a request to the trace. If the request is an append (with or without entries) or a snapshot, also records
+    /// the sender as the leader of the request's term, because only leaders send these.
     fn observe(&self, from: &str, to: &str, request: &Bytes) {
         self.checker.trace(&(from, to, &request[..]));
         let Ok(request) = Request::decode(request.clone()) else { return };

@@ -56,7 +56,7 @@ impl Settings {
 
     /// Checks the group's final settings, which come from change `number`. The check fails if that change was refused
     /// or never requested. It also fails if a later change should have replaced these settings. A change counts as
-    /// later if it was requested after change `number` was acknowledged.
+    /// later if it was requested after change `number` was acknowledged, and was then acknowledged, too.
     pub(crate) fn check(&self, number: u64) -> Result<(), String> {
         let found = self.changes.get(&number);
         if found.is_none_or(|found| found.refused) && number != 0 {

@@ -141,8 +141,8 @@ async fn a_snapshot_that_cannot_be_opened_stops_the_node() {
     disk.remove(&dir.join(name)).unwrap();
     let mut failed = store.failed();
     assert_eq!(*failed.borrow(), None);
-    // `snapshots_of` returns a new snapshot store, which must open the deleted file, so the read fails. The test reads
-    // the snapshot itself, because in the replica this error would stop openraft's core task.
+    // `snapshots_of` returns a new snapshot store, which must open the deleted file, so the read fails. If the replica
+    // itself made this read, the error would stop openraft's core task.
     assert!(store.snapshots_of(id).current().is_err());
     let told = reason(&mut failed).await;
     assert!(told.contains("a snapshot cannot be read") && told.contains(name.as_str()), "{told}");
