@@ -17,7 +17,7 @@ use super::profile;
 use super::protocols::{AGENTS, Protocol};
 
 /// How long the logs must stay unchanged before the nodes count as idle. A command causes two kinds of delayed work,
-/// and both happen within this time. First, the *quota*, which limits the number of agents, is updated. Second, idle
+/// and both happen within this time. First, the agents' *quota*, which can limit their number, is updated. Second, idle
 /// Raft groups *hibernate*: they stop their heartbeats.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
