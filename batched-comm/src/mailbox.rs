@@ -57,8 +57,8 @@ impl Mailbox {
     }
 
     /// Waits until a message is available, and then appends up to `limit` queued messages to `buffer`. Messages that
-    /// arrive while `buffer` is being filled stay in the queue. So this method never appends more messages than the
-    /// mailbox can hold, however large `limit` is.
+    /// arrive while `buffer` is being filled may stay in the queue. However large `limit` is, this method appends at
+    /// most twice as many messages as the mailbox can hold.
     ///
     /// Returns the number of appended messages. That number is zero if `limit` is zero. It is also zero once the
     /// endpoint is shut down and the mailbox is empty. This method is cancel safe: no message is lost if the future is

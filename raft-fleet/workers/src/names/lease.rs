@@ -73,8 +73,8 @@ pub(crate) enum LeaseDeadline {
 
 impl LeaseDeadline {
     /// Updates the lease's expiry time after a step of the `Directory`. Normally returns `true`. Returns `false` and
-    /// changes nothing if the watchdog has ordered all workers to end during the step. The `Directory` does not know
-    /// about that order yet, so the caller must notify it.
+    /// changes nothing if the watchdog has ordered all workers to end during the step, but the `Directory` still has
+    /// a lease (`end` is `Some`). The `Directory` does not know about that order yet, so the caller must notify it.
     pub(crate) fn renew(&mut self, end: Option<Time>) -> bool {
         let is_known = *self != Self::StoppedByWatchdog || end.is_none();
         if is_known {
