@@ -138,9 +138,9 @@ impl Route {
         }
     }
 
-    /// Returns a copy of this route with one change: the range `to.range` is taken from the shard that owns `hash`, and
-    /// given to the shard `to.shard`. Returns `None` if `to.range` does not contain `hash`, or if either shard's range
-    /// would then have a gap. That happens if the route has missed more than one split or merge.
+    /// Returns a copy of this route with one change: the shard that owns `hash` gives its part of `to.range` to the
+    /// shard `to.shard`. Returns `None` if `to.range` does not contain `hash`, or if either shard's range would then
+    /// have a gap. That happens if the route has missed more than one split or merge.
     fn redirected(&self, hash: KeyHash, to: Destination) -> Option<Self> {
         let owner = self.shard(hash)?;
         let (lower, upper) = (owner.range.lower().max(to.range.lower()), owner.range.upper().min(to.range.upper()));

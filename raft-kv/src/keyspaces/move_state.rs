@@ -179,7 +179,8 @@ impl Move {
 }
 
 /// Returns the next copy action for the move with the number `workflow`, given the state of both shards. The action is
-/// `CopyAction::Ends` once at most `threshold` changed keys are left.
+/// `CopyAction::Ends` if the current round is complete, and at most `threshold` changed keys are left. A complete round
+/// also ends the copy if the source is frozen, or if `MAX_ROUNDS` is reached.
 ///
 /// Returns `None` if either shard is no longer taking part in this copy. That happens if the step has already ended, or
 /// if another driver has advanced the move.

@@ -18,10 +18,10 @@
 //! entries carry.
 //!
 //! All attempts to send a command have the same serial, so that the command runs only once, however many groups it
-//! reaches. There is one exception: if a group refuses the expiry time, the command has not run, and gets a new serial.
-//! The attempts are also numbered. When a shard answers `moved`, it remembers the number of that attempt. If the key
-//! later moves back, the shard accepts only attempts with higher numbers. So a delayed duplicate of the refused attempt
-//! cannot run.
+//! reaches. There is one exception. If a group refuses the expiry time, and it is certain that no earlier attempt has
+//! run, the command gets a new serial. The attempts are also numbered. When a shard answers `moved`, it remembers the
+//! number of that attempt. If the key later moves back, the shard accepts only attempts with higher numbers. So a
+//! delayed duplicate of the refused attempt cannot run.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -484,8 +484,8 @@ rafted_value::messages! {
         pub range: HashRange,
         /// The number of keys by account. Accounts without keys have no entry.
         pub counts: BTreeMap<String, u64>,
-        /// The position in the shard's history at which the keys were counted: the `Context::index` of its last
-        /// command.
+        /// The position in the shard's history at which the keys were counted, as a `Context::index`. The counts
+        /// include every command up to this index.
         pub index: u64,
     }
 
