@@ -42,8 +42,8 @@ crate::messages! {
     }
 
     /// A sink that gets a notice when the usage of a limit reaches one of the given percentages. Each percentage is
-    /// reported once per period. There is one exception. If the limit is raised, the usage may fall below a percentage
-    /// that was already reported. That percentage can then be reported again.
+    /// reported once per period. There is one exception. If the limit is raised, or gets extra units from `add`, the
+    /// usage may fall below a percentage that was already reported. That percentage can then be reported again.
     #[derive(Eq)]
     #[non_exhaustive]
     pub struct Notify {

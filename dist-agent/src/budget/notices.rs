@@ -21,7 +21,7 @@ rafted_value::messages! {
         reached: u8,
         /// The units that were already used when the command `add` last added extra units. Percentages ignore these
         /// used units. For example, a customer has used 9,900 of 9,900 credits, and buys 100 more. The usage then
-        /// counts as 0 of 100, not as 99 %. The field is 0 for limits that refill or reset.
+        /// counts as 0 of 100, not as 99 %. `add` sets this field only for limits that never refill or reset.
         used_up: u64,
         /// The notice that the timeout handler will send. A later notice replaces it.
         pub(super) unsent: Option<Notice>,

@@ -180,7 +180,7 @@ async fn a_leader_that_cannot_read_the_state_hands_its_shard_over_at_a_command()
     nodes.push(site.start(2, registry::<Tally>()).await.unwrap());
     lead(&nodes, 2).await;
     // The command itself must make the node with the older module hand over its leadership. The cluster's regular
-    // balancing of leaders would do so, too, but only after a second. So allow only half a second.
+    // balancing of leaders would do so, too, but it runs only once a second. So allow only half a second.
     let began = tokio::time::Instant::now();
     assert_eq!(tally.command(1).timeout(TIMEOUT).await, Ok(2));
     assert!(began.elapsed() < Duration::from_millis(500), "the command took {:?}", began.elapsed());
