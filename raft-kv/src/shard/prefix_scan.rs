@@ -22,7 +22,7 @@ pub const MAX_SCANNED_ANSWER_BYTES: usize = 1 << 20;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// How long a shard may read one page. The time is checked after each key, so a slow query can exceed it.
-const PAGE_TIME: Duration = Duration::from_micros(120);
+const PAGE_TIME: Duration = Duration::from_micros(200);
 
 impl<K: KeyedValue> Shard<K> {
     pub(super) fn scan_prefix(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {

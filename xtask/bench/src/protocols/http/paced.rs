@@ -47,6 +47,8 @@ pub async fn run(options: &PeerOptions) -> Result<()> {
         let answer = match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["create", kind, count] => Store::new(kind, &nodes)?.create(count.parse()?).await.map(|()| json!({}))?,
             ["write", kind, count] => {
+                // A node closes connections that have been idle for two minutes, so use new ones.
+                nodes.free().clear();
                 println!("begin");
                 let took = Store::new(kind, &nodes)?.write_until(count.parse()?, input.recv()).await?;
                 ensure!(watches.try_join_next().is_none(), "a watch has ended");
