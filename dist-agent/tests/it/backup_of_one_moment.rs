@@ -190,17 +190,23 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
     assert_eq!(restore(), true);
     arrives("bob", 3);
     assert_eq!((restore(), &account("ann")["dead_letters"]), (Value::Null, &json!(0)));
+}
 
-    // Now bob is in the backup, and the transfer to cleo is under way. Afterwards, bob changes.
-    client.put_quota("default", "0");
-    // The node may still have room that it reserved under the old limit. Use it up, so that cleo cannot be created.
-    let create = |number| client.command(&format!("default/account/spare-{number}"), r#"{"credit":0}"#).status;
-    assert!((0..2_048).map(create).any(|status| status != 200));
+#[test]
+fn a_saved_transfer_is_not_sent_if_another_agent_has_changed_since_the_backup() {
+    let cluster = Cluster::of(&example("bank"), 1, true, &[]);
+    let (client, file) = (cluster.client(0), cluster.directory().join("backup"));
+    // The quota never has room for cleo, so the transfer to her is under way during the backup. Lowering a limit would
+    // not be enough, because a node can still use the room that it has reserved.
+    client.put_quota("default", "2");
+    let credit = |key: &str, cents: u64| (key.to_owned(), json!({"credit": cents}));
+    commands(client, [credit("ann", 10), credit("bob", 1)].into_iter());
     commands(client, [transfer("ann", "cleo", 1)].into_iter());
     ctl(client, &["backup", text(&file)]);
-    commands(client, [("bob".to_owned(), json!({"credit": 1}))].into_iter());
+    commands(client, [credit("bob", 1)].into_iter());
     client.delete("/v1/agents/default/account/ann").expect(204);
-    assert_eq!((restore(), &account("ann")["dead_letters"]), (json!(false), &json!(1)));
+    assert_eq!(ctl(client, &["restore", text(&file)])["effects_sent"], false);
+    assert_eq!(client.get("/v1/agents/default/account/ann").json()["dead_letters"], 1);
 }
 
 #[test]

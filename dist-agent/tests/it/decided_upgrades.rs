@@ -85,7 +85,13 @@ async fn a_command_that_sets_a_new_field_is_refused_until_the_hold_ends() {
     let node = site.start(0, registry::<second::Dice>()).await.unwrap();
     let dice = node.agents.agent::<second::Dice>(QUOTA, "d").unwrap();
     assert_eq!(dice.query(()).timeout(TIMEOUT).await, Ok(0));
-    let refused = dice.command(second::DiceCommand::Roll).await;
+    // The client retries a refused command until its timeout. If a retry is in flight then, the outcome is unknown.
+    let mut refused = dice.command(second::DiceCommand::Roll).await;
+    for _ in 0..5 {
+        if matches!(refused, Err(AgentError::Unknown { .. })) {
+            refused = dice.command(second::DiceCommand::Roll).await;
+        }
+    }
     // The HTTP layer matches the end of this message to answer with 409 `upgrade_pending`.
     let end = "`ctl upgrade hold --end`, or see `ctl upgrade status`";
     assert!(matches!(&refused, Err(AgentError::NotHappened { reason }) if reason.ends_with(end)), "{refused:?}");
