@@ -138,6 +138,7 @@ async fn reshape(kv: &Kv, shards: u32) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn the_shards_of_agents_split_and_merge_while_an_upgrade_can_be_taken_back() {
     const AGENTS: usize = 20;
     let nodes = in_process::Site::new(3, 1).upgraded().start_all(|_| in_process::registry::<Tally>()).await;

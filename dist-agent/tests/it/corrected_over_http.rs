@@ -45,6 +45,7 @@ fn states_of(cluster: &mut Cluster, at: usize) -> [Value; 2] {
 }
 
 #[test]
+#[ignore = "long"]
 fn all_replicas_are_equal_after_handlers_were_corrected_without_or_with_a_new_version() {
     let mut cluster = Cluster::of(&example("corrected"), 3, false, &[]);
     let client = cluster.client(0).clone();

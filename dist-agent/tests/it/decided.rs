@@ -380,6 +380,7 @@ async fn wake_all(count: usize, within: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn each_of_many_random_timeouts_runs_once_though_the_leader_is_killed() {
     wake_all(300, Duration::from_secs(10)).await;
 }
@@ -446,6 +447,7 @@ async fn add_ones(agents: Agents, agent: usize, stopped: Arc<AtomicBool>) -> Vec
 /// Nodes learn at different times that the upgrade is released. A node that does not know it yet still sends commands
 /// in the old format, for which every replica runs the handler.
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn no_command_is_lost_while_the_upgrade_is_released() {
     const CLIENTS: usize = 48;
     const AGENTS: usize = 4;

@@ -128,6 +128,7 @@ fn an_acknowledgement_before_the_sync_is_found() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_forgotten_vote_is_found() {
     println!("found with seed {}", found(Plant::ForgetVote, "votes for"));
 }

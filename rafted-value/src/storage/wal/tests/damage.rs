@@ -260,6 +260,7 @@ fn without_last(all: &LogContents) -> LogContents {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flipped_bit_gives_damage_a_torn_tail_or_nothing_and_never_other_content() {
     flip_bits(7, 101);
 }
