@@ -7,6 +7,8 @@
 //! Each shard copies its keys when it pauses (`shard/checkpoints.rs`). No shard resumes before all have paused. So
 //! there is a moment at which all shards are paused, and all copies show the keys at that moment. This does not depend
 //! on clocks.
+//!
+//! The command that resumes a shard has a second use: `Kv::switch_format` sends it to finish an upgrade.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
