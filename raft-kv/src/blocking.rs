@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::task::{JoinError, spawn_blocking};
@@ -17,6 +18,24 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
         // The runtime is shutting down, and will drop this task, too.
         Err(Err(_)) => std::future::pending().await,
     }
+}
+
+/// [`with_pauses`] sleeps for `PAUSE` after each `ITEMS_PER_PAUSE` items.
+const ITEMS_PER_PAUSE: usize = 32;
+const PAUSE: Duration = Duration::from_micros(50);
+
+/// Yields the items, and regularly puts the thread to sleep for a moment. Use it for long loops beside commands, but not
+/// in an asynchronous task.
+///
+/// Linux often lets a woken thread wait for the running thread, even if that has a low priority. This wait lasts up to
+/// a tick of the scheduler, such as 4 ms, and a command wakes many threads. Each sleep ends such a wait.
+pub fn with_pauses<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    items.into_iter().enumerate().map(|(index, item)| {
+        if index % ITEMS_PER_PAUSE == ITEMS_PER_PAUSE - 1 {
+            std::thread::sleep(PAUSE);
+        }
+        item
+    })
 }
 
 /// The set of shards that a periodic task is currently reading. Each shard is identified by the name of its Raft group.

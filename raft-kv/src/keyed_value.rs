@@ -188,8 +188,8 @@ pub trait KeyedValue: Wire + Clone {
     }
 
     /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses this clock to limit how
-    /// long a shard reads one page of keys, because the shard's commands wait during the read. The default
-    /// implementation always returns zero. Pages then have a size limit, but no time limit.
+    /// long a shard reads one page of keys. The default implementation always returns zero. Pages then have a size
+    /// limit, but no time limit.
     #[doc(hidden)]
     fn scan_clock(context: &Context<'_>) -> Duration {
         let _ = context;

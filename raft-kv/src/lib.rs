@@ -9,12 +9,12 @@ mod former_names;
 mod kv;
 mod rebalancing;
 mod ticker;
-mod blocking;
 mod types;
 mod routing;
 mod error;
 mod keyspaces;
 mod shard;
+mod blocking;
 mod policy;
 mod keyed_value;
 mod hash;
@@ -60,7 +60,7 @@ pub use crate::{former_names::*, limits::*, request::*};
 // Crates that are built on this one use these items to access the shards that a node leads.
 #[doc(hidden)]
 pub use crate::{
-    blocking::{BeingRead, run_blocking},
+    blocking::{BeingRead, run_blocking, with_pauses},
     error::is_request_name,
     hash::HashRange,
     kv::KnownShards,

@@ -48,7 +48,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{
-    Context, Decider, Forms, LogTime, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode,
+    Context, Decider, Forms, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode,
+    encode,
 };
 
 use self::archive::Key;
@@ -204,6 +205,11 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn query_in(&self, context: &Context<'_>, query: Self::Query) -> Self::Answer {
         self.answer(context, query)
+    }
+
+    fn long_query(&self, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
+        let ShardQuery::ScanPrefix(scan) = query else { return None };
+        Some(self.scan_prefix(scan))
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {

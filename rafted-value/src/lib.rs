@@ -48,7 +48,7 @@ pub use crate::value::decider::{Candidate, Decider, Decision, Late, Round};
 pub use crate::value::hook::{AppliedCommand, LeaderHook, Leading};
 pub use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
 pub use crate::value::wire::Wire;
-pub use crate::value::{Context, LogTime, Value};
+pub use crate::value::{Context, LogTime, LongQuery, Value};
 
 /// Requests to a group. A request is sent when you await it.
 ///
@@ -98,6 +98,7 @@ pub mod inspection {
 pub mod limits {
     pub use crate::config::{MAX_ANSWER_BYTES, MAX_QUERY_BYTES};
     pub use crate::membership::plan::MAX_CATCH_UP_LAG;
+    pub use crate::replica::queries::MAX_LONG_QUERIES;
     pub use crate::sessions::client_session::{MAX_OPEN_SERIALS, MAX_REPEATABLE, MAX_SERIAL_WINDOW, RECORD_MARGIN};
     #[cfg(feature = "quic")]
     pub use crate::standalone::{DEFAULT_MEMBERSHIP_TIMEOUT, DEFAULT_TIMEOUT};

@@ -13,7 +13,7 @@
 
 mod start;
 mod standalone_membership;
-mod queries;
+pub(crate) mod queries;
 mod config_change;
 mod status;
 mod request_handler;

@@ -121,6 +121,21 @@ pub trait Value: Wire + Clone + Default {
         self.query(query)
     }
 
+    /// Prepares a query that takes long, so that commands need not wait for it. The default returns `None`: the query
+    /// then runs in [`Value::query_in`], and commands wait until it returns.
+    ///
+    /// To answer a query in the background, copy the data that it needs, and return a function that computes the answer
+    /// from the copy. Commands wait only for this method, so the copy should be cheap, such as a clone of an `Arc`. The
+    /// function runs on a thread with a low priority, and its answer reflects the moment of the copy. Its context has
+    /// no [session records](Context::session_records).
+    ///
+    /// A replica runs at most [`MAX_LONG_QUERIES`](crate::limits::MAX_LONG_QUERIES) such functions at the same time.
+    /// Further queries wait.
+    fn long_query(&self, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
+        let _ = query;
+        None
+    }
+
     /// Creates the value's [`Decider`]. A decider runs on the leader before a command is logged, and may replace the
     /// command with one that contains a precomputed result. By default there is no decider, and every replica runs the
     /// commands as their callers sent them.
@@ -254,6 +269,9 @@ pub trait Value: Wire + Clone + Default {
         Err(UpgradeError::UnknownVersion { found: version, known: Self::VERSION })
     }
 }
+
+/// A function that computes the answer `A` from a copy of a value's data; see [`Value::long_query`].
+pub type LongQuery<A> = Box<dyn FnOnce(&Context<'_>) -> A + Send>;
 
 /// The time of a group, in milliseconds since the Unix epoch. The leader writes it into the log with each command, so
 /// every replica sees the same time. It never goes back, and stays close to wall-clock time.

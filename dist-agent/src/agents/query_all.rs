@@ -1,6 +1,6 @@
 //! Sends one query to all agents of a module (agent type) in a quota (tenant), page by page.
 //!
-//! A page is one short read of one shard, and a *pass* reads all pages in turn. The keys are read in the order of their
+//! A page is one read of one shard, and a *pass* reads all pages in turn. The keys are read in the order of their
 //! hashes. A cursor is a position in that order, and refers to no shard or node. So a pass continues correctly after
 //! shards split or merge, or a leader changes.
 
@@ -29,6 +29,9 @@ const QUERY_ALL_FORMS: u32 = 3;
 /// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
 /// that is shorter, the request returns an empty page.
 const MAX_SEARCH_TIME: Duration = Duration::from_millis(100);
+
+/// While a page is decoded, other tasks can run after this many rows.
+const ROWS_PER_YIELD: usize = 32;
 
 /// A pass over all agents of the type `A` in one quota; see [`Agents::query_all`].
 #[must_use = "nothing is sent until you call `next_page`"]
@@ -142,7 +145,10 @@ impl Agents {
                 let (keys, next) =
                     inner.keyspace.scan_prefix(&prefix, asked, from.clone(), limit).timeout(left()).await?;
                 let mut rows = Vec::with_capacity(keys.len());
-                for (key, answer) in keys {
+                for (index, (key, answer)) in keys.into_iter().enumerate() {
+                    if index % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
+                        tokio::task::yield_now().await;
+                    }
                     let id = AgentId::from_stored(&key)?;
                     let answer = match read(answer) {
                         // The quota was deleted and created again. Read the page again, for the new quota.

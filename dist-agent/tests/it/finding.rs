@@ -2,20 +2,26 @@
 //! by page.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dist_agent::requests::QueryAll;
 use dist_agent::{Agent, AgentError, AgentId, Agents, Effect, Outcome, QuotaLimits, Rate, messages};
 use futures_util::future::join_all;
 use raft_kv::{KeyHash, Policy};
+use tokio::sync::Mutex;
 
 use crate::in_process::{Node, Site, cluster, eventually, registry};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The query of `Item::Blocks` sets `BLOCKS`, and then waits for `GATE`.
+static BLOCKS: AtomicBool = AtomicBool::new(false);
+static GATE: Mutex<()> = Mutex::const_new(());
+
 messages! {
     /// An agent whose state says how it answers.
-    pub enum Item { Bytes(u32), Panics, Slow }
+    pub enum Item { Bytes(u32), Panics, Slow, Blocks }
     pub enum ItemCommand { Set(Item), EndWithEffect }
 }
 
@@ -40,7 +46,12 @@ impl Agent for Item {
             Self::Bytes(count) => vec![7; *count as usize],
             Self::Panics => panic!("broken on purpose"),
             Self::Slow => {
-                std::thread::sleep(Duration::from_millis(2));
+                std::thread::sleep(Duration::from_millis(25));
+                Vec::new()
+            }
+            Self::Blocks => {
+                BLOCKS.store(true, Ordering::SeqCst);
+                drop(GATE.blocking_lock());
                 Vec::new()
             }
         }
@@ -176,6 +187,24 @@ async fn a_page_ends_after_a_slow_agent() {
     fill(&nodes[0].agents, 5, Item::Slow).await;
     let (found, most) = read_all(items(&nodes[0].agents, "default")).await;
     assert_eq!((found.len(), most), (5, 1));
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_and_queries_do_not_wait_for_a_page() {
+    let nodes = Site::real(1, 1).start_all(|_| registry::<Item>()).await;
+    let agents = &nodes[0].agents;
+    fill(agents, 1, Item::Blocks).await;
+    let gate = GATE.lock().await;
+    let meanwhile = async {
+        eventually("the query blocks", true, async || BLOCKS.load(Ordering::SeqCst)).await;
+        fill(agents, 1, Item::Bytes(3)).await;
+        let agent = agents.agent::<Item>("default", "0").unwrap();
+        assert_eq!(agent.query(()).timeout(TIMEOUT).await.unwrap(), [7; 3]);
+        drop(gate);
+    };
+    let ((found, _), ()) = tokio::join!(read_all(items(agents, "default")), meanwhile);
+    assert_eq!(found, Found::from([("0".into(), Ok(0))]), "the page must show the agent as it was before the command");
     stop(nodes).await;
 }
 

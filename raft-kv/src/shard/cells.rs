@@ -396,8 +396,8 @@ impl<K: KeyedValue> Cells<K> {
     }
 
     /// Returns the cells that may hold keys of the range, with their first hashes.
-    pub(crate) fn cells_of(&self, range: HashRange) -> impl Iterator<Item = (KeyHash, &Cell<K>)> {
-        self.cells.range(self.first_cell_of(range)..=range.upper().0).map(|(lower, cell)| (KeyHash(*lower), &**cell))
+    pub(crate) fn cells_of(&self, range: HashRange) -> impl Iterator<Item = (KeyHash, &Arc<Cell<K>>)> {
+        self.cells.range(self.first_cell_of(range)..=range.upper().0).map(|(lower, cell)| (KeyHash(*lower), cell))
     }
 
     /// Returns the size or load at each hash of the cell that begins with `lower`. For `Measure::Load`, the cell's hot

@@ -1,17 +1,22 @@
 //! Runs one query on many keys that have the same prefix.
 //!
-//! Commands on the shard wait while a query runs. So one scan reads only a small page, and the caller asks again for
-//! the next one. Keys are read in the order of their hashes. This order stays the same even if shards are split or
-//! merged between two pages.
+//! One scan reads one page, and the caller asks again for the next one. Keys are read in the order of their hashes. This
+//! order stays the same even if shards are split or merged between two pages.
+//!
+//! Commands do not wait for a page. The shard only clones the pointers to some *cells* (groups of keys with adjacent
+//! hashes), and a background thread reads these cells. If a command changes such a cell meanwhile, it changes a copy.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Context, decode, encode_to_vec};
+use rafted_value::{Context, LongQuery, decode, encode_to_vec};
 
 use super::Shard;
+use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
 use super::ownership::Owner;
+use crate::blocking::with_pauses;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -21,50 +26,67 @@ pub const MAX_SCANNED_ANSWER_BYTES: usize = 1 << 20;
 /// A page ends as soon as it reaches or exceeds this size.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// How long a shard may read one page. The time is checked after each key, so a slow query can exceed it.
-const PAGE_TIME: Duration = Duration::from_micros(200);
+/// How long a shard may read one page. The limit keeps slow queries within the caller's timeout. The time is checked
+/// after each key, so one slow query can exceed it.
+const PAGE_TIME: Duration = Duration::from_millis(20);
+
+/// The maximum number of cells that one page reads. A page needs many cells only if few keys have the prefix.
+const PAGE_CELLS: usize = 64;
+
+/// The cells that one page may read.
+struct PageCells<K> {
+    /// The hashes that the page covers if it reaches no limit. The first and last cell may have other hashes, too.
+    range: HashRange,
+    cells: Vec<Arc<Cell<K>>>,
+}
 
 impl<K: KeyedValue> Shard<K> {
-    pub(super) fn scan_prefix(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
-        let after = scan.after.as_deref();
-        let from = after.map_or(scan.lower, KeyHash::of);
+    /// Returns the function that reads one page, as the shard is now.
+    pub(super) fn scan_prefix(&self, scan: &PrefixScan) -> LongQuery<ShardAnswer<K::Answer>> {
+        let from = scan.after.as_deref().map_or(scan.lower, KeyHash::of);
         if let Owner::Moved { wait } = self.ownership.owner(from) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(from).filter(|_| !wait) };
+            let to = self.redirects.find(from).filter(|_| !wait);
+            return Box::new(move |_| ShardAnswer::Moved { wait, to });
         }
-        match self.ownership.served().and_then(|served| HashRange::new(from, served.upper())) {
-            Some(range) => ShardAnswer::PrefixPage(Box::new(self.prefix_page(context, scan, range))),
-            None => ShardAnswer::Moved { wait: true, to: None },
-        }
+        let Some(range) = self.ownership.served().and_then(|served| HashRange::new(from, served.upper())) else {
+            return Box::new(|_| ShardAnswer::Moved { wait: true, to: None });
+        };
+        let (cells, scan) = (self.page_cells(range), scan.clone());
+        Box::new(move |context| ShardAnswer::PrefixPage(Box::new(cells.read(context, &scan))))
     }
 
-    /// Reads the first page of `range`. Each page makes progress: it covers at least one key, or one cell (a group of
-    /// keys with adjacent hashes).
-    fn prefix_page(&self, context: &Context<'_>, scan: &PrefixScan, range: HashRange) -> PrefixPage {
-        let is_late = |began: Duration| K::scan_clock(context).saturating_sub(began) >= PAGE_TIME;
+    /// Returns the first [`PAGE_CELLS`] cells of `range`.
+    fn page_cells(&self, range: HashRange) -> PageCells<K> {
+        let mut all = self.cells.cells_of(range);
+        let cells = all.by_ref().take(PAGE_CELLS).map(|(_, cell)| cell.clone()).collect();
+        // The subtraction cannot underflow, because only the first cell can begin at hash 0.
+        let covered = all.next().and_then(|(next, _)| HashRange::new(range.lower(), KeyHash(next.0 - 1)));
+        PageCells { range: covered.unwrap_or(range), cells }
+    }
+}
+
+impl<K: KeyedValue> PageCells<K> {
+    /// Reads the page. Each page makes progress: it has at least one key, or covers all its cells.
+    fn read(&self, context: &Context<'_>, scan: &PrefixScan) -> PrefixPage {
+        let (range, began) = (self.range, K::scan_clock(context));
+        let is_late = || K::scan_clock(context).saturating_sub(began) >= PAGE_TIME;
         let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
-        let (mut keys, mut bytes, mut began) = (Vec::new(), 0, None);
-        for (first_hash, cell) in self.cells.cells_of(range) {
-            // `first_hash.0 - 1` below cannot underflow. Only the first cell can begin at hash 0. For that cell,
-            // `began` is still `None`, so the branch is skipped.
-            if began.is_some_and(is_late) {
-                return PrefixPage { keys, upper: KeyHash(first_hash.0 - 1), next: None };
-            }
+        let in_order = self.cells.iter().flat_map(|cell| {
             let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))
                 .map(|(key, record)| ((KeyHash::of(key.as_str()), key.as_str()), record))
                 .filter(|(place, _)| range.contains(place.0) && start.is_none_or(|start| *place > start))
                 .collect();
             found.sort_unstable_by_key(|(place, _)| *place);
-            // Start measuring the time only after the first cell's keys are sorted. On a slow machine, that sort alone
-            // could take all of `PAGE_TIME`.
-            let began = *began.get_or_insert_with(|| K::scan_clock(context));
-            for ((_, key), record) in found {
-                let answer = answer_of(context, key, &record.value, &scan.query);
-                bytes += key.len() + answer.bytes();
-                keys.push((key.to_owned(), answer));
-                if keys.len() == limit || bytes >= PAGE_BYTES || is_late(began) {
-                    return PrefixPage { keys, upper: range.upper(), next: Some(key.to_owned()) };
-                }
+            found
+        });
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for ((_, key), record) in with_pauses(in_order) {
+            let answer = answer_of(context, key, &record.value, &scan.query);
+            bytes += key.len() + answer.bytes();
+            keys.push((key.to_owned(), answer));
+            if keys.len() == limit || bytes >= PAGE_BYTES || is_late() {
+                return PrefixPage { keys, upper: range.upper(), next: Some(key.to_owned()) };
             }
         }
         PrefixPage { keys, upper: range.upper(), next: None }
@@ -106,7 +128,7 @@ mod tests {
 
     use super::*;
     use crate::keyed_value::Outcome;
-    use crate::shard::{Precondition, Run, ShardCommand, ShardId, Step};
+    use crate::shard::{Precondition, Run, ShardCommand, ShardId, ShardQuery, Step};
 
     rafted_value::messages! {
         /// A value whose query panics if its key ends in 00. Its clock advances each time it is read.
@@ -135,13 +157,24 @@ mod tests {
         }
     }
 
+    fn create(shard: &mut Shard<Item>, key: String) {
+        shard.command(ShardCommand::Run(Run { key, precondition: Precondition::None, once: None, command: () }));
+    }
+
+    fn shard_with(keys: impl IntoIterator<Item = String>) -> Shard<Item> {
+        let mut shard = Shard::default();
+        shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
+        keys.into_iter().for_each(|key| create(&mut shard, key));
+        shard
+    }
+
     /// Reads all pages. Returns their number, and the keys with their answers.
     fn pass(shard: &Shard<Item>, context: &Context<'_>, prefix: &str) -> (u64, Vec<(String, KeyAnswer)>) {
         let query = encode_to_vec(&()).unwrap();
         let mut scan = PrefixScan { prefix: prefix.to_owned(), lower: KeyHash(0), after: None, limit: 7, query };
         let (mut pages, mut keys) = (0, Vec::new());
         loop {
-            let ShardAnswer::PrefixPage(page) = shard.scan_prefix(context, &scan) else { panic!("no page") };
+            let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&scan)(context) else { panic!("no page") };
             pages += 1;
             assert!(pages <= 1_000, "the pass makes no progress");
             keys.extend(page.keys);
@@ -155,12 +188,9 @@ mod tests {
 
     #[test]
     fn pages_have_each_key_once_even_if_time_is_always_up() {
-        let mut shard = Shard::<Item>::default();
-        shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
         let mut wanted: Vec<String> = (1..=150).map(|number| format!("b/{number}")).collect();
-        for key in (0..2_500).map(|number| format!("{}/{number}", ["a", "c"][number % 2])).chain(wanted.clone()) {
-            shard.command(ShardCommand::Run(Run { key, precondition: Precondition::None, once: None, command: () }));
-        }
+        let others = (0..2_500).map(|number| format!("{}/{number}", ["a", "c"][number % 2]));
+        let shard = shard_with(others.chain(wanted.clone()));
         wanted.sort_by_key(|key| KeyHash::of(key));
         let reads = AtomicU32::new(0);
         let (early, late) =
@@ -174,9 +204,28 @@ mod tests {
         // After a merge, a pass may continue at a hash in the middle of a cell.
         let (lower, query) = (KeyHash::of(&wanted[70]), encode_to_vec(&()).unwrap());
         let scan = PrefixScan { prefix: "b/".to_owned(), lower, after: None, limit: 2, query };
-        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&early, &scan) else { panic!("no page") };
+        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&scan)(&early) else { panic!("no page") };
         assert_eq!(page.keys.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), wanted[70..72]);
-        assert!(shard.cells.count() > 2);
-        assert_eq!((pass(&shard, &early, "x/").0, pass(&shard, &late, "x/").0), (1, shard.cells.count()));
+    }
+
+    #[test]
+    fn a_page_reads_a_limited_number_of_cells() {
+        let mut shard = shard_with((0..300).map(|number| format!("a/{number}")));
+        (1..=255).for_each(|step| shard.cells.cut(KeyHash(step << 24)));
+        let (cells, context) = (shard.cells.count(), Context::new(LogTime::default(), 0, None));
+        assert!(cells > 2 * PAGE_CELLS as u64);
+        assert_eq!(pass(&shard, &context, "x/"), (cells.div_ceil(PAGE_CELLS as u64), Vec::new()));
+        assert_eq!(pass(&shard, &context, "a/").1.len(), 300);
+    }
+
+    #[test]
+    fn a_page_does_not_see_later_commands() {
+        let mut shard = shard_with(["a/1".to_owned()]);
+        let query = encode_to_vec(&()).unwrap();
+        let scan = PrefixScan { prefix: "a/".to_owned(), lower: KeyHash(0), after: None, limit: 7, query };
+        let read = shard.long_query(&ShardQuery::ScanPrefix(Box::new(scan))).unwrap();
+        create(&mut shard, "a/2".to_owned());
+        let ShardAnswer::PrefixPage(page) = read(&Context::new(LogTime::default(), 0, None)) else { panic!("no page") };
+        assert_eq!(page.keys.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["a/1"]);
     }
 }

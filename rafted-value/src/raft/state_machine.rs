@@ -14,6 +14,7 @@
 //! Each command also has a *version*, which identifies its encoding and rises with upgrades of the user's program. The
 //! *version in use* is the newest version of any applied command.
 
+mod answering;
 mod applying;
 mod effective_config;
 mod builder;
@@ -26,26 +27,24 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use tokio::sync::Notify;
 
+pub(crate) use self::answering::Answer;
 pub(crate) use self::builder::Builder;
 use self::effective_config::EffectiveConfig;
 use self::snapshot_permit::BuildRequests;
 pub(crate) use self::snapshot_permit::Built;
 use crate::clock::{Clock, next_stamp};
-use crate::config::{GroupConfig, MAX_ANSWER_BYTES};
+use crate::config::GroupConfig;
 use crate::disk::is_transient;
-use crate::error::{NotHappened, QueryError};
 use crate::raft::snapshot_schedule::{Amount, Backlog};
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, Types};
 use crate::runtime::threads::Threads;
 use crate::runtime::watch;
 use crate::sessions::command_envelope::CommandId;
-use crate::sessions::command_requests::{ChangeCheck, QueryRequests};
 use crate::sessions::session_table::Sessions;
 use crate::sessions::shared_entry;
 use crate::stats;
@@ -234,29 +233,6 @@ impl Shared {
     fn remember_stamp(&self, log_time: LogTime) {
         let last = LastStamp { log_time, at: self.clock.monotonic() };
         *self.last_stamp.lock() = last;
-    }
-
-    /// Runs an encoded query on the value. Call this on an apply thread. The query is refused if its answer is too
-    /// large for a network message. This applies to local callers too, so that the result is the same on every node.
-    pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, QueryError> {
-        let state = self.state.read();
-        let requests = QueryRequests::new(&state.sessions);
-        let context = self.context(&state).with_host(&requests);
-        let answer = state.value.query(&context, query).map_err(QueryError::Failed)?;
-        if let Some(reason) = requests.take_unsupported_reason() {
-            self.needs_other_leader.notify_one();
-            return Err(NotHappened::stopped(&self.group, reason).into());
-        }
-        let (bytes, max_bytes) = (answer.len(), MAX_ANSWER_BYTES);
-        if bytes > max_bytes { Err(NotHappened::TooLarge { bytes, max_bytes }.into()) } else { Ok(answer) }
-    }
-
-    /// Runs a query for a caller that waits until the answer changes. The result is used only to detect the change.
-    pub(crate) fn query_for_change_check(&self, query: &[u8]) -> Result<Bytes, String> {
-        let state = self.state.read();
-        let index = self.query_index(&state);
-        let context = Context::new(state.log_time, index, self.factory.environment()).with_host(&ChangeCheck);
-        state.value.query(&context, query)
     }
 
     /// Waits until a query arrives that this program cannot answer. The leadership should then move to another replica.

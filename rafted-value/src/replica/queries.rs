@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::UntypedReplica;
 use crate::config::MAX_QUERY_BYTES;
 use crate::error::{NotHappened, QueryError};
-use crate::raft::state_machine::Shared;
+use crate::raft::state_machine::{Answer, Shared};
 use crate::replica::bounded_staleness::{self, Freshness};
 use crate::replica::hibernation::Sleeper;
 use crate::replica::peers::Peers;
@@ -33,6 +33,10 @@ use crate::status::Role;
 const MAX_QUEUED: usize = 16_384;
 /// The maximum total size of the queries in flight at one replica. Further queries wait for room.
 const MAX_BYTES_IN_FLIGHT: usize = 64 << 20;
+
+/// The maximum number of [long queries](crate::Value::long_query) that one replica runs at the same time. Each has its
+/// own thread. Further long queries wait.
+pub const MAX_LONG_QUERIES: usize = 4;
 
 /// The maximum number of watches at one replica. Further watches are refused.
 const MAX_WATCHES: usize = 4_096;
@@ -50,6 +54,8 @@ pub(super) struct Queries {
     bytes: Arc<Semaphore>,
     /// Limits the number of watches. Each watch holds one permit.
     watches: Arc<Semaphore>,
+    /// Limits the number of long queries. Each running query holds one permit.
+    long: Arc<Semaphore>,
     freshness: Arc<Freshness>,
 }
 
@@ -68,7 +74,8 @@ impl Queries {
         runtime::spawn_on(tasks, proving);
         runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, threads, queue));
         let (bytes, watches) = (Semaphore::new(MAX_BYTES_IN_FLIGHT), Semaphore::new(MAX_WATCHES));
-        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), freshness }
+        let long = Arc::new(Semaphore::new(MAX_LONG_QUERIES));
+        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, freshness }
     }
 }
 
@@ -93,7 +100,8 @@ impl UntypedReplica {
                 let _room = self.reserve_query_bytes(&query).await.map_err(QueryError::from)?;
                 let (answer, answered) = oneshot::channel();
                 self.inner.queries.reads.send(Read::Query { query, answer }).await.map_err(|_| stopped())?;
-                answered.await.unwrap_or_else(|_| Err(stopped()))
+                let answer = answered.await.unwrap_or_else(|_| Err(stopped()))?;
+                Ok(self.finish(answer).await?)
             };
             tokio::time::timeout(timeout, ask).await.unwrap_or(Err(ReadError::NoAnswer { waited: timeout }))
         }
@@ -159,7 +167,26 @@ impl UntypedReplica {
     async fn answer_any(&self, query: Bytes) -> Result<Bytes, QueryError> {
         let shared = self.inner.shared.clone();
         let answer = self.inner.store.threads().run(move || shared.query(&query)).await;
-        answer.map_err(|error| NotHappened::stopped(&self.inner.spec.group, error))?
+        self.finish(answer.map_err(|error| NotHappened::stopped(&self.inner.spec.group, error))??).await
+    }
+
+    /// Returns the bytes of an answer. If the query is long, first runs the rest of it in the background.
+    async fn finish(&self, answer: Answer) -> Result<Bytes, QueryError> {
+        let rest = match answer {
+            Answer::Ready(answer) => return Ok(answer),
+            Answer::Later(rest) => rest,
+        };
+        let group = &self.inner.spec.group;
+        // The semaphore is never closed, so this does not fail.
+        let permit = self.inner.queries.long.clone().acquire_owned().await;
+        let permit = permit.map_err(|error| NotHappened::stopped(group, error))?;
+        // The thread holds the permit, because the thread continues even if the caller stops waiting.
+        let run = move || {
+            let _permit = permit;
+            rest()
+        };
+        let answer = self.inner.store.threads().run_in_background(run).await;
+        answer.map_err(|error| NotHappened::stopped(group, error))?
     }
 
     /// Answers an encoded query from this replica's own value, with a staleness of at most `max`. If this call begins

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::error::{NotHappened, QueryError};
-use crate::raft::state_machine::{Raft, Shared};
+use crate::raft::state_machine::{Answer, Raft, Shared};
 use crate::raft_types::Types;
 use crate::replica::hibernation::Sleeper;
 use crate::runtime::threads::Threads;
@@ -55,7 +55,7 @@ impl From<QueryError> for ReadError {
 /// A read that joins a round.
 pub(crate) enum Read {
     /// An encoded query, answered from the value.
-    Query { query: Bytes, answer: oneshot::Sender<Result<Bytes, ReadError>> },
+    Query { query: Bytes, answer: oneshot::Sender<Result<Answer, ReadError>> },
     /// A request for `read index + 1`. The log's prefix of that length contains every committed entry. A member needs
     /// this number before it can answer bounded-staleness queries from its own value.
     Index { answer: oneshot::Sender<Result<u64, ReadError>> },
@@ -149,7 +149,7 @@ fn answer_indexes(round: &mut Vec<Read>, index: u64) {
     }
 }
 
-fn answer_queries(shared: &Shared, reads: Vec<Read>) {
+fn answer_queries(shared: &Arc<Shared>, reads: Vec<Read>) {
     for read in reads {
         if let Read::Query { query, answer } = read
             && !answer.is_closed()

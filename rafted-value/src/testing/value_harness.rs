@@ -75,7 +75,10 @@ impl<V: Value> ValueHarness<V> {
     pub fn query(&self, query: V::Query) -> V::Answer {
         let context = Context::new(self.log_time, self.index, None);
         let context = context.with_host(&self.sessions).with_written(V::VERSION, self.keeps_log);
-        self.value.query_in(&context, query)
+        match self.value.long_query(&query) {
+            Some(long) => long(&context),
+            None => self.value.query_in(&context, query),
+        }
     }
 
     /// The value.

@@ -21,7 +21,7 @@ use crate::value::hook::{self, AnyHook, LeaderHook};
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceSink, PieceSource, PieceWriter};
 use crate::value::version_parts::VersionParts;
 use crate::value::wire::{Wire, check, decode, encode_to_vec};
-use crate::value::{Context, UpgradeError, Value, read_command};
+use crate::value::{Context, LongQuery, UpgradeError, Value, read_command};
 
 /// Why a command has no reply.
 #[derive(Debug)]
@@ -34,11 +34,18 @@ pub(crate) enum CommandFault {
     Unreadable(UpgradeError),
 }
 
+/// The result of starting a query.
+pub(crate) enum Started {
+    Answered(Bytes),
+    /// The query has copied its data, and can finish without the value ([`Value::long_query`]).
+    Long(LongQuery<Result<Bytes, String>>),
+}
+
 /// A type-erased value.
 pub(crate) trait AnyValue: Send + Sync {
     /// Runs an encoded command. Returns the reply, and whether the command ran according to `Value::ran`.
     fn command(&mut self, context: &Context<'_>, schema: u32, payload: &[u8]) -> Result<(Bytes, bool), CommandFault>;
-    fn query(&self, context: &Context<'_>, query: &[u8]) -> Result<Bytes, String>;
+    fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String>;
     /// Returns a copy of the value for a snapshot. Later commands do not change the copy. The snapshot will use the
     /// format of `version`.
     fn freeze(&self, version: u32) -> Box<dyn AnyValue>;
@@ -266,10 +273,13 @@ impl<V: Value> AnyValue for TypedValue<V> {
         catch_panic(run).unwrap_or_else(|message| Err(CommandFault::Failed(message)))
     }
 
-    fn query(&self, context: &Context<'_>, query: &[u8]) -> Result<Bytes, String> {
+    fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String> {
         catch_panic(|| {
             let query: V::Query = decode(query).map_err(|error| error.to_string())?;
-            encoded(&self.value.query_in(context, query))
+            match self.value.long_query(&query) {
+                Some(long) => Ok(Started::Long(Box::new(|context| catch_panic(|| encoded(&long(context)))?))),
+                None => encoded(&self.value.query_in(context, query)).map(Started::Answered),
+            }
         })?
     }
 

@@ -112,7 +112,6 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/named_requests.rs",
             "shard/receipts.rs",
             "shard/queries.rs",
-            "shard/prefix_scan.rs",
             "shard/changed_cells.rs",
             "shard/change_clock.rs",
             "shard/message.rs",

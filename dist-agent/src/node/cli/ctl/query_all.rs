@@ -7,6 +7,7 @@ use std::collections::BinaryHeap;
 use std::time::Instant;
 
 use dist_agent_dev::client::Request;
+use raft_kv::with_pauses;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -50,7 +51,8 @@ pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Resul
         let body = fetch(client, url, &query)?;
         let page: Page<'_> = serde_json::from_slice(&body)?;
         let mut lines = String::new();
-        for json in page.agents {
+        // `ctl` often runs on the machine of a node, where it should not delay commands.
+        for json in with_pauses(page.agents) {
             let row: Row<'_> = serde_json::from_str(json.get())?;
             if row.error.is_some() {
                 failures += 1;

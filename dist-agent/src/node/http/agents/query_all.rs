@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
+use raft_kv::{run_blocking, with_pauses};
 use serde_json::json;
 
 use super::codec;
@@ -15,9 +16,9 @@ use crate::node::http::error::{ApiError, Code};
 use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
 use crate::node::json::codec::Codec;
 
-/// The pause before a page is converted to JSON. It keeps a client that reads page after page from using the threads
-/// that commands need. The timer extends this time to its next full millisecond.
-const REST: Duration = Duration::from_micros(100);
+/// The pause before a page is returned, unless it is the last page. A client that reads page after page then leaves
+/// the processors to commands for about a third of the time.
+const REST: Duration = Duration::from_millis(6);
 
 /// Answers with one page.
 pub(in crate::node::http) async fn query_all(
@@ -40,8 +41,11 @@ pub(in crate::node::http) async fn query_all(
     let request =
         PageRequest { quota: &quota, module: &module, query: &query, cursor: after.as_deref(), limit, timeout };
     let found = agents.answer_page(registered, request).await?;
-    tokio::time::sleep(REST).await;
-    let rows: Vec<String> = found.rows.into_iter().map(|found| row(&*codec, found)).collect();
+    let rows: Vec<String> =
+        run_blocking(move || with_pauses(found.rows).map(|found| row(&*codec, found)).collect()).await;
+    if found.next.is_some() {
+        tokio::time::sleep(REST).await;
+    }
     let next = found.next.map(|next| format!(",\"next\":\"{}\"", cursor(&next))).unwrap_or_default();
     let text = format!("{{\"agents\":[{}]{next}}}", rows.join(","));
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())

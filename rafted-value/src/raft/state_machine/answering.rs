@@ -1,0 +1,69 @@
+//! Runs encoded queries on the value. Most queries run while the value is locked. A *long* query only copies its data
+//! during that time, and computes its answer later ([`Value::long_query`](crate::Value::long_query)).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Shared;
+use crate::config::MAX_ANSWER_BYTES;
+use crate::error::{NotHappened, QueryError};
+use crate::sessions::command_requests::{ChangeCheck, QueryRequests};
+use crate::sessions::session_table::Sessions;
+use crate::value::Context;
+use crate::value::erased_value::Started;
+
+/// The encoded answer to a query.
+pub(crate) enum Answer {
+    Ready(Bytes),
+    /// The function that finishes a long query. It runs the user's code, but takes no lock.
+    Later(Box<dyn FnOnce() -> Result<Bytes, QueryError> + Send>),
+}
+
+impl Shared {
+    /// Starts an encoded query on the value. Call this on an apply thread.
+    pub(crate) fn query(self: &Arc<Self>, query: &[u8]) -> Result<Answer, QueryError> {
+        let state = self.state.read();
+        let requests = QueryRequests::new(&state.sessions);
+        let context = self.context(&state).with_host(&requests);
+        let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
+            Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
+            Started::Long(long) => long,
+        };
+        let (shared, log_time, index) = (self.clone(), context.log_time(), context.index());
+        let (version, keeps_log) =
+            (self.factory.snapshot_version(state.sessions.version_in_use()), context.keeps_log());
+        Ok(Answer::Later(Box::new(move || {
+            let no_sessions = Sessions::default();
+            let requests = QueryRequests::new(&no_sessions);
+            let context = Context::new(log_time, index, shared.factory.environment());
+            let context = context.with_host(&requests).with_written(version, keeps_log);
+            let answer = shared.count_processor_time(|| long(&context)).map_err(QueryError::Failed)?;
+            shared.check_answer(answer, &requests)
+        })))
+    }
+
+    /// Refuses an answer if the query has called [`Context::cannot_run`], or if the answer is too large for a network
+    /// message. The size limit applies to local callers too, so that the result is the same on every node.
+    fn check_answer(&self, answer: Bytes, requests: &QueryRequests<'_>) -> Result<Bytes, QueryError> {
+        if let Some(reason) = requests.take_unsupported_reason() {
+            self.needs_other_leader.notify_one();
+            return Err(NotHappened::stopped(&self.group, reason).into());
+        }
+        let (bytes, max_bytes) = (answer.len(), MAX_ANSWER_BYTES);
+        if bytes > max_bytes { Err(NotHappened::TooLarge { bytes, max_bytes }.into()) } else { Ok(answer) }
+    }
+
+    /// Runs a query for a caller that waits until the answer changes. The result is used only to detect the change.
+    pub(crate) fn query_for_change_check(&self, query: &[u8]) -> Result<Bytes, String> {
+        let state = self.state.read();
+        let index = self.query_index(&state);
+        let context = Context::new(state.log_time, index, self.factory.environment()).with_host(&ChangeCheck);
+        let started = state.value.start_query(&context, query)?;
+        drop(state);
+        match started {
+            Started::Answered(answer) => Ok(answer),
+            Started::Long(long) => long(&context),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Tests the queries that run in the background ([`Value::long_query`]).
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::future::join_all;
+use tokio::sync::RwLock;
+
+use super::*;
+use crate::error::QueryError;
+use crate::limits::MAX_LONG_QUERIES;
+use crate::replica::read_index::ReadError;
+use crate::value::LongQuery;
+use crate::value::wire::{decode, encode_to_vec};
+
+/// Each `Asked::Blocking` query increments `RUNNING`, and then waits until it can lock `GATE`.
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
+static GATE: RwLock<()> = RwLock::const_new(());
+
+crate::messages! {
+    #[derive(Default)]
+    struct Counter { count: u64 }
+    enum Asked { Short, Blocking, Panicking }
+}
+
+impl Value for Counter {
+    type Command = ();
+    type Reply = ();
+    type Query = Asked;
+    type Answer = u64;
+
+    fn command(&mut self, (): ()) {
+        self.count += 1;
+    }
+
+    fn query(&self, _: Asked) -> u64 {
+        self.count
+    }
+
+    fn long_query(&self, asked: &Asked) -> Option<LongQuery<u64>> {
+        let count = self.count;
+        match asked {
+            Asked::Short => None,
+            Asked::Blocking => Some(Box::new(move |_| {
+                RUNNING.fetch_add(1, Ordering::SeqCst);
+                drop(GATE.blocking_read());
+                count
+            })),
+            Asked::Panicking => Some(Box::new(|_| panic!("deliberate panic in a test"))),
+        }
+    }
+}
+
+async fn start_counter(store: &Store) -> UntypedReplica {
+    let replica = start_as(store, "counter", GroupConfig::default(), ValueFactory::of::<Counter>(None)).await;
+    increment(&replica).await;
+    replica
+}
+
+async fn increment(replica: &UntypedReplica) {
+    replica.propose(encode_command::<Counter>(&(), None, 0).unwrap(), TIMEOUT).await.unwrap();
+}
+
+fn encoded(asked: Asked) -> Bytes {
+    encode_to_vec(&asked).unwrap().into()
+}
+
+async fn ask(replica: &UntypedReplica, asked: Asked) -> Result<u64, ReadError> {
+    replica.read(encoded(asked), TIMEOUT).await.map(|answer| decode(&answer).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_queries_block_nothing_else_and_only_a_few_run_together() {
+    let replica = start_counter(&Store::memory("n1")).await;
+    let gate = GATE.write().await;
+    let meanwhile = async {
+        eventually("the queries block", || RUNNING.load(Ordering::SeqCst) >= MAX_LONG_QUERIES).await;
+        // Queries start in the order of their arrival. So after this one, all long queries have copied the count.
+        assert_eq!(ask(&replica, Asked::Short).await, Ok(1));
+        increment(&replica).await;
+        assert_eq!(ask(&replica, Asked::Short).await, Ok(2));
+        assert_eq!(RUNNING.load(Ordering::SeqCst), MAX_LONG_QUERIES);
+        drop(gate);
+    };
+    let long = join_all((0..2 * MAX_LONG_QUERIES).map(|_| ask(&replica, Asked::Blocking)));
+    assert_eq!(tokio::join!(long, meanwhile).0, vec![Ok(1); 2 * MAX_LONG_QUERIES]);
+    assert_eq!(decode::<u64>(&replica.read_any(encoded(Asked::Blocking)).await.unwrap()).unwrap(), 2);
+    replica.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_query_that_panics_fails_and_makes_room_for_the_next_one() {
+    let replica = start_counter(&Store::memory("n1")).await;
+    for _ in 0..=MAX_LONG_QUERIES {
+        let failed = ask(&replica, Asked::Panicking).await;
+        assert!(matches!(&failed, Err(ReadError::Query(QueryError::Failed(why))) if why.contains("deliberate")));
+    }
+    replica.shutdown().await;
+}
