@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn timers_go_off_together_a_little_late_and_never_early() {
-        // The grid begins with the first timer.
+        // The grid begins during the first call, so the deadline of that call may lie before the grid.
+        on_grid(<Instant as openraft::Instant>::now());
         let now = on_grid(<Instant as openraft::Instant>::now());
         let moments: std::collections::BTreeSet<_> =
             (0..50_000).map(|us| (now + Duration::from_micros(us), on_grid(now + Duration::from_micros(us)))).collect();
