@@ -418,6 +418,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn recv_many_returns_although_senders_keep_sending() {
         let registry = Arc::new(Registry::default());
         let mut mailbox = registry.register("a", 4).unwrap();

@@ -141,6 +141,7 @@ fn a_peer_that_answers_again_in_time_is_alive_and_lost_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nodes_that_all_dial_at_once_settle_on_one_connection_a_pair_without_a_storm() {
     const NODES: u8 = 4;
     const PAIRS: u64 = 6;

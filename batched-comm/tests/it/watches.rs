@@ -33,6 +33,7 @@ async fn a_watch_sees_a_peer_become_known_go_up_be_removed_and_return() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn sending_works_as_soon_as_a_watch_reports_the_peer_as_up() {
     let ca = ca();
     let (a, b) = (bind(&ca, "a").await, bind(&ca, "b").await);

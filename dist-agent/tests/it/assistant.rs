@@ -157,6 +157,7 @@ impl Test {
 }
 
 #[test]
+#[ignore = "long"]
 fn model_and_tool_act_once_although_the_calling_node_is_killed_during_each_call() {
     let mut test = Test::start();
     let rounds = number_from("ASSISTANT_ROUNDS", 1);

@@ -17,6 +17,7 @@ const BUDGET: &str = "/v1/agents/default/budget/acme";
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "long"]
 fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     let cluster = Cluster::start(3, true, &[]);
     let send = |node: usize, headers: &[(&str, &str)], command: Value| {

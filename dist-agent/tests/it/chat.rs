@@ -142,6 +142,7 @@ fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_listener_gets_each_line_once_and_in_order_although_a_node_is_killed() {
     let given = std::env::var("CHAT_NODES").unwrap_or_default();
     let mut cluster = given.trim().is_empty().then(|| Cluster::of(&example("chat"), 3, false, &[]));

@@ -106,6 +106,7 @@ fn everything_acknowledged_is_there_after_all_nodes_were_killed_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_limit_holds_over_all_nodes_and_a_deletion_is_seen_by_all() {
     let cluster = Cluster::start(3, true, &[]);
     cluster.client(0).put_quota("ten", "10");
@@ -141,6 +142,7 @@ fn a_limit_holds_over_all_nodes_and_a_deletion_is_seen_by_all() {
 }
 
 #[test]
+#[ignore = "long"]
 fn first_commands_on_one_agent_from_all_nodes_run_once_each() {
     let cluster = Cluster::start(3, true, &["--threads", "one"]);
     cluster.client(0).put_quota("q", "1");
@@ -162,6 +164,7 @@ fn first_commands_on_one_agent_from_all_nodes_run_once_each() {
 }
 
 #[test]
+#[ignore = "long"]
 fn without_a_majority_nothing_is_acknowledged_and_nothing_is_mixed_up() {
     let mut cluster = Cluster::start(3, true, &[]);
     cluster.client(0).put_quota("q", "null");

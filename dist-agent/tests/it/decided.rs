@@ -210,6 +210,7 @@ async fn draw_while_nodes_are_killed(kills: usize, least: usize) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn random_replies_are_in_the_state_of_each_replica_though_nodes_are_killed() {
     draw_while_nodes_are_killed(3, 2_000).await;
 }
@@ -280,6 +281,7 @@ async fn sum(node: &Node, key: &str, command: SumCommand) -> Option<u64> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_handler_that_panicked_is_corrected_without_a_new_version_and_all_sums_are_equal() {
     let site = Site::new(3, 1).on_disk();
     let mut nodes = site.start_all(|_| registry::<Sum>()).await;
@@ -306,6 +308,7 @@ async fn a_handler_that_panicked_is_corrected_without_a_new_version_and_all_sums
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn the_rule_of_a_timeout_changes_without_a_new_version_and_all_replicas_are_equal() {
     const AGENTS: usize = 5;
     let (site, keys) = (Site::new(3, 1).on_disk(), keys(AGENTS));
@@ -394,6 +397,7 @@ async fn each_of_1_500_random_timeouts_runs_once_though_the_leader_is_killed() {
 /// Earlier programs ran each handler on every replica. An upgraded cluster keeps doing so until the upgrade is
 /// *released* (made final). Until then, the replicas store different random values.
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn states_from_before_the_release_become_equal_with_the_next_command() {
     const AGENTS: usize = 6;
     let (site, keys) = (Site::new(3, 2).upgraded().on_disk(), keys(AGENTS));

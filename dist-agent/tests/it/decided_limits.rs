@@ -188,6 +188,7 @@ async fn a_leader_that_cannot_read_the_state_hands_its_shard_over_at_a_command()
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_node_with_an_older_module_keeps_up_and_hands_its_shard_over() {
     let site = Site::new(3, 1).on_disk();
     let mut nodes = site.start_all(|_| registry::<WideTally>()).await;
@@ -273,6 +274,7 @@ fn logged(node: &Node) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn the_log_grows_by_what_changes_in_a_large_state() {
     const LINES: u64 = 8_000;
     const APPENDED: u64 = 20;

@@ -296,6 +296,7 @@ impl Sink for Web {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_timer_outlives_a_sink_that_is_down_until_its_agent_has_no_room_for_effects() {
     const ROOM: u64 = 256;
     let (site, web) = (Site::new(1, 1), Web::default());

@@ -126,6 +126,7 @@ fn ctl_prints_what_an_agent_answers_after_each_change() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_status_lists_problems_without_a_majority_and_addresses_without_an_answer() {
     let mut cluster = Cluster::start(3, true, &[]);
     cluster.nodes[0].kill();

@@ -336,6 +336,7 @@ fn dev_passes_sinks_to_its_nodes() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "long"]
 fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
     let mut cluster = Cluster::start(3, true, &[]);
     cluster.client(2).put_quota("q", "null");

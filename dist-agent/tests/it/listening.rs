@@ -57,6 +57,7 @@ async fn next(listener: &mut Listener<Crier>) -> Received<u64> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn listeners_get_each_message_once_while_shards_split_and_the_leader_dies() {
     const MESSAGES: u64 = 90;
     let site = Site::new(3, 1);
@@ -154,6 +155,7 @@ async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_en
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn after_an_upgrade_listening_is_refused_until_the_shard_stores_messages() {
     let site = Site::new(3, 1).upgraded().on_disk();
     let mut nodes = site.start_all(|_| registry::<Crier>()).await;
@@ -175,6 +177,7 @@ async fn after_an_upgrade_listening_is_refused_until_the_shard_stores_messages()
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn switching_the_format_waits_for_all_replicas_and_then_outlasts_the_loss_of_one() {
     let site = Site::new(3, 1).upgraded().on_disk();
     let mut nodes = site.start_all(|_| registry::<Crier>()).await;

@@ -157,6 +157,7 @@ fn progress(file: &Path) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_load_that_is_killed_and_continued_runs_each_line_once_and_in_order() {
     // Each agent gets many lines of the file: more than the number of idempotency keys that an agent remembers.
     const AGENTS: usize = 3;

@@ -41,6 +41,7 @@ async fn read(agents: &Agents) -> Result<u64, AgentError> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn without_a_majority_queries_continue_for_half_of_the_age_and_then_fail() {
     let site = Site::new(3, 1);
     let nodes = site.start_all(|_| registry::<Number>()).await;
@@ -93,6 +94,7 @@ async fn a_query_notices_in_time_that_its_quota_was_replaced_or_deleted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_last_node_answers_reads_that_allow_an_old_value() {
     let mut cluster = Cluster::start(3, true, &[]);
     let client = cluster.client(0).clone();

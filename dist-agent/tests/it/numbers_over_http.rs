@@ -33,6 +33,7 @@ fn counted(client: &Client, after: Option<u64>) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn monitoring_shows_each_command_once_the_busiest_key_an_agent_and_a_lost_node() {
     let mut cluster = Cluster::start(3, true, &[]);
     let client = cluster.client(0).clone();

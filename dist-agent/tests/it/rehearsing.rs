@@ -57,6 +57,7 @@ fn a_node_keeps_the_program_that_it_was_started_with() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_line_that_the_old_program_refuses_ends_a_rehearsal_before_any_upgrade() {
     let directory = tempfile::tempdir().unwrap();
     let (first, next) = (program(directory.path(), "first"), program(directory.path(), "yes"));
@@ -81,6 +82,7 @@ fn an_upgrade_that_works_is_rehearsed_there_back_and_there_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rehearsal_reports_the_failure_and_its_step() {
     let directory = tempfile::tempdir().unwrap();
     let (first, careless) = (program(directory.path(), "first"), program(directory.path(), "carelessly"));

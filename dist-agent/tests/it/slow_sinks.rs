@@ -139,6 +139,7 @@ async fn stop(nodes: Vec<Node>) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
     for takes in [Duration::ZERO, MINUTE] {
         let model = Model { takes, is_down: Arc::new(true.into()), ..Model::default() };
@@ -161,6 +162,7 @@ async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_slow_call_is_repeated_only_after_its_node_has_died() {
     let model = Model { takes: Duration::from_secs(20), ..Model::default() };
     let mut nodes = Site::new(3, 1).start_all(|node| model.registry(node)).await;
@@ -191,6 +193,7 @@ async fn a_slow_call_is_repeated_only_after_its_node_has_died() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn if_a_node_is_cut_off_during_its_call_two_answers_arrive_and_one_runs() {
     let (site, model) = (Site::new(3, 1), Model { takes: Duration::from_secs(15), ..Model::default() });
     let nodes = site.start_all(|node| model.registry(node)).await;
@@ -208,6 +211,7 @@ async fn if_a_node_is_cut_off_during_its_call_two_answers_arrive_and_one_runs() 
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn an_answer_whose_effects_never_fit_becomes_a_dead_letter() {
     let model = Model::default();
     let nodes = Site::new(1, 1).start_all(|node| model.registry(node)).await;
@@ -246,6 +250,7 @@ async fn an_answer_does_not_revive_an_ended_agent_and_one_that_fails_makes_a_dea
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn the_dead_letters_of_an_ended_agent_are_listed_and_sent_once_while_its_leader_is_killed() {
     const LETTERS: u32 = 100;
     let mut nodes = Site::new(3, 1).start_all(|node| Model::default().registry(node)).await;

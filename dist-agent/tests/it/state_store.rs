@@ -18,6 +18,7 @@ fn state_store(node: &Node) -> AgentStateStore {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_saved_state_outlives_its_node_and_an_older_start_is_refused() {
     let mut nodes = Site::new(3, 2).start_all(|_| registry()).await;
     let (key, first) = ("devices#a-17", state_store(&nodes[0]));

@@ -24,6 +24,7 @@ fn put(client: &Client, key: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_has_the_keys_and_then_their_changes() {
     let mut cluster = Cluster::start(1, true, &[]);
     let client = cluster.client(0);

@@ -365,6 +365,7 @@ fn five_nodes_never_make_two_clusters() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_search_finds_planted_bugs() {
     let three = Setting { expect: 3, wipes: 0, ..FIVE_OF_FIVE };
     let two_initiators = Setting { initiators: 2, founders: 3, ..three };

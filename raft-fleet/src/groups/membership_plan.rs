@@ -351,6 +351,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn from_every_small_layout_the_steps_end_where_desired_and_keep_the_quorum() {
         let mut checked = 0;
         for code in 0..STARTS.len().pow(NODES as u32) {

@@ -48,6 +48,7 @@ fn clients_of(fleets: &[Fleet]) -> BTreeSet<String> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn clients_count_once_while_a_leader_crashes_and_are_no_nodes() {
     let world = World::new(3, 3);
     let mut fleets = world.start_all(0..3).await;

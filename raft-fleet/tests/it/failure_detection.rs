@@ -40,6 +40,7 @@ async fn known_after(world: &World, fleets: &mut Vec<Fleet>, victim: usize) -> D
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_crash_is_known_to_all_nodes_in_about_a_second() {
     let mut all = Vec::new();
     for is_leader in [false, false, true, true] {

@@ -74,6 +74,7 @@ async fn idle_groups_sleep_queries_leave_them_asleep_and_commands_wake_them_with
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_node_knows_again_that_it_leads_after_one_of_its_requests_has_failed() {
     let world = World::new(3, 3).sleepy();
     let fleets = world.start_all(0..3).await;

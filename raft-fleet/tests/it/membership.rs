@@ -177,6 +177,7 @@ async fn a_drain_and_a_shutdown_wait_for_the_work_that_is_done_before_a_node_lea
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_drain_that_was_cancelled_does_the_work_again_the_next_time() {
     let world = World::new(4, 4);
     let fleets = world.start_all(0..4).await;

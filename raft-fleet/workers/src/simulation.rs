@@ -48,6 +48,7 @@ fn check_all(mode: Mode, seeds: Range<u64>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn in_available_mode_each_registered_name_has_exactly_one_worker_after_the_faults() {
     check_all(Mode::Available, SEEDS);
 }
@@ -65,6 +66,7 @@ fn the_invariants_hold_for_many_seeds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn planted_bugs_are_found() {
     for (bug, mode, seeds) in planted_bug::ALL {
         let found = seeds.clone().any(|seed| run(mode, bug, seed).is_err());

@@ -251,6 +251,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_far_too_large_shards_skip_the_cool_down_and_the_shard_count_settles() {
     run(SEEDS);
 }

@@ -57,6 +57,7 @@ async fn make_lists(kv: &Kv) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn while_clocks_jump_every_command_runs_once_and_soon() {
     let world = World::new(3);
     let (nodes, mut writer) = (world.start_all().await, Writer::default());

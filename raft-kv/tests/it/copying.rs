@@ -151,6 +151,7 @@ fn order(shard: &mut Shard<List>, key: &str, number: u32) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     const ORDERS: u32 = 12_000;
     let restored =

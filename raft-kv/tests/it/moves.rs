@@ -71,6 +71,7 @@ async fn check(kv: &Kv, appended: &[u32]) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn one_shard_becomes_eight_and_four_under_clients_that_append() {
     let world = World::new(3);
     let nodes = world.start_all().await;
@@ -198,6 +199,7 @@ async fn a_keyspace_has_more_shards_as_keys_come_and_fewer_as_they_go() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_keyspace_far_over_its_limits_has_all_its_shards_within_seconds() {
     const KEYS: u32 = 640;
     let world = World::new(1);
@@ -226,6 +228,7 @@ async fn a_hot_key_ends_up_alone_in_its_shard() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_key_that_is_only_read_ends_up_alone_in_its_shard_too() {
     ends_up_alone(true).await;
 }

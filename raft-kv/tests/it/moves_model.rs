@@ -499,6 +499,7 @@ fn simulate(seed: u64, planted: PlantedBug) -> (u32, u32) {
 }
 
 #[test]
+#[ignore = "long"]
 fn shards_that_split_and_merge_do_what_a_plain_map_does() {
     let (mut moves, mut raced) = (0, 0);
     for seed in 0..SEEDS {

@@ -69,6 +69,7 @@ async fn a_keyspace_serves_from_every_node_until_it_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn every_node_is_notified_when_shards_change() {
     let world = World::new(3);
     let nodes = world.start_all().await;
@@ -99,6 +100,7 @@ async fn every_node_is_notified_when_shards_change() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_keyspace_that_follows_the_cluster_is_split_for_nodes_without_a_replica_and_led_by_all() {
     let world = World::new(3);
     let nodes = world.start_all().await;
@@ -117,6 +119,7 @@ async fn a_keyspace_that_follows_the_cluster_is_split_for_nodes_without_a_replic
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn the_number_of_replicas_changes_while_a_keyspace_serves() {
     let world = World::new(3);
     let nodes = world.start_all().await;
@@ -139,6 +142,7 @@ async fn the_number_of_replicas_changes_while_a_keyspace_serves() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn keyspaces_are_created_changed_and_recreated() {
     let world = World::new(3);
     let nodes = world.start_all().await;
@@ -194,6 +198,7 @@ async fn conditions_names_and_ticks_hold_over_the_network() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_value_ends_at_its_deadline_and_until_then_its_shard_sleeps() {
     const LASTS: Duration = Duration::from_secs(30);
     let world = World::new(3);

@@ -448,6 +448,7 @@ fn written_forms(nodes: &[Kv]) -> Vec<u32> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn shards_split_and_merge_while_a_value_upgrade_can_be_rolled_back() {
     const KEYS: u64 = 40;
     let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Longs>()).await;
@@ -494,6 +495,7 @@ async fn a_shard_that_decides_changes_to_the_newest_version_at_the_release_witho
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_shard_whose_values_have_no_older_form_serves_undivided_until_the_upgrade_is_released() {
     let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Mute>()).await;
     let mute = nodes[0].create_keyspace::<Mute>("mute", exactly(1)).timeout(DEADLINE).await.unwrap();

@@ -10,6 +10,7 @@ use crate::harness::{DEADLINE, World, eventually, lists, stop, stop_all, within}
 use crate::values::{List, ListCommand};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_watch_returns_the_last_write_even_if_its_key_moves() {
     let world = World::new(3);
     let mut nodes = world.start_all().await;

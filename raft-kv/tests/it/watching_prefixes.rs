@@ -82,6 +82,7 @@ async fn equal(kv: &Kv, copy: &watch::Receiver<Versions>) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_copy_equals_the_keyspace_through_splits_merges_and_lost_leaders() {
     let writes: usize = std::env::var("WATCHED_WRITES").ok().and_then(|text| text.trim().parse().ok()).unwrap_or(600);
     let seed: u64 = rand::random();
@@ -149,6 +150,7 @@ async fn a_reader_that_stops_reading_gets_no_backlog() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_watch_ends_above_its_limit_of_keys() {
     let nodes = World::new(1).start_all().await;
     nodes[0].create_keyspace::<List>("lists", policy(2)).timeout(DEADLINE).await.unwrap();

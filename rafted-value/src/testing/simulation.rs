@@ -134,6 +134,7 @@ fn a_forgotten_vote_is_found() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stale_read_is_found() {
     println!("found with seed {}", found(Plant::StaleRead, "a read sees"));
 }

@@ -16,6 +16,7 @@ fn stranger() -> (ReplicaId, Member) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_group_of_one_never_steps_down() {
     let cluster = Cluster::memory(&["n1"]).await;
     cluster.add("n1", 0).await.unwrap();

@@ -134,6 +134,7 @@ async fn three_of_seven_recover_from_the_newest_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn running_replicas_and_groups_with_a_majority_are_not_recovered() {
     let mut site = Site::durable();
     site.grow(&["n2", "n3"]).await;

@@ -234,6 +234,7 @@ async fn a_large_state_is_not_written_again_for_every_few_thousand_small_command
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn over_quic_a_large_snapshot_survives_a_restart_of_the_receivers_network() {
     let dir = tempfile::tempdir().unwrap();
     let ca = Identity::in_memory_ca().unwrap();

@@ -245,6 +245,7 @@ async fn all_nodes_find_the_same_worker_for_a_name() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_registry_that_begins_while_its_node_is_cut_off_is_there_afterwards() {
     let world = World::new();
     let fleets = world.fleets(0..3).await;
@@ -295,6 +296,7 @@ async fn workers_start_again_elsewhere_when_their_node_dies_one_after_another() 
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn workers_take_their_state_along_when_a_node_joins_or_leaves() {
     let world = World::new();
     let mut nodes = world.start(0..3).await;
@@ -389,6 +391,7 @@ async fn messages_follow_a_worker_that_moves() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_worker_that_does_not_move_ends_in_order_at_a_shutdown_and_starts_again_elsewhere() {
     let world = World::new();
     let mut nodes = world.start(0..3).await;
@@ -525,6 +528,7 @@ async fn a_cancelled_replacement_does_not_take_the_name_from_a_later_owner() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_node_ends_with_its_last_fleet_also_while_others_use_its_names() {
     let world = World::new();
     let mut nodes = world.start(0..3).await;

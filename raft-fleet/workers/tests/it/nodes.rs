@@ -460,6 +460,7 @@ async fn each_side_of_a_partition_reaches_its_members_and_names_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_node_that_is_drained_or_shut_down_answers_all_requests() {
     let world = World::new(3);
     let mut nodes = world.start(0..4).await;

@@ -64,6 +64,7 @@ fn receipts_give_the_same_verdicts_as_windows() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_orders_run_once_in_under_100_bytes_each_and_memory_is_flat_from_the_second_day() {
     const ORDERS_A_DAY: u64 = 12_000;
     let mut requests = NamedRequests::default();

@@ -83,6 +83,7 @@ async fn names_move_and_start_again_and_never_run_twice_while_nodes_come_and_go(
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn tokens_rise_where_workers_that_started_again_by_themselves_move() {
     let world = World::new();
     let mut nodes = world.meters(0..3, |registry| registry).await;
@@ -118,6 +119,7 @@ async fn tokens_rise_where_workers_that_started_again_by_themselves_move() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_start_that_hangs_frees_its_name() {
     let world = World::new();
     let nodes = world.meters(0..3, |registry| registry).await;

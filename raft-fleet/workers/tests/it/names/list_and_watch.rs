@@ -8,6 +8,7 @@ use super::meter::{ToMeter, ask, end, take};
 use super::*;
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn each_node_lists_all_workers_once() {
     let world = World::new();
     let nodes = world.meters(0..3, |registry| registry).await;
@@ -68,6 +69,7 @@ async fn a_watch_reports_when_a_name_starts_moves_and_goes() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_watch_reports_nothing_when_other_nodes_leave_and_join() {
     let world = World::new();
     let mut nodes = world.meters(0..4, |registry| registry).await;

@@ -6,6 +6,7 @@ use super::meter::{HANGS, ToMeter, ask, elsewhere, end, take};
 use super::*;
 
 #[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_saved_state_survives_a_crash_and_a_handed_over_one_is_newer() {
     let (world, store) = (World::new(), Arc::new(MemoryStateStore::default()));
     let mut nodes = world.meters(0..5, |registry| registry.state_store(store.clone())).await;

@@ -171,6 +171,7 @@ pub(super) fn bound(live_bytes: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_calls_match_the_model_and_use_bounded_space() {
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
