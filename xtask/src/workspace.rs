@@ -30,6 +30,10 @@ const WRAPPER: &str = "RUSTC_WORKSPACE_WRAPPER";
 /// The environment variable that turns incremental compilation on or off.
 const INCREMENTAL: &str = "CARGO_INCREMENTAL";
 
+/// The environment variable that configures the compiler's allocator, jemalloc, and the value that makes it use huge
+/// pages. On Linux, they save about 10 % of the compile time.
+const HUGE_PAGES: (&str, &str) = ("MALLOC_CONF", "thp:always,metadata_thp:always");
+
 /// The prefixes of the environment variables that `cargo run` sets for the program that it starts.
 const CARGO_RUN_VARIABLES: [&str; 4] = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
 
@@ -54,6 +58,9 @@ pub fn cargo(arguments: &[&str]) -> Command {
     // Use xtask's target directory for all builds, including the separate workspace of the benchmarks.
     if let Some(target) = target_directory() {
         command.env("CARGO_TARGET_DIR", target);
+    }
+    if cfg!(target_os = "linux") && env::var_os(HUGE_PAGES.0).is_none() {
+        command.env(HUGE_PAGES.0, HUGE_PAGES.1);
     }
     remove_cargo_run_variables(&mut command);
     command
