@@ -200,6 +200,8 @@ async fn a_member_that_would_give_its_vote_sleeps_on_until_it_gives_it() {
     // The member `answers` has had no leader for longer than any election timeout. It must stay asleep, because it
     // would otherwise become a competing candidate.
     assert!(replica(&cluster, answers).is_asleep());
+    // With only three members left, the candidate needs the vote of `answers`.
+    cluster.stop(&others[0]).await;
     cluster.hub.heal();
     eventually("the candidate is elected", || replica(&cluster, asks).leads()).await;
     assert!(!replica(&cluster, answers).is_asleep());
