@@ -24,11 +24,11 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 const ITEMS_PER_PAUSE: usize = 32;
 const PAUSE: Duration = Duration::from_micros(50);
 
-/// Yields the items, and regularly puts the thread to sleep for a moment. Use it for long loops beside commands, but not
-/// in an asynchronous task.
+/// Yields the items, and regularly puts the thread to sleep for a moment. Use it in long loops that share processors
+/// with commands. Do not use it in an asynchronous task.
 ///
-/// Linux often lets a woken thread wait for the running thread, even if that has a low priority. This wait lasts up to
-/// a tick of the scheduler, such as 4 ms, and a command wakes many threads. Each sleep ends such a wait.
+/// On Linux, a thread that wakes up may wait for several milliseconds while another thread runs, even if the running
+/// thread has a low priority. Each sleep lets the waiting thread run.
 pub fn with_pauses<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     items.into_iter().enumerate().map(|(index, item)| {
         if index % ITEMS_PER_PAUSE == ITEMS_PER_PAUSE - 1 {

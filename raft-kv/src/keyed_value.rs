@@ -187,6 +187,20 @@ pub trait KeyedValue: Wire + Clone {
         self.query(key, query)
     }
 
+    /// Returns the time that a query sees if it runs now. The default is the log time of the shard's last command.
+    #[doc(hidden)]
+    fn query_time(context: &Context<'_>) -> LogTime {
+        context.log_time()
+    }
+
+    /// Like [`KeyedValue::query_in`], for a value that was copied earlier. `copied_at` is the result of
+    /// [`KeyedValue::query_time`] at the moment of the copy.
+    #[doc(hidden)]
+    fn query_at(&self, context: &Context<'_>, copied_at: LogTime, key: &str, query: Self::Query) -> Self::Answer {
+        let _ = copied_at;
+        self.query_in(context, key, query)
+    }
+
     /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses this clock to limit how
     /// long a shard reads one page of keys. The default implementation always returns zero. Pages then have a size
     /// limit, but no time limit.

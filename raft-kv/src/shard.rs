@@ -207,9 +207,9 @@ impl<K: KeyedValue> Value for Shard<K> {
         self.answer(context, query)
     }
 
-    fn long_query(&self, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
+    fn long_query(&self, context: &Context<'_>, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
         let ShardQuery::ScanPrefix(scan) = query else { return None };
-        Some(self.scan_prefix(scan))
+        self.scan_prefix_later(context, scan)
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {

@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn timers_go_off_together_a_little_late_and_never_early() {
-        // The grid begins during the first call, so the deadline of that call may lie before the grid.
+        // The first call sets the origin of the grid, so make that call before reading the clock.
         on_grid(<Instant as openraft::Instant>::now());
         let now = on_grid(<Instant as openraft::Instant>::now());
         let moments: std::collections::BTreeSet<_> =

@@ -126,13 +126,14 @@ pub trait Value: Wire + Clone + Default {
     ///
     /// To answer a query in the background, copy the data that it needs, and return a function that computes the answer
     /// from the copy. Commands wait only for this method, so the copy should be cheap, such as a clone of an `Arc`. The
-    /// function runs on a thread with a low priority, and its answer reflects the moment of the copy. Its context has
-    /// no [session records](Context::session_records).
+    /// function runs on a thread with a low priority. It should read nothing but the copy and its context, so that its
+    /// answer reflects one moment. Its context is like `context`, but has no [session
+    /// records](Context::session_records). If the function panics, the caller gets an error.
     ///
     /// A replica runs at most [`MAX_LONG_QUERIES`](crate::limits::MAX_LONG_QUERIES) such functions at the same time.
-    /// Further queries wait.
-    fn long_query(&self, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
-        let _ = query;
+    /// Further long queries wait.
+    fn long_query(&self, context: &Context<'_>, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
+        let _ = (context, query);
         None
     }
 

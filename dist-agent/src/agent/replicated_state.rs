@@ -131,6 +131,15 @@ impl KeyedValue for AgentCell {
     }
 
     fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
+        self.query_at(context, Self::query_time(context), key, query)
+    }
+
+    fn query_time(context: &Context<'_>) -> LogTime {
+        let logged = context.log_time();
+        context.environment::<Registry>().map_or(logged, |registry| registry.query_time(logged))
+    }
+
+    fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
         let query = match query {
             AgentQuery::User(query) => query,
             AgentQuery::Cell => {
@@ -170,9 +179,7 @@ impl KeyedValue for AgentCell {
         }
         let Some(state) = self.stored() else { return AgentAnswer::NotFound { newer: false } };
         let mut moment = self.moment(context);
-        if let Some(registry) = context.environment::<Registry>() {
-            moment.log_time = registry.query_time(moment.log_time);
-        }
+        moment.log_time = moment.log_time.max(now);
         match module.query(moment, &id, state, (query.version, &query.query)) {
             Ok(answer) => AgentAnswer::Answer(answer),
             Err(HandlerError::Malformed(reason)) => AgentAnswer::Malformed(reason),

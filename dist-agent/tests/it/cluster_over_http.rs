@@ -142,7 +142,6 @@ fn a_limit_holds_over_all_nodes_and_a_deletion_is_seen_by_all() {
 }
 
 #[test]
-#[ignore = "long"]
 fn first_commands_on_one_agent_from_all_nodes_run_once_each() {
     let cluster = Cluster::start(3, true, &["--threads", "one"]);
     cluster.client(0).put_quota("q", "1");

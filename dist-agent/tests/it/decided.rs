@@ -308,7 +308,6 @@ async fn a_handler_that_panicked_is_corrected_without_a_new_version_and_all_sums
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "long"]
 async fn the_rule_of_a_timeout_changes_without_a_new_version_and_all_replicas_are_equal() {
     const AGENTS: usize = 5;
     let (site, keys) = (Site::new(3, 1).on_disk(), keys(AGENTS));

@@ -122,7 +122,6 @@ async fn compare(steps: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "long"]
 async fn random_commands_have_the_results_that_they_have_in_a_cluster() {
     compare(25).await;
 }

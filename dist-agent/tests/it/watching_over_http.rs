@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use crate::support::Cluster;
 
 #[test]
-#[ignore = "long"]
 fn changes_of_an_agent_are_streamed_until_the_node_stops() {
     let mut cluster = Cluster::start(3, true, &[]);
     cluster.client(0).put("/v1/quotas/q", r#"{"limit": null}"#);

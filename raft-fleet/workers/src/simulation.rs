@@ -14,9 +14,9 @@ use crate::names::directory::Mode;
 use planted_bug::PlantedBug;
 use world::World;
 
-/// The seeds of the regular tests.
+/// The first seeds, which take only seconds.
 const SEEDS: Range<u64> = 0..15;
-/// The seeds of the long tests.
+/// Further seeds.
 const LONG_SEEDS: Range<u64> = 15..100;
 
 fn variable(name: &str) -> Option<u64> {

@@ -1,7 +1,7 @@
 //! Runs one query on many keys that have the same prefix.
 //!
-//! One scan reads one page, and the caller asks again for the next one. Keys are read in the order of their hashes. This
-//! order stays the same even if shards are split or merged between two pages.
+//! One scan reads one page, and the caller asks again for the next one. Keys are read in the order of their hashes.
+//! This order stays the same even if shards are split or merged between two pages.
 //!
 //! Commands do not wait for a page. The shard only clones the pointers to some *cells* (groups of keys with adjacent
 //! hashes), and a background thread reads these cells. If a command changes such a cell meanwhile, it changes a copy.
@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Context, LongQuery, decode, encode_to_vec};
+use rafted_value::{Context, LogTime, LongQuery, decode, encode_to_vec};
 
 use super::Shard;
 use super::cells::Cell;
@@ -38,34 +38,58 @@ struct PageCells<K> {
     /// The hashes that the page covers if it reaches no limit. The first and last cell may have other hashes, too.
     range: HashRange,
     cells: Vec<Arc<Cell<K>>>,
+    /// The time that all queries of the page see. With a later time, a query could show a state that never existed.
+    copied_at: LogTime,
 }
 
 impl<K: KeyedValue> Shard<K> {
-    /// Returns the function that reads one page, as the shard is now.
-    pub(super) fn scan_prefix(&self, scan: &PrefixScan) -> LongQuery<ShardAnswer<K::Answer>> {
-        let from = scan.after.as_deref().map_or(scan.lower, KeyHash::of);
-        if let Owner::Moved { wait } = self.ownership.owner(from) {
-            let to = self.redirects.find(from).filter(|_| !wait);
-            return Box::new(move |_| ShardAnswer::Moved { wait, to });
-        }
-        let Some(range) = self.ownership.served().and_then(|served| HashRange::new(from, served.upper())) else {
-            return Box::new(|_| ShardAnswer::Moved { wait: true, to: None });
-        };
-        let (cells, scan) = (self.page_cells(range), scan.clone());
-        Box::new(move |context| ShardAnswer::PrefixPage(Box::new(cells.read(context, &scan))))
+    /// Returns a function that reads one page later, as the shard is now. Returns `None` if this shard does not serve
+    /// the start of the scan.
+    pub(super) fn scan_prefix_later(
+        &self,
+        context: &Context<'_>,
+        scan: &PrefixScan,
+    ) -> Option<LongQuery<ShardAnswer<K::Answer>>> {
+        let (cells, scan) = (self.page_cells(context, scan)?, scan.clone());
+        Some(Box::new(move |context| cells.answer(context, &scan)))
     }
 
-    /// Returns the first [`PAGE_CELLS`] cells of `range`.
-    fn page_cells(&self, range: HashRange) -> PageCells<K> {
+    /// Reads one page at once, or answers that the start of the scan has moved.
+    pub(super) fn scan_prefix(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
+        let from = scan.first_hash();
+        match (self.page_cells(context, scan), self.ownership.owner(from)) {
+            (Some(cells), _) => cells.answer(context, scan),
+            (None, Owner::Moved { wait: false }) => ShardAnswer::Moved { wait: false, to: self.redirects.find(from) },
+            (None, _) => ShardAnswer::Moved { wait: true, to: None },
+        }
+    }
+
+    /// Returns the first [`PAGE_CELLS`] cells of a scan, if this shard serves the start of the scan.
+    fn page_cells(&self, context: &Context<'_>, scan: &PrefixScan) -> Option<PageCells<K>> {
+        let from = scan.first_hash();
+        if matches!(self.ownership.owner(from), Owner::Moved { .. }) {
+            return None;
+        }
+        let range = HashRange::new(from, self.ownership.served()?.upper())?;
         let mut all = self.cells.cells_of(range);
         let cells = all.by_ref().take(PAGE_CELLS).map(|(_, cell)| cell.clone()).collect();
         // The subtraction cannot underflow, because only the first cell can begin at hash 0.
-        let covered = all.next().and_then(|(next, _)| HashRange::new(range.lower(), KeyHash(next.0 - 1)));
-        PageCells { range: covered.unwrap_or(range), cells }
+        let covered = all.next().and_then(|(next, _)| HashRange::new(from, KeyHash(next.0 - 1)));
+        Some(PageCells { range: covered.unwrap_or(range), cells, copied_at: K::query_time(context) })
+    }
+}
+
+impl PrefixScan {
+    fn first_hash(&self) -> KeyHash {
+        self.after.as_deref().map_or(self.lower, KeyHash::of)
     }
 }
 
 impl<K: KeyedValue> PageCells<K> {
+    fn answer(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
+        ShardAnswer::PrefixPage(Box::new(self.read(context, scan)))
+    }
+
     /// Reads the page. Each page makes progress: it has at least one key, or covers all its cells.
     fn read(&self, context: &Context<'_>, scan: &PrefixScan) -> PrefixPage {
         let (range, began) = (self.range, K::scan_clock(context));
@@ -82,7 +106,7 @@ impl<K: KeyedValue> PageCells<K> {
         });
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for ((_, key), record) in with_pauses(in_order) {
-            let answer = answer_of(context, key, &record.value, &scan.query);
+            let answer = answer_of(context, self.copied_at, key, &record.value, &scan.query);
             bytes += key.len() + answer.bytes();
             keys.push((key.to_owned(), answer));
             if keys.len() == limit || bytes >= PAGE_BYTES || is_late() {
@@ -94,8 +118,8 @@ impl<K: KeyedValue> PageCells<K> {
 }
 
 /// Runs an encoded query on one value. A failure affects only this key.
-fn answer_of<K: KeyedValue>(context: &Context<'_>, key: &str, value: &K, query: &[u8]) -> KeyAnswer {
-    let run = || encode_to_vec(&value.query_in(context, key, decode(query)?));
+fn answer_of<K: KeyedValue>(context: &Context<'_>, at: LogTime, key: &str, value: &K, query: &[u8]) -> KeyAnswer {
+    let run = || encode_to_vec(&value.query_at(context, at, key, decode(query)?));
     let answer = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(answer)) => KeyAnswer::Encoded(answer),
         Ok(Err(error)) => KeyAnswer::Failed(error.to_string()),
@@ -124,14 +148,15 @@ impl KeyAnswer {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use rafted_value::{LogTime, Value as _};
+    use rafted_value::Value as _;
 
     use super::*;
     use crate::keyed_value::Outcome;
     use crate::shard::{Precondition, Run, ShardCommand, ShardId, ShardQuery, Step};
 
     rafted_value::messages! {
-        /// A value whose query panics if its key ends in 00. Its clock advances each time it is read.
+        /// A value whose query answers with its time, or panics if its key ends in 00. Its clock advances each time it
+        /// is read.
         pub struct Item {}
     }
 
@@ -140,14 +165,19 @@ mod tests {
         type Command = ();
         type Reply = ();
         type Query = ();
-        type Answer = ();
+        type Answer = u64;
 
         fn command(_: Option<&Self>, _: &str, (): ()) -> Outcome<Self, ()> {
             Outcome::set(Self {}, ())
         }
 
-        fn query(&self, key: &str, (): ()) {
+        fn query(&self, _: &str, (): ()) -> u64 {
+            0
+        }
+
+        fn query_at(&self, _: &Context<'_>, copied_at: LogTime, key: &str, (): ()) -> u64 {
             assert!(!key.ends_with("00"), "planned");
+            copied_at.as_millis()
         }
 
         fn scan_clock(context: &Context<'_>) -> Duration {
@@ -169,12 +199,12 @@ mod tests {
     }
 
     /// Reads all pages. Returns their number, and the keys with their answers.
-    fn pass(shard: &Shard<Item>, context: &Context<'_>, prefix: &str) -> (u64, Vec<(String, KeyAnswer)>) {
+    fn pass(shard: &Shard<Item>, context: &Context<'_>, prefix: &str, limit: u32) -> (u64, Vec<(String, KeyAnswer)>) {
         let query = encode_to_vec(&()).unwrap();
-        let mut scan = PrefixScan { prefix: prefix.to_owned(), lower: KeyHash(0), after: None, limit: 7, query };
+        let mut scan = PrefixScan { prefix: prefix.to_owned(), lower: KeyHash(0), after: None, limit, query };
         let (mut pages, mut keys) = (0, Vec::new());
         loop {
-            let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&scan)(context) else { panic!("no page") };
+            let ShardAnswer::PrefixPage(page) = shard.scan_prefix(context, &scan) else { panic!("no page") };
             pages += 1;
             assert!(pages <= 1_000, "the pass makes no progress");
             keys.extend(page.keys);
@@ -196,7 +226,7 @@ mod tests {
         let (early, late) =
             (Context::new(LogTime::default(), 0, None), Context::new(LogTime::default(), 0, Some(&reads)));
         for context in [early, late] {
-            let (_, found) = pass(&shard, &context, "b/");
+            let (_, found) = pass(&shard, &context, "b/", 7);
             let failed: Vec<_> = found.iter().filter(|(_, answer)| matches!(answer, KeyAnswer::Failed(_))).collect();
             assert_eq!(failed, [&("b/100".to_owned(), KeyAnswer::Failed("the query panicked: planned".to_owned()))]);
             assert_eq!(found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), wanted);
@@ -204,28 +234,34 @@ mod tests {
         // After a merge, a pass may continue at a hash in the middle of a cell.
         let (lower, query) = (KeyHash::of(&wanted[70]), encode_to_vec(&()).unwrap());
         let scan = PrefixScan { prefix: "b/".to_owned(), lower, after: None, limit: 2, query };
-        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&scan)(&early) else { panic!("no page") };
+        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&early, &scan) else { panic!("no page") };
         assert_eq!(page.keys.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), wanted[70..72]);
     }
 
     #[test]
-    fn a_page_reads_a_limited_number_of_cells() {
-        let mut shard = shard_with((0..300).map(|number| format!("a/{number}")));
-        (1..=255).for_each(|step| shard.cells.cut(KeyHash(step << 24)));
-        let (cells, context) = (shard.cells.count(), Context::new(LogTime::default(), 0, None));
-        assert!(cells > 2 * PAGE_CELLS as u64);
-        assert_eq!(pass(&shard, &context, "x/"), (cells.div_ceil(PAGE_CELLS as u64), Vec::new()));
-        assert_eq!(pass(&shard, &context, "a/").1.len(), 300);
+    fn no_key_is_lost_where_a_page_runs_out_of_cells() {
+        let mut keys: Vec<String> = (0..150).map(|number| format!("a/{number}")).collect();
+        keys.sort_by_key(|key| KeyHash::of(key));
+        let context = Context::new(LogTime::default(), 0, None);
+        // Each key gets its own cell, and has the first hash of that cell, or the last one.
+        for offset in [0, 1] {
+            let mut shard = shard_with(keys.clone());
+            keys.iter().for_each(|key| shard.cells.cut(KeyHash(KeyHash::of(key).0 + offset)));
+            let (pages, found) = pass(&shard, &context, "a/", 1_000);
+            assert_eq!(found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), keys);
+            assert_eq!(pages, keys.len().div_ceil(PAGE_CELLS) as u64);
+        }
     }
 
     #[test]
-    fn a_page_does_not_see_later_commands() {
+    fn a_page_sees_neither_later_commands_nor_a_later_time() {
+        let at = |millis| Context::new(LogTime::from_millis(millis), 0, None);
         let mut shard = shard_with(["a/1".to_owned()]);
         let query = encode_to_vec(&()).unwrap();
         let scan = PrefixScan { prefix: "a/".to_owned(), lower: KeyHash(0), after: None, limit: 7, query };
-        let read = shard.long_query(&ShardQuery::ScanPrefix(Box::new(scan))).unwrap();
+        let read = shard.long_query(&at(5), &ShardQuery::ScanPrefix(Box::new(scan))).unwrap();
         create(&mut shard, "a/2".to_owned());
-        let ShardAnswer::PrefixPage(page) = read(&Context::new(LogTime::default(), 0, None)) else { panic!("no page") };
-        assert_eq!(page.keys.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["a/1"]);
+        let ShardAnswer::PrefixPage(page) = read(&at(9)) else { panic!("no page") };
+        assert_eq!(page.keys, [("a/1".to_owned(), KeyAnswer::Encoded(encode_to_vec(&5_u64).unwrap()))]);
     }
 }

@@ -30,7 +30,7 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
                 self.with_deadlines(self.answer(context, ShardQuery::Scan { range, after, limit, query }))
             }
-            ShardQuery::ScanPrefix(scan) => self.scan_prefix(&scan)(context),
+            ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint(context, *query),
             ShardQuery::ChangesSince(asked) => self.changed_cells(context, &asked),
             ShardQuery::Room { key, once } => self.room(context, &key, &once),

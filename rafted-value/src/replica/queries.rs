@@ -37,6 +37,9 @@ const MAX_BYTES_IN_FLIGHT: usize = 64 << 20;
 /// The maximum number of [long queries](crate::Value::long_query) that one replica runs at the same time. Each has its
 /// own thread. Further long queries wait.
 pub const MAX_LONG_QUERIES: usize = 4;
+/// The maximum number of long queries that wait at one replica. Each holds a copy of some data. Further long queries
+/// are refused.
+pub(crate) const MAX_WAITING_LONG_QUERIES: usize = 256;
 
 /// The maximum number of watches at one replica. Further watches are refused.
 const MAX_WATCHES: usize = 4_096;
@@ -56,6 +59,8 @@ pub(super) struct Queries {
     watches: Arc<Semaphore>,
     /// Limits the number of long queries. Each running query holds one permit.
     long: Arc<Semaphore>,
+    /// Limits the number of long queries that wait for a permit of `long`.
+    waiting: Semaphore,
     freshness: Arc<Freshness>,
 }
 
@@ -74,8 +79,8 @@ impl Queries {
         runtime::spawn_on(tasks, proving);
         runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, threads, queue));
         let (bytes, watches) = (Semaphore::new(MAX_BYTES_IN_FLIGHT), Semaphore::new(MAX_WATCHES));
-        let long = Arc::new(Semaphore::new(MAX_LONG_QUERIES));
-        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, freshness }
+        let (long, waiting) = (Arc::new(Semaphore::new(MAX_LONG_QUERIES)), Semaphore::new(MAX_WAITING_LONG_QUERIES));
+        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, waiting, freshness }
     }
 }
 
@@ -136,9 +141,10 @@ impl UntypedReplica {
             // Subscribe before the query runs, so that every entry that is applied later counts as a change.
             let mut applied = self.inner.shared.applied_count();
             let (shared, watched) = (self.inner.shared.clone(), query.clone());
-            match self.inner.store.threads().run(move || shared.query_for_change_check(&watched)).await {
-                Ok(Ok(answer)) if answer_fingerprint(&answer) == known => {}
-                _ => return,
+            let started = self.inner.store.threads().run(move || shared.query_for_change_check(&watched)).await;
+            let Ok(Ok(answer)) = started else { return };
+            if !self.finish(answer).await.is_ok_and(|answer| answer_fingerprint(&answer) == known) {
+                return;
             }
             loop {
                 match tokio::time::timeout(LEADERSHIP_CHECK, applied.changed()).await {
@@ -177,9 +183,12 @@ impl UntypedReplica {
             Answer::Later(rest) => rest,
         };
         let group = &self.inner.spec.group;
+        let overloaded = |_| NotHappened::Overloaded { group: group.clone(), queued: MAX_WAITING_LONG_QUERIES };
+        let waiting = self.inner.queries.waiting.try_acquire().map_err(overloaded)?;
         // The semaphore is never closed, so this does not fail.
         let permit = self.inner.queries.long.clone().acquire_owned().await;
         let permit = permit.map_err(|error| NotHappened::stopped(group, error))?;
+        drop(waiting);
         // The thread holds the permit, because the thread continues even if the caller stops waiting.
         let run = move || {
             let _permit = permit;

@@ -75,8 +75,8 @@ impl<V: Value> ValueHarness<V> {
     pub fn query(&self, query: V::Query) -> V::Answer {
         let context = Context::new(self.log_time, self.index, None);
         let context = context.with_host(&self.sessions).with_written(V::VERSION, self.keeps_log);
-        match self.value.long_query(&query) {
-            Some(long) => long(&context),
+        match self.value.long_query(&context, &query) {
+            Some(long) => long(&context.with_host(&Sessions::default())),
             None => self.value.query_in(&context, query),
         }
     }

@@ -38,7 +38,26 @@ pub(crate) enum CommandFault {
 pub(crate) enum Started {
     Answered(Bytes),
     /// The query has copied its data, and can finish without the value ([`Value::long_query`]).
-    Long(LongQuery<Result<Bytes, String>>),
+    Long(RestOfQuery),
+}
+
+/// The part of a long query that runs after the value is unlocked. It owns a copy of the user's data.
+pub(crate) struct RestOfQuery(Option<LongQuery<Result<Bytes, String>>>);
+
+impl RestOfQuery {
+    pub(crate) fn run(mut self, context: &Context<'_>) -> Result<Bytes, String> {
+        // Only `drop` leaves `None`, so the default is never used.
+        catch_panic(|| self.0.take().map_or_else(|| Ok(Bytes::new()), |rest| rest(context)))?
+    }
+}
+
+impl Drop for RestOfQuery {
+    /// Drops the copy if the caller has cancelled the query. The user's destructors may panic.
+    fn drop(&mut self) {
+        if let Err(message) = catch_panic(|| drop(self.0.take())) {
+            tracing::error!(message, "destructor of a query's data panicked; its resources may have leaked");
+        }
+    }
 }
 
 /// A type-erased value.
@@ -276,8 +295,8 @@ impl<V: Value> AnyValue for TypedValue<V> {
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String> {
         catch_panic(|| {
             let query: V::Query = decode(query).map_err(|error| error.to_string())?;
-            match self.value.long_query(&query) {
-                Some(long) => Ok(Started::Long(Box::new(|context| catch_panic(|| encoded(&long(context)))?))),
+            match self.value.long_query(context, &query) {
+                Some(long) => Ok(Started::Long(RestOfQuery(Some(Box::new(|context| encoded(&long(context))))))),
                 None => encoded(&self.value.query_in(context, query)).map(Started::Answered),
             }
         })?

@@ -38,7 +38,7 @@ impl Shared {
             let requests = QueryRequests::new(&no_sessions);
             let context = Context::new(log_time, index, shared.factory.environment());
             let context = context.with_host(&requests).with_written(version, keeps_log);
-            let answer = shared.count_processor_time(|| long(&context)).map_err(QueryError::Failed)?;
+            let answer = shared.count_processor_time(|| long.run(&context)).map_err(QueryError::Failed)?;
             shared.check_answer(answer, &requests)
         })))
     }
@@ -55,15 +55,18 @@ impl Shared {
     }
 
     /// Runs a query for a caller that waits until the answer changes. The result is used only to detect the change.
-    pub(crate) fn query_for_change_check(&self, query: &[u8]) -> Result<Bytes, String> {
+    pub(crate) fn query_for_change_check(self: &Arc<Self>, query: &[u8]) -> Result<Answer, QueryError> {
         let state = self.state.read();
-        let index = self.query_index(&state);
-        let context = Context::new(state.log_time, index, self.factory.environment()).with_host(&ChangeCheck);
-        let started = state.value.start_query(&context, query)?;
-        drop(state);
-        match started {
-            Started::Answered(answer) => Ok(answer),
-            Started::Long(long) => long(&context),
-        }
+        let (log_time, index) = (state.log_time, self.query_index(&state));
+        let context = Context::new(log_time, index, self.factory.environment()).with_host(&ChangeCheck);
+        let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
+            Started::Answered(answer) => return Ok(Answer::Ready(answer)),
+            Started::Long(long) => long,
+        };
+        let shared = self.clone();
+        Ok(Answer::Later(Box::new(move || {
+            let context = Context::new(log_time, index, shared.factory.environment()).with_host(&ChangeCheck);
+            long.run(&context).map_err(QueryError::Failed)
+        })))
     }
 }

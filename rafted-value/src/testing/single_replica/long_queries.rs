@@ -2,15 +2,18 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::RwLock;
 
 use super::*;
-use crate::error::QueryError;
+use crate::error::{NotHappened, QueryError};
 use crate::limits::MAX_LONG_QUERIES;
+use crate::replica::queries::MAX_WAITING_LONG_QUERIES;
 use crate::replica::read_index::ReadError;
-use crate::value::LongQuery;
+use crate::value::erased_value::Started;
 use crate::value::wire::{decode, encode_to_vec};
+use crate::value::{Context, LogTime, LongQuery};
 
 /// Each `Asked::Blocking` query increments `RUNNING`, and then waits until it can lock `GATE`.
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
@@ -19,7 +22,7 @@ static GATE: RwLock<()> = RwLock::const_new(());
 crate::messages! {
     #[derive(Default)]
     struct Counter { count: u64 }
-    enum Asked { Short, Blocking, Panicking }
+    enum Asked { Short, Blocking, Panicking, PanickingOnDrop }
 }
 
 impl Value for Counter {
@@ -36,7 +39,7 @@ impl Value for Counter {
         self.count
     }
 
-    fn long_query(&self, asked: &Asked) -> Option<LongQuery<u64>> {
+    fn long_query(&self, _: &Context<'_>, asked: &Asked) -> Option<LongQuery<u64>> {
         let count = self.count;
         match asked {
             Asked::Short => None,
@@ -46,7 +49,19 @@ impl Value for Counter {
                 count
             })),
             Asked::Panicking => Some(Box::new(|_| panic!("deliberate panic in a test"))),
+            Asked::PanickingOnDrop => {
+                let copy = PanicsOnDrop;
+                Some(Box::new(move |_| size_of_val(&copy) as u64))
+            }
         }
+    }
+}
+
+struct PanicsOnDrop;
+
+impl Drop for PanicsOnDrop {
+    fn drop(&mut self) {
+        panic!("deliberate panic in a test");
     }
 }
 
@@ -72,17 +87,17 @@ async fn ask(replica: &UntypedReplica, asked: Asked) -> Result<u64, ReadError> {
 async fn long_queries_block_nothing_else_and_only_a_few_run_together() {
     let replica = start_counter(&Store::memory("n1")).await;
     let gate = GATE.write().await;
-    let meanwhile = async {
-        eventually("the queries block", || RUNNING.load(Ordering::SeqCst) >= MAX_LONG_QUERIES).await;
-        // Queries start in the order of their arrival. So after this one, all long queries have copied the count.
-        assert_eq!(ask(&replica, Asked::Short).await, Ok(1));
-        increment(&replica).await;
-        assert_eq!(ask(&replica, Asked::Short).await, Ok(2));
-        assert_eq!(RUNNING.load(Ordering::SeqCst), MAX_LONG_QUERIES);
-        drop(gate);
-    };
-    let long = join_all((0..2 * MAX_LONG_QUERIES).map(|_| ask(&replica, Asked::Blocking)));
-    assert_eq!(tokio::join!(long, meanwhile).0, vec![Ok(1); 2 * MAX_LONG_QUERIES]);
+    let accepted = MAX_LONG_QUERIES + MAX_WAITING_LONG_QUERIES;
+    let mut long: FuturesUnordered<_> = (0..=accepted).map(|_| ask(&replica, Asked::Blocking)).collect();
+    // A query is refused only after all others have copied the count.
+    let refused = long.next().await.unwrap();
+    assert!(matches!(refused, Err(ReadError::Query(QueryError::NotHappened(NotHappened::Overloaded { .. })))));
+    eventually("the queries block", || RUNNING.load(Ordering::SeqCst) >= MAX_LONG_QUERIES).await;
+    increment(&replica).await;
+    assert_eq!(ask(&replica, Asked::Short).await, Ok(2));
+    assert_eq!(RUNNING.load(Ordering::SeqCst), MAX_LONG_QUERIES);
+    drop(gate);
+    assert_eq!(long.collect::<Vec<_>>().await, vec![Ok(1); accepted]);
     assert_eq!(decode::<u64>(&replica.read_any(encoded(Asked::Blocking)).await.unwrap()).unwrap(), 2);
     replica.shutdown().await;
 }
@@ -95,4 +110,12 @@ async fn a_long_query_that_panics_fails_and_makes_room_for_the_next_one() {
         assert!(matches!(&failed, Err(ReadError::Query(QueryError::Failed(why))) if why.contains("deliberate")));
     }
     replica.shutdown().await;
+}
+
+#[test]
+fn a_cancelled_query_survives_a_destructor_that_panics() {
+    let value = ValueFactory::of::<Counter>(None).create();
+    let started = value.start_query(&Context::new(LogTime::default(), 0, None), &encoded(Asked::PanickingOnDrop));
+    assert!(matches!(started, Ok(Started::Long(_))));
+    drop(started);
 }

@@ -16,9 +16,9 @@ use crate::node::http::error::{ApiError, Code};
 use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
 use crate::node::json::codec::Codec;
 
-/// The pause before a page is returned, unless it is the last page. A client that reads page after page then leaves
-/// the processors to commands for about a third of the time.
-const REST: Duration = Duration::from_millis(6);
+/// Each page except the last is delayed by this time per row. So a client that reads page after page leaves the
+/// processors to commands for a part of the time.
+const REST_PER_ROW: Duration = Duration::from_micros(12);
 
 /// Answers with one page.
 pub(in crate::node::http) async fn query_all(
@@ -44,7 +44,7 @@ pub(in crate::node::http) async fn query_all(
     let rows: Vec<String> =
         run_blocking(move || with_pauses(found.rows).map(|found| row(&*codec, found)).collect()).await;
     if found.next.is_some() {
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(REST_PER_ROW * u32::try_from(rows.len()).unwrap_or_default()).await;
     }
     let next = found.next.map(|next| format!(",\"next\":\"{}\"", cursor(&next))).unwrap_or_default();
     let text = format!("{{\"agents\":[{}]{next}}}", rows.join(","));
