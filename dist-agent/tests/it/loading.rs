@@ -211,6 +211,9 @@ fn a_load_names_failed_lines_and_refuses_to_continue_unsafely() {
 
     let lines = [add("a"), item("counter", "a", json!("sub")), add("a"), add("a"), add("b")];
     let file = write(&cluster, lines.clone());
+    let address = client.address.to_string();
+    let (code, text) = run(&["ctl", "--http", &address, "load", "misspelled", file.to_str().unwrap()]);
+    assert!(code == 1 && text.contains("quota_not_found"), "{text}");
     expect(&file, &[], 1, &["quota_not_found", "run the same command again"]);
     client.put("/v1/quotas/q", r#"{"limit": null, "rate_limit": "3600000,6"}"#).expect(204);
     let rate_limited = || load(&cluster, &file, &["--timeout", "200ms"]).1.contains("line 4: rate_limited");

@@ -38,16 +38,19 @@ impl Progress {
     /// Reads the progress of an earlier run. If there was none, begins a new load.
     pub(super) fn read_or_begin(path: &Path, args: &LoadArgs, contents: &Contents) -> Result<Self, FileError> {
         let (quota, digest) = (args.quota.clone(), contents.digest.clone());
+        let name = format!("load-{:016x}", RandomState::new().hash_one(0));
+        let begin = || Self { name, quota: quota.clone(), digest: digest.clone(), ..Self::default() };
         let bytes = match fs::read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                let name = format!("load-{:016x}", RandomState::new().hash_one(0));
-                return Ok(Self { name, quota, digest, ..Self::default() });
-            }
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(begin()),
             read => read.map_err(|error| FileError::new(path, error))?,
         };
         let saved: Self = serde_json::from_slice(&bytes).map_err(|error| {
             FileError::new(path, format!("it is not the progress of a load ({error}): name another with --progress"))
         })?;
+        // The earlier run has changed nothing, perhaps because its quota was misspelled.
+        if saved.ran == 0 && saved.failed == 0 && saved.unsure.is_empty() {
+            return Ok(begin());
+        }
         let reason = if saved.digest != digest {
             format!(
                 "it has changed since its load began, and {} lines have run. To continue, undo the change. To run all \
@@ -57,8 +60,9 @@ impl Progress {
             )
         } else if saved.quota != quota {
             format!(
-                "its load began in the quota {:?}: to load it into {quota:?}, name a new file with --progress",
-                saved.quota
+                "its load began in the quota {:?}: to load it into {quota:?}, delete {}",
+                saved.quota,
+                path.display()
             )
         } else {
             return Ok(saved);
