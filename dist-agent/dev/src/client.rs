@@ -538,7 +538,8 @@ fn outcome_of(error: ureq::Error) -> Outcome {
         ureq::Error::Io(error) => error.kind() != io::ErrorKind::ConnectionRefused,
         _ => true,
     };
-    Outcome::Lost { reason: error.to_string(), was_sent }
+    let is_timeout = matches!(error, ureq::Error::Timeout(_));
+    Outcome::Lost { reason: if is_timeout { "timeout: no answer".to_owned() } else { error.to_string() }, was_sent }
 }
 
 /// Sleeps for `time`, or until `is_cancelled` returns `true`.

@@ -39,7 +39,7 @@ fn budgets_are_listed_and_ranked() {
     let (code, text) = ctl(r#"query-all q budget "usage" --top tokens.used:2"#);
     let ranked: Vec<_> = text.lines().filter_map(|line| Some(line.split_once("\t{")?.0)).collect();
     assert_eq!((code, ranked), (0, vec!["b\\t\t30", "c\t10"]), "{text}");
-    assert!(text.contains(r#"no number at "tokens.used": 1"#), "{text}");
+    assert!(text.contains(r#"left out 1 of the answers: no number at "tokens.used""#), "{text}");
     let (code, text) = ctl("query-all q budget usage --top tokens.usde:2");
     assert!(code == 2 && text.contains(r#""used":"#), "{text}");
 

@@ -17,7 +17,7 @@ use crate::node::settings::{JsonArgs, MAX_BODY_BYTES, ValueArgs};
 /// Reads JSON.
 pub(super) fn json(given: &JsonArgs) -> Result<Vec<u8>, CtlError> {
     if !given.words.is_empty() {
-        return json_of("the command line", &given.words.join(" "));
+        return json_of("the argument", &given.words.join(" "));
     }
     let (source, bytes) = read(given.file.as_deref())?;
     let text = text::decode(&bytes).map_err(|error| CtlError::Input(format!("{source}: {error}")))?;

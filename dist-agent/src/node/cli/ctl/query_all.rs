@@ -151,12 +151,16 @@ impl<'a> Top<'a> {
             path => format!(" at {path:?}"),
         };
         match self.example {
+            Some(example) if self.rows.is_empty() && follow(&example, "").is_some() => {
+                let count = self.ranking.count;
+                return Err(CtlError::Input(format!("the answers are numbers without fields: write --top {count}")));
+            }
             Some(example) if self.rows.is_empty() => {
                 return Err(CtlError::Input(format!(
                     "no answer has a number{place}: give --top FIELD:COUNT with a field of an answer such as {example}"
                 )));
             }
-            Some(_) => eprintln!("{} ctl: answers left out, with no number{place}: {}", own_name(), self.left_out),
+            Some(_) => eprintln!("{} ctl: left out {} of the answers: no number{place}", own_name(), self.left_out),
             None => {}
         }
         Ok(self.rows.into_sorted_vec().into_iter().map(|(_, _, line)| line).collect())
@@ -250,6 +254,14 @@ mod tests {
             assert!(top.rows.len() <= 3);
         }
         assert_eq!((top.left_out, top.finish().unwrap()), (1, "bac".to_owned()));
+    }
+
+    #[test]
+    fn a_ranking_of_plain_numbers_needs_no_field() {
+        let ranking = "x:3".parse().unwrap();
+        let mut top = Top::new(&ranking);
+        top.add(&serde_json::from_str(r#"{"key":"a","answer":279}"#).unwrap(), |_| String::new());
+        assert!(top.finish().unwrap_err().to_string().contains("write --top 3"));
     }
 
     #[test]
