@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
-use self::steps::{COMPILER_STEPS, NODE_STEPS, STEPS, Step, Tier, Work};
+use self::steps::{COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
 use crate::{dist, tidy, workspace};
 
 #[derive(Args)]
@@ -82,19 +82,18 @@ pub fn run(options: &Options) -> ExitCode {
     let wanted =
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
     let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
-    if !wanted(NODE_STEPS).is_empty() {
-        // Look up the path of the node executable now. The lookup runs cargo, so a later lookup would have to wait
-        // while `COMPILER_STEPS` lock the build folder. Ignore an error here: each step that needs the path reports the
-        // error.
+    if !wanted(COMPILER_STEPS).is_empty() {
+        // Look up the executables now. The lookup runs cargo, so a later lookup would have to wait while
+        // `COMPILER_STEPS` lock the build folder. Ignore an error here: each step that needs an executable reports it.
         let _ = binaries::node();
     }
-    // The steps that start nodes spend most of their time waiting. So run `COMPILER_STEPS` at the same time.
+    // Tests and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
     std::thread::scope(|scope| {
         let compiling = scope.spawn(|| {
             workspace::lower_cargo_priority();
             wanted(COMPILER_STEPS).iter().map(run).collect::<Vec<_>>()
         });
-        ended.extend(wanted(NODE_STEPS).iter().map(run));
+        ended.extend(wanted(RUNNING_STEPS).iter().map(run));
         ended.extend(compiling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
     });
     print_summary(&ended);
@@ -216,7 +215,7 @@ mod tests {
         options: Options,
     }
 
-    const ALL: [&[Step]; 3] = [STEPS, COMPILER_STEPS, NODE_STEPS];
+    const ALL: [&[Step]; 3] = [STEPS, COMPILER_STEPS, RUNNING_STEPS];
 
     fn steps(arguments: &[&str]) -> Vec<&'static str> {
         let options = Cli::parse_from([&["test"], arguments].concat()).options;

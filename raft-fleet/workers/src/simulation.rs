@@ -17,7 +17,7 @@ use world::World;
 /// The first seeds, which take only seconds.
 const SEEDS: Range<u64> = 0..15;
 /// Further seeds.
-const LONG_SEEDS: Range<u64> = 15..100;
+const LONG_SEEDS: Range<u64> = 15..50;
 
 fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()

@@ -7,6 +7,7 @@ use std::{
     io::{Read, Seek},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::OnceLock,
     thread,
     time::{Duration, Instant},
 };
@@ -39,8 +40,8 @@ const WAITING: [(&str, &str); 1] = [("rafted-value", "it")];
 const WAITING_TESTS_PER_CORE: usize = 3;
 const TEST_THREADS: &str = "RUST_TEST_THREADS";
 
-/// The binaries that measure memory usage, as `(crate, binary)`. They run only with `--full`, and no other binary runs
-/// at the same time.
+/// The binaries that measure memory usage, as `(crate, binary)`. They run only with `--full`, and no other test binary
+/// runs at the same time.
 const ALONE: [(&str, &str); 1] = [("batched-comm", "hostile")];
 
 /// The examples that need their own executables, because tests start them as processes. All other examples are compiled
@@ -92,7 +93,7 @@ fn cores() -> usize {
 
 /// Builds all tests. Returns `true` if there are no warnings.
 pub(super) fn lint() -> Result<bool> {
-    let warnings = build(&[])?.warnings;
+    let warnings = whole_workspace()?.warnings;
     if warnings > 0 {
         println!("{warnings} warnings");
     }
@@ -111,17 +112,22 @@ pub(super) fn check(arguments: &[&str]) -> Result<bool> {
 /// Returns the path of the node executable that was built together with the tests. A separate build of the node would
 /// use other features, and so compile the node and all its dependencies again.
 pub(super) fn node() -> Result<PathBuf> {
-    static FOUND: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
-    if let Some(found) = FOUND.get() {
-        return Ok(found.clone());
-    }
-    let artifacts = build(&[])?.artifacts;
+    let artifacts = &whole_workspace()?.artifacts;
     let node = artifacts.iter().find(|artifact| {
         artifact["target"]["name"] == "dist-agent" && artifact["target"]["kind"][0] == "bin" && !is_test(artifact)
     });
     let program = node.and_then(|node| node["executable"].as_str());
-    let program = program.context("cargo built no `dist-agent` executable")?;
-    Ok(FOUND.get_or_init(|| program.into()).clone())
+    Ok(program.context("cargo built no `dist-agent` executable")?.into())
+}
+
+/// Builds all tests. After a successful build, further calls do not run cargo.
+fn whole_workspace() -> Result<&'static Built> {
+    static BUILT: OnceLock<Built> = OnceLock::new();
+    if let Some(built) = BUILT.get() {
+        return Ok(built);
+    }
+    let built = build(&[])?;
+    Ok(BUILT.get_or_init(|| built))
 }
 
 /// Builds the tests of `packages`, or all tests if `packages` is empty. Also builds the examples that the tests start.
@@ -162,7 +168,8 @@ fn is_test(artifact: &Value) -> bool {
 }
 
 fn test_binaries(packages: &[String]) -> Result<Vec<Binary>> {
-    let mut binaries: Vec<_> = build(packages)?.artifacts.iter().filter_map(Binary::of_artifact).collect();
+    let built = if packages.is_empty() { whole_workspace()? } else { &build(packages)? };
+    let mut binaries: Vec<_> = built.artifacts.iter().filter_map(Binary::of_artifact).collect();
     binaries.sort_by_key(|binary| !binary.is_one_of(&SLOWEST));
     Ok(binaries)
 }

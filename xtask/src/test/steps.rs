@@ -90,7 +90,6 @@ pub(super) const STEPS: &[Step] = &[
     Step { name: "layout", tier: Tier::First, needs: None, work: Work::Tidy },
     Step { name: "format", tier: Tier::First, needs: RUSTFMT, work: cargo(&["fmt", "--all", "--", "--check"]) },
     Step { name: "build and lints", tier: Tier::First, needs: CLIPPY, work: Work::Lints },
-    Step { name: "tests", tier: Tier::First, needs: None, work: Work::Tests },
     Step {
         name: "examples in docs",
         tier: Tier::Full,
@@ -99,7 +98,7 @@ pub(super) const STEPS: &[Step] = &[
     },
 ];
 
-/// The steps that only compile. They run with a low priority, at the same time as [`NODE_STEPS`].
+/// The steps that only compile. They run with a low priority, at the same time as [`RUNNING_STEPS`].
 pub(super) const COMPILER_STEPS: &[Step] = &[
     Step {
         name: "docs",
@@ -201,8 +200,9 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
     },
 ];
 
-/// The steps that start the node's executable.
-pub(super) const NODE_STEPS: &[Step] = &[
+/// The steps that run the executables that [`STEPS`] have built.
+pub(super) const RUNNING_STEPS: &[Step] = &[
+    Step { name: "tests", tier: Tier::First, needs: None, work: Work::Tests },
     Step {
         name: "clients in Python and TypeScript",
         tier: Tier::Full,
