@@ -131,7 +131,7 @@ pub trait Value: Wire + Clone + Default {
     /// records](Context::session_records). If the function panics, the caller gets an error.
     ///
     /// A replica runs at most [`MAX_LONG_QUERIES`](crate::limits::MAX_LONG_QUERIES) such functions at the same time.
-    /// Further long queries wait.
+    /// Up to 256 further long queries wait, and any more are refused as overloaded.
     fn long_query(&self, context: &Context<'_>, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
         let _ = (context, query);
         None

@@ -6,8 +6,8 @@
 //!                          '--snapshot--> copy (freeze) the state under the lock, then write the copy in pieces
 //! ```
 //!
-//! User code runs on the *apply threads* or on background threads, and always under `catch_unwind`. So it never blocks
-//! the threads of Raft or the network.
+//! User code always runs under `catch_unwind`. It runs on the *apply threads* or on background threads, not on the
+//! threads of Raft or the network. But if a long query is cancelled or refused, the caller's thread drops its copy.
 //!
 //! Each command has a *stamp*: the timestamp that the leader gave it. The stamps advance the group's clock, the *log
 //! time*. The *sessions* record which commands have run, so that a retried command does not run twice.

@@ -46,7 +46,7 @@ pub(crate) struct RestOfQuery(Option<LongQuery<Result<Bytes, String>>>);
 
 impl RestOfQuery {
     pub(crate) fn run(mut self, context: &Context<'_>) -> Result<Bytes, String> {
-        // Only `drop` leaves `None`, so the default is never used.
+        // The option is still `Some`, because only this method and `drop` take it.
         catch_panic(|| self.0.take().map_or_else(|| Ok(Bytes::new()), |rest| rest(context)))?
     }
 }
