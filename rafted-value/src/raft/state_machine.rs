@@ -106,7 +106,7 @@ pub(crate) struct Shared {
     /// calls after each command.
     hooks: OnceLock<Arc<HookQueue>>,
     /// The id of this replica.
-    replica: u64,
+    pub(crate) replica: u64,
     /// Whether this replica has been a member at any time since it started. Memberships from applied entries and from
     /// restored snapshots both count.
     was_member: AtomicBool,
@@ -428,7 +428,9 @@ impl RaftStateMachine<Types> for Machine {
                 return Ok(());
             }
             let shared = self.shared.clone();
-            let applying = self.threads.run_short(move || shared.count_processor_time(|| shared.apply_batch(batch)));
+            let applying = self
+                .threads
+                .run_short(shared.replica, move || shared.count_processor_time(|| shared.apply_batch(batch)));
             self.watch(applying).await??;
         }
     }

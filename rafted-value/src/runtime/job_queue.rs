@@ -6,7 +6,8 @@
 //!   a job that is still queued after MAX_WAIT ------------------------> wake one more thread
 //! ```
 //!
-//! The second rule keeps a slow job of one group from delaying the jobs of other groups.
+//! The second rule keeps a slow job of one group from delaying the jobs of other groups. The first job does not wait if
+//! the previous job came from the same replica, because then probably no other group is busy.
 
 use std::collections::VecDeque;
 use std::io;
@@ -41,6 +42,8 @@ struct State {
     started: u64,
     /// Whether a task is about to wake threads for the queued jobs.
     is_wake_pending: bool,
+    /// The replica that has queued a job most recently.
+    last_replica: Option<u64>,
     /// How often a thread was woken.
     wakes: u64,
 }
@@ -67,11 +70,16 @@ impl JobQueue {
         Self { runtime, max_threads: (cores / 2).max(1), state: Arc::default() }
     }
 
-    /// Runs a job, and waits for it. An error means that it panicked, or that the runtime has shut down.
-    pub(crate) async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    /// Runs a replica's job, and waits for it. An error means that it panicked, or that the runtime has shut down.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        replica: u64,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
         let (done, result) = oneshot::channel();
+        let is_alone = self.state.lock().last_replica.replace(replica) == Some(replica);
         let (number, wake) = self.push(Box::new(move || drop(done.send(job()))));
-        if wake.is_some() {
+        if wake.is_some() && !is_alone {
             tokio::task::yield_now().await;
         }
         drop(wake);
@@ -139,17 +147,28 @@ mod tests {
         let (queue, mut tasks) = (queue(), JoinSet::new());
         for number in 0..40 {
             let queue = queue.clone();
-            tasks.spawn(async move { queue.run(move || number).await.unwrap() });
+            tasks.spawn(async move { queue.run(number, move || number).await.unwrap() });
         }
-        assert_eq!(tasks.join_all().await.iter().sum::<u32>(), 780);
+        assert_eq!(tasks.join_all().await.iter().sum::<u64>(), 780);
         assert_eq!(queue.state.lock().wakes, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_only_busy_group_wakes_a_thread_without_delay() {
+        let queue = queue();
+        queue.state.lock().last_replica = Some(1);
+        for replica in [1, 2] {
+            let mut job = pin!(queue.run(replica, || ()));
+            _ = futures_util::poll!(&mut job);
+            assert_eq!(queue.state.lock().wakes, 1, "only the job of replica 1 wakes a thread immediately");
+        }
     }
 
     #[tokio::test]
     async fn blocked_jobs_do_not_hold_up_the_jobs_behind_them() {
         let (queue, barrier) = (queue(), Arc::new(Barrier::new(5)));
         // Each job ends only when all five run at the same time.
-        let jobs = (0..5).map(|_| barrier.clone()).map(|barrier| queue.run(move || barrier.wait().is_leader()));
+        let jobs = (0..5).map(|_| barrier.clone()).map(|barrier| queue.run(1, move || barrier.wait().is_leader()));
         let ended = futures_util::future::try_join_all(jobs).await.unwrap();
         assert_eq!(ended.iter().filter(|is_leader| **is_leader).count(), 1);
     }
@@ -164,18 +183,18 @@ mod tests {
         };
         let blocked: Vec<_> = (0..3).map(|_| queue.push(Box::new(wait(barrier.clone())))).collect();
         drop(blocked);
-        queue.run(wait(barrier)).await.unwrap();
+        queue.run(1, wait(barrier)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_runs_after_an_earlier_one_has_panicked_or_was_cancelled() {
         let queue = queue();
         let (failed, next) =
-            tokio::join!(queue.run(|| -> u8 { panic!("deliberate panic in a test") }), queue.run(|| 1));
+            tokio::join!(queue.run(1, || -> u8 { panic!("deliberate panic in a test") }), queue.run(2, || 1));
         assert_eq!((failed.is_err(), next.unwrap()), (true, 1));
-        assert!(queue.run(|| 2).now_or_never().is_none());
+        assert!(queue.run(3, || 2).now_or_never().is_none());
         let start = tokio::time::Instant::now();
-        assert_eq!((queue.run(|| 3).await.unwrap(), start.elapsed()), (3, Duration::ZERO));
+        assert_eq!((queue.run(4, || 3).await.unwrap(), start.elapsed()), (3, Duration::ZERO));
     }
 
     #[tokio::test]
@@ -183,6 +202,6 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let queue = JobQueue::new(runtime.handle().clone());
         runtime.shutdown_background();
-        assert!(queue.run(|| ()).await.is_err());
+        assert!(queue.run(1, || ()).await.is_err());
     }
 }

@@ -61,14 +61,15 @@ impl Threads {
         self.spawn(work).await.map_err(io::Error::other)
     }
 
-    /// Like [`Threads::run`], for frequent work that is usually short. One thread may run this work and other groups'
-    /// work in the same batch (`job_queue.rs`).
+    /// Like [`Threads::run`], for a replica's frequent work that is usually short. One thread may run this work and
+    /// other groups' work in the same batch (`job_queue.rs`).
     pub(crate) async fn run_short<T: Send + 'static>(
         &self,
+        replica: u64,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            Self::Pool(pool) => pool.run(work).await,
+            Self::Pool(pool) => pool.run(replica, work).await,
             #[cfg(any(test, feature = "test-store"))]
             Self::Simulated { .. } => self.run(work).await,
         }

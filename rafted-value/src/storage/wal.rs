@@ -243,9 +243,10 @@ impl Wal {
     }
 
     /// Like `append`, but delays waking the appender until the runtime's other ready tasks have run. These tasks may
-    /// queue the entries of other groups, which then share one sync. Call this from an async task.
+    /// queue the entries of other groups, which then share one sync. There is no delay if the previous entries came
+    /// from the same replica. Call this from an async task.
     pub(crate) fn append_with_others(&self, replica: u64, entries: Vec<LogEntry>, done: Done) {
-        self.append_with(Wake::AfterReadyTasks, replica, entries, done);
+        self.append_with(Wake::AfterReadyTasks(replica), replica, entries, done);
     }
 
     fn append_with(&self, wake: Wake, replica: u64, entries: Vec<LogEntry>, done: Done) {

@@ -115,7 +115,7 @@ fn every_short_job_runs_once_even_if_its_task_is_cancelled() {
 }
 
 async fn run_job(threads: Threads, number: u64, report: mpsc::UnboundedSender<u64>) {
-    let job = threads.run_short(move || report.send(number).map(|()| number));
+    let job = threads.run_short(number % 2, move || report.send(number).map(|()| number));
     let result = if random(3) == 0 { or_cancel(job).await } else { Some(job.await) };
     assert!(result.is_none_or(|result| result.unwrap() == Ok(number)));
 }

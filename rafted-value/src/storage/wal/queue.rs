@@ -136,6 +136,8 @@ pub(super) struct QueueState {
     pub(super) appender_waits: bool,
     /// Whether a delayed wake-up of the appender is scheduled. The delay lets more entries join the batch (`wake.rs`).
     pub(super) is_wake_pending: bool,
+    /// The replica that has queued entries most recently (`wake.rs`).
+    pub(super) last_replica: Option<u64>,
     /// Whether the disk is too full to preallocate the spare segments.
     pub(super) full: bool,
     pub(super) counters: Counters,
@@ -171,6 +173,7 @@ impl QueueState {
             queued_bytes: 0,
             appender_waits: false,
             is_wake_pending: false,
+            last_replica: None,
             full: false,
             counters: Counters::default(),
             pins: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Decides when a queued record wakes the *appender*, the thread that writes the log. A sync takes as long for one
 //! entry as for a thousand. So after an entry is queued, the wake-up is delayed until the async runtime has run its
-//! other ready tasks. These tasks may queue entries of other Raft groups, which then share the sync.
+//! other ready tasks. These tasks may queue entries of other Raft groups, which then share the sync. If the previous
+//! entries came from the same group, probably no other group is busy, and there is no delay.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -12,24 +13,31 @@ pub(super) enum Wake {
     Now,
     /// Wakes the appender now, unless `AfterReadyTasks` has already scheduled a delayed wake-up.
     UnlessPending,
-    AfterReadyTasks,
+    /// Delays the wake-up, unless this replica also queued the previous entries.
+    AfterReadyTasks(u64),
 }
 
 impl Wake {
     /// Wakes the appender if it sleeps and there is something to write.
     pub(super) fn appender(self, shared: &Arc<WalShared>, mut state: MutexGuard<'_, QueueState>) {
+        let wake = match self {
+            Self::AfterReadyTasks(replica) if state.last_replica.replace(replica) == Some(replica) => {
+                Self::UnlessPending
+            }
+            _ => self,
+        };
         if !state.appender_waits || !state.has_work() {
             return;
         }
-        match self {
-            Self::UnlessPending | Self::AfterReadyTasks if state.is_wake_pending => {}
+        match wake {
+            Self::UnlessPending | Self::AfterReadyTasks(_) if state.is_wake_pending => {}
             Self::Now | Self::UnlessPending => {
                 state.appender_waits = false;
                 // Release the lock first, because the appender's first step is to take it.
                 drop(state);
                 shared.wake_appender();
             }
-            Self::AfterReadyTasks => {
+            Self::AfterReadyTasks(_) => {
                 state.is_wake_pending = true;
                 drop(state);
                 let wake = PendingWake(shared.clone());

@@ -86,6 +86,17 @@ fn check_syncs(coming_first: &[u64]) {
 }
 
 #[tokio::test]
+async fn the_only_busy_group_wakes_the_appender_without_delay() {
+    let (wal, mut appender) = open(&FaultyDisk::default());
+    wal.create(replica(1), no_callback());
+    wal.append_with_others(1, vec![entry(1, 0, b"x")], no_callback());
+    step_all(&mut appender);
+    wal.state_lock().appender_waits = true;
+    wal.append_with_others(1, vec![entry(1, 1, b"x")], no_callback());
+    assert!(!wal.state_lock().appender_waits);
+}
+
+#[tokio::test]
 async fn the_entries_of_all_ready_groups_wake_the_appender_once() {
     let (wal, mut appender) = open(&FaultyDisk::default());
     (1..=20).for_each(|id| wal.create(replica(id), no_callback()));
