@@ -30,6 +30,7 @@ impl Shared {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
             Started::Long(long) => long,
         };
+        self.check_supported(&requests)?;
         let (shared, log_time, index) = (self.clone(), context.log_time(), context.index());
         let (version, keeps_log) =
             (self.factory.snapshot_version(state.sessions.version_in_use()), context.keeps_log());
@@ -46,12 +47,16 @@ impl Shared {
     /// Refuses an answer if the query has called [`Context::cannot_run`], or if the answer is too large for a network
     /// message. The size limit applies to local callers too, so that the result is the same on every node.
     fn check_answer(&self, answer: Bytes, requests: &QueryRequests<'_>) -> Result<Bytes, QueryError> {
-        if let Some(reason) = requests.take_unsupported_reason() {
-            self.needs_other_leader.notify_one();
-            return Err(NotHappened::stopped(&self.group, reason).into());
-        }
+        self.check_supported(requests)?;
         let (bytes, max_bytes) = (answer.len(), MAX_ANSWER_BYTES);
         if bytes > max_bytes { Err(NotHappened::TooLarge { bytes, max_bytes }.into()) } else { Ok(answer) }
+    }
+
+    /// Fails, and asks for another leader, if the query has called [`Context::cannot_run`].
+    fn check_supported(&self, requests: &QueryRequests<'_>) -> Result<(), QueryError> {
+        let Some(reason) = requests.take_unsupported_reason() else { return Ok(()) };
+        self.needs_other_leader.notify_one();
+        Err(NotHappened::stopped(&self.group, reason).into())
     }
 
     /// Runs a query for a caller that waits until the answer changes. The result is used only to detect the change.

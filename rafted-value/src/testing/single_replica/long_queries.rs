@@ -1,15 +1,17 @@
 //! Tests the queries that run in the background ([`Value::long_query`]).
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::RwLock;
+use tokio::time::timeout;
 
 use super::*;
 use crate::error::{NotHappened, QueryError};
 use crate::limits::MAX_LONG_QUERIES;
-use crate::replica::queries::MAX_WAITING_LONG_QUERIES;
+use crate::replica::queries::{MAX_WAITING_LONG_QUERIES, answer_fingerprint};
 use crate::replica::read_index::ReadError;
 use crate::value::erased_value::Started;
 use crate::value::wire::{decode, encode_to_vec};
@@ -22,7 +24,7 @@ static GATE: RwLock<()> = RwLock::const_new(());
 crate::messages! {
     #[derive(Default)]
     struct Counter { count: u64 }
-    enum Asked { Short, Blocking, Panicking, PanickingOnDrop }
+    enum Asked { Short, Long, Blocking, Panicking, PanickingOnDrop, RefusedAtOnce, RefusedLater }
 }
 
 impl Value for Counter {
@@ -39,10 +41,19 @@ impl Value for Counter {
         self.count
     }
 
-    fn long_query(&self, _: &Context<'_>, asked: &Asked) -> Option<LongQuery<u64>> {
+    fn long_query(&self, context: &Context<'_>, asked: &Asked) -> Option<LongQuery<u64>> {
         let count = self.count;
         match asked {
             Asked::Short => None,
+            Asked::Long => Some(Box::new(move |_| count)),
+            Asked::RefusedAtOnce => {
+                context.cannot_run("planned");
+                Some(Box::new(move |_| count))
+            }
+            Asked::RefusedLater => Some(Box::new(move |context| {
+                context.cannot_run("planned");
+                count
+            })),
             Asked::Blocking => Some(Box::new(move |_| {
                 RUNNING.fetch_add(1, Ordering::SeqCst);
                 drop(GATE.blocking_read());
@@ -109,6 +120,27 @@ async fn a_long_query_that_panics_fails_and_makes_room_for_the_next_one() {
         let failed = ask(&replica, Asked::Panicking).await;
         assert!(matches!(&failed, Err(ReadError::Query(QueryError::Failed(why))) if why.contains("deliberate")));
     }
+    replica.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_parts_of_a_long_query_can_refuse_it() {
+    let replica = start_counter(&Store::memory("n1")).await;
+    for asked in [Asked::RefusedAtOnce, Asked::RefusedLater] {
+        let refused = replica.read_any(encoded(asked)).await;
+        assert_eq!(refused, Err(NotHappened::stopped("counter", "planned").into()));
+    }
+    replica.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_of_a_long_query_waits_for_a_change() {
+    let replica = start_counter(&Store::memory("n1")).await;
+    let known = answer_fingerprint(&replica.read_any(encoded(Asked::Long)).await.unwrap());
+    let mut watch = pin!(replica.read_changed(encoded(Asked::Long), known, Duration::MAX, TIMEOUT));
+    assert!(timeout(Duration::from_millis(50), &mut watch).await.is_err(), "the answer has not changed yet");
+    increment(&replica).await;
+    assert_eq!(decode::<u64>(&timeout(TIMEOUT, watch).await.unwrap().unwrap()).unwrap(), 2);
     replica.shutdown().await;
 }
 
