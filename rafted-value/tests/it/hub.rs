@@ -12,6 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rafted_value::{Body, BoxFuture, ReplicaId, Transport, TransportError, UntypedReplica, wrong_replica};
 
+use crate::cluster::GROUP;
+
 type Replicas = BTreeMap<(String, String), UntypedReplica>;
 
 /// The replicas of all nodes, and the state of the links.
@@ -44,6 +46,8 @@ struct Bodies {
 
 /// The first bytes of the answer with which a receiver refuses a snapshot that it cannot read.
 const UNREADABLE: [u8; 2] = [1, 35];
+/// The kind of the request for a member's version and time. It follows the group's name, and ends the request.
+const VERSION_AND_TIME: u8 = 22;
 /// The byte range of the recipient's replica id in an encoded request.
 const TO_AT: std::ops::Range<usize> = 41..49;
 
@@ -104,7 +108,8 @@ impl Hub {
         self.unreadable.lock().get(&(from.to_owned(), to.to_owned())).copied().unwrap_or(0)
     }
 
-    /// Returns how many requests `from` has sent to `to`.
+    /// Returns how many requests `from` has sent to `to`. Requests for the time do not count, because a new member
+    /// sends them in the background.
     pub fn sent(&self, from: &str, to: &str) -> u64 {
         self.sent.lock().get(&(from.to_owned(), to.to_owned())).copied().unwrap_or(0)
     }
@@ -164,7 +169,9 @@ impl Transport for Link {
         let (hub, here, node) = (self.hub.clone(), self.here.clone(), node.to_owned());
         Box::pin(async move {
             let Some(replica) = hub.target(&here, &node, &request)? else { return Ok(wrong_replica()) };
-            *hub.sent.lock().entry((here.clone(), node.clone())).or_default() += 1;
+            if !request.ends_with(&[GROUP.as_bytes(), &[VERSION_AND_TIME]].concat()) {
+                *hub.sent.lock().entry((here.clone(), node.clone())).or_default() += 1;
+            }
             if hub.silent.lock().contains(&(here.clone(), node.clone())) {
                 tokio::time::sleep(timeout).await;
                 return Err(TransportError::Lost(format!("{timeout:?} passed")));
