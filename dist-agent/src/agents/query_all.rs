@@ -234,20 +234,22 @@ impl PageRequest<'_> {
 }
 
 /// Writes a cursor as text. The text begins with `prefix`, which names the quota and the module. So a pass over another
-/// quota or module can refuse the cursor.
+/// quota or module can refuse the cursor. A hash of fixed length lets it also refuse a cursor that was cut short.
 fn write_cursor(prefix: &str, cursor: &PrefixCursor) -> String {
     match cursor {
-        PrefixCursor::AtHash(hash) => format!("{prefix}at:{}", hash.0),
-        PrefixCursor::AfterKey(key) => format!("{prefix}after:{}", key.strip_prefix(prefix).unwrap_or(key)),
+        PrefixCursor::AtHash(hash) => format!("{prefix}at:{:010}", hash.0),
+        PrefixCursor::AfterKey(key) => {
+            format!("{prefix}{:010}:{}", KeyHash::of(key).0, key.strip_prefix(prefix).unwrap_or(key))
+        }
     }
 }
 
 fn read_cursor(prefix: &str, text: &str) -> Option<PrefixCursor> {
-    match text.strip_prefix(prefix)?.split_once(':')? {
-        ("at", hash) => Some(PrefixCursor::AtHash(KeyHash(hash.parse().ok()?))),
-        ("after", key) => Some(PrefixCursor::AfterKey(format!("{prefix}{key}"))),
-        _ => None,
-    }
+    let cursor = match text.strip_prefix(prefix)?.split_once(':')? {
+        ("at", hash) => PrefixCursor::AtHash(KeyHash(hash.parse().ok()?)),
+        (_, key) => PrefixCursor::AfterKey(format!("{prefix}{key}")),
+    };
+    (write_cursor(prefix, &cursor) == text).then_some(cursor)
 }
 
 /// Decodes the shard's result for one agent.
@@ -270,4 +272,18 @@ fn unreadable(error: rafted_value::WireError) -> AgentError {
 
 fn invalid(module: &str, reason: String) -> AgentError {
     AgentError::Malformed { module: module.to_owned(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_that_was_cut_short_is_refused() {
+        for cursor in [PrefixCursor::AtHash(KeyHash(0x1234)), PrefixCursor::AfterKey("q/m/at:12".to_owned())] {
+            let text = write_cursor("q/m/", &cursor);
+            assert_eq!(read_cursor("q/m/", &text), Some(cursor));
+            (0..text.len()).for_each(|end| assert_eq!(read_cursor("q/m/", &text[..end]), None, "{end} of {text}"));
+        }
+    }
 }

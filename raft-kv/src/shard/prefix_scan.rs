@@ -54,7 +54,7 @@ impl<K: KeyedValue> Shard<K> {
         Some(Box::new(move |context| cells.answer(context, &scan)))
     }
 
-    /// Reads one page at once, or answers that the start of the scan has moved.
+    /// Reads one page immediately, or answers that the start of the scan has moved.
     pub(super) fn scan_prefix(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
         let from = scan.first_hash();
         match (self.page_cells(context, scan), self.ownership.owner(from)) {

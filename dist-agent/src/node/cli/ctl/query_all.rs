@@ -94,11 +94,16 @@ fn line(json: &RawValue, row: &Row<'_>, number: Option<&str>, output: Output) ->
     }
 }
 
-/// Escapes control characters, so that the text stays in its line and column.
+/// Escapes control characters, so that the text stays in its line and column. Also escapes backslashes, so that
+/// different texts look different.
 pub(super) fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() { escaped.extend(character.escape_default()) } else { escaped.push(character) }
+        if character.is_control() || character == '\\' {
+            escaped.extend(character.escape_default())
+        } else {
+            escaped.push(character)
+        }
     }
     escaped
 }
@@ -266,8 +271,8 @@ mod tests {
 
     #[test]
     fn a_failed_query_is_one_line() {
-        let json: &RawValue = serde_json::from_str(r#"{"key":"a\tb","error":"too_large","message":"x\ny"}"#).unwrap();
+        let json: &RawValue = serde_json::from_str(r#"{"key":"a\t\\b","error":"too_large","message":"x\ny"}"#).unwrap();
         let row = serde_json::from_str(json.get()).unwrap();
-        assert_eq!(line(json, &row, None, Output::Table), "a\\tb\terror too_large: x\\ny\n");
+        assert_eq!(line(json, &row, None, Output::Table), "a\\t\\\\b\terror too_large: x\\ny\n");
     }
 }

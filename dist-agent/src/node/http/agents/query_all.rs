@@ -1,5 +1,6 @@
 //! The route that sends one query to all agents of a module (agent type) in a quota (tenant).
 
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,7 +11,7 @@ use raft_kv::{run_blocking, with_pauses};
 use serde_json::json;
 
 use super::codec;
-use crate::agents::{AnswerRow, PageRequest};
+use crate::agents::{AnswerPage, AnswerRow, PageRequest};
 use crate::node::http::Shared;
 use crate::node::http::error::{ApiError, Code};
 use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
@@ -18,7 +19,7 @@ use crate::node::json::codec::Codec;
 
 /// Each page except the last is delayed by this time per row. So a client that reads page after page leaves the
 /// processors to commands for a part of the time.
-const REST_PER_ROW: Duration = Duration::from_micros(12);
+const REST_PER_ROW: Duration = Duration::from_micros(16);
 
 /// Answers with one page.
 pub(in crate::node::http) async fn query_all(
@@ -41,23 +42,28 @@ pub(in crate::node::http) async fn query_all(
     let request =
         PageRequest { quota: &quota, module: &module, query: &query, cursor: after.as_deref(), limit, timeout };
     let found = agents.answer_page(registered, request).await?;
-    let rows: Vec<String> =
-        run_blocking(move || with_pauses(found.rows).map(|found| row(&*codec, found)).collect()).await;
-    if found.next.is_some() {
-        tokio::time::sleep(REST_PER_ROW * u32::try_from(rows.len()).unwrap_or_default()).await;
+    let rest = found.next.is_some().then(|| REST_PER_ROW * u32::try_from(found.rows.len()).unwrap_or_default());
+    let text = run_blocking(move || page_as_json(&*codec, found)).await;
+    if let Some(rest) = rest {
+        tokio::time::sleep(rest).await;
     }
-    let next = found.next.map(|next| format!(",\"next\":\"{}\"", cursor(&next))).unwrap_or_default();
-    let text = format!("{{\"agents\":[{}]{next}}}", rows.join(","));
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// Writes one row as JSON. The answer stays text, so that its numbers keep all their digits.
-fn row(codec: &dyn Codec, AnswerRow { id, answer }: AnswerRow<Vec<u8>>) -> String {
+/// Writes a page as JSON. The answers stay text, so that their numbers keep all their digits.
+fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next }: AnswerPage<Vec<u8>>) -> String {
     let as_json =
         |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()));
-    let key = json!(id.key());
-    match answer.map_err(ApiError::from).and_then(as_json) {
-        Ok(answer) => format!("{{\"key\":{key},\"answer\":{answer}}}"),
-        Err(error) => json!({"key": key, "error": error.code.1, "message": error.message}).to_string(),
+    let mut text = String::from("{\"agents\":[");
+    for (index, AnswerRow { id, answer }) in with_pauses(rows).enumerate() {
+        let (comma, key) = (if index == 0 { "" } else { "," }, json!(id.key()));
+        // Writing to a string cannot fail.
+        _ = match answer.map_err(ApiError::from).and_then(as_json) {
+            Ok(answer) => write!(text, "{comma}{{\"key\":{key},\"answer\":{answer}}}"),
+            Err(error) => {
+                write!(text, "{comma}{}", json!({"key": key, "error": error.code.1, "message": error.message}))
+            }
+        };
     }
+    text + &next.map_or_else(|| "]}".to_owned(), |next| format!("],\"next\":\"{}\"}}", cursor(&next)))
 }
