@@ -39,11 +39,19 @@ pub enum QueryError {
     Failed(String),
 }
 
+/// Rounds a time up to milliseconds, so that a message shows `5s` instead of `4.999322974s`.
+fn whole_millis(time: Duration) -> Duration {
+    Duration::from_millis(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+}
+
 /// Why a request was not carried out, and will not be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotHappened {
     /// No leader was found before the deadline.
-    #[error("no leader of group {group} could be reached within {waited:?}; retry, or see the group's status")]
+    #[error(
+        "no leader of group {group} could be reached within {:?}; retry, or see the group's status",
+        whole_millis(*.waited)
+    )]
     NoLeader {
         /// The group.
         group: String,
@@ -62,7 +70,7 @@ pub enum NotHappened {
         max_bytes: usize,
     },
     /// Too many requests are waiting for their replies, at the group's leader or in this process.
-    #[error("{queued} commands are in flight, which is the limit of group {group} or of this process; retry later")]
+    #[error("{queued} requests are in flight, which is the limit of group {group} or of this process; retry later")]
     Overloaded {
         /// The group.
         group: String,
@@ -147,7 +155,7 @@ pub enum NotHappened {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownOutcome {
     /// There was no reply before the deadline.
-    #[error("no reply within {0:?}")]
+    #[error("no reply within {:?}", whole_millis(*.0))]
     Timeout(Duration),
     /// The group no longer remembers whether the command ran.
     #[error(

@@ -290,7 +290,12 @@ fn pages(client: &Client, path: &str, array: &str, name: fn(&Value) -> Value, ex
         assert_eq!(page["next"].is_null(), is_last, "{path}?{query}");
         query = format!("limit=1&cursor={}", page["next"].as_str().unwrap_or_default());
     }
-    for (query, allowed) in [("limit=0", "1 to 1000"), ("limit=1001", "1 to 1000"), ("limit=x", ""), ("other=1", "")] {
+    for (query, allowed) in [
+        ("limit=0", "1 to 1000"),
+        ("limit=1001", "1 to 1000"),
+        ("limit=x", "limit: expected a whole number"),
+        ("other=1", "`cursor`"),
+    ] {
         let refused = client.get(&format!("{path}?{query}")).expect_error(400, "invalid_request").json();
         assert!(refused["message"].as_str().unwrap().contains(allowed), "{refused}");
     }

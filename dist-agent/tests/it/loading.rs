@@ -226,7 +226,7 @@ fn a_load_names_failed_lines_and_refuses_to_continue_unsafely() {
     let mut saved = progress(&file);
     saved["unsure"] = json!([4]);
     fs::write(file.with_extension("jsonl.progress"), saved.to_string()).unwrap();
-    expect(&file, &[], 1, &["the lines 4,", "--unsure"]);
+    expect(&file, &[], 1, &["1 line may or may not have run (see line 4)", "--unsure"]);
     expect(&file, &["--unsure", "skip"], 1, &["line 4: skipped", "3 lines have run, and 2 have failed"]);
 
     client.put_quota("q", "null");

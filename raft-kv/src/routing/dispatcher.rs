@@ -553,7 +553,9 @@ impl<'a> Attempts<'a> {
             (None, _) if self.moved > 0 => {
                 KvError::Moving { keyspace: keyspace.to_owned(), key: key.to_owned(), waited }
             }
-            (None, _) => NotHappened::NoLeader { group: format!("of {key:?} in {keyspace}"), waited }.into(),
+            (None, _) => {
+                NotHappened::NoLeader { group: format!("of key {key:?} in keyspace {keyspace}"), waited }.into()
+            }
         }
     }
 }

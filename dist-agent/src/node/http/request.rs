@@ -74,8 +74,12 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for ApiQuery<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let query = Query::<T>::from_request_parts(parts, state).await;
-        query.map(|Query(value)| Self(value)).map_err(|rejection| ApiError::invalid(rejection.body_text()))
+        let query = Query::<T>::from_request_parts(parts, state).await.map_err(|rejection| rejection.body_text());
+        query.map(|Query(value)| Self(value)).map_err(|text| {
+            let reason = text.trim_start_matches("Failed to deserialize query string: ");
+            let reason = reason.replace("invalid digit found in string", "expected a whole number without a sign");
+            ApiError::invalid(format!("a parameter of the URL is not valid: {reason}"))
+        })
     }
 }
 

@@ -191,12 +191,11 @@ impl Load<'_> {
                 forgotten.into_iter().for_each(|row| self.fail(chunk, row, "skipped, and may or may not have run"));
             }
             None => {
-                let listed = forgotten.iter().take(MAX_LISTED_LINES).map(|row| chunk.line(*row).to_string());
+                let listed = forgotten.iter().take(MAX_LISTED_LINES).map(|row| format!("line {}", chunk.line(*row)));
                 return Err(CtlError::Load(format!(
-                    "{} lines may or may not have run, and the cluster may have forgotten their idempotency keys \
-                     (--keep). They begin with the lines {}, and {} lists all of them. To continue, add `--unsure \
-                     repeat` or `--unsure skip`",
-                    forgotten.len(),
+                    "{} may or may not have run (see {}), and the cluster may have forgotten the idempotency keys \
+                     (--keep). {} has the full list. To continue, add `--unsure repeat` or `--unsure skip`",
+                    counted(forgotten.len() as u64, "line", "lines"),
                     listed.collect::<Vec<_>>().join(", "),
                     self.progress_file.display()
                 )));
@@ -276,23 +275,28 @@ impl Load<'_> {
     }
 
     fn stopped(&self, reason: &str) -> CtlError {
-        let finished = self.finished();
-        CtlError::Load(format!(
-            "the load stopped after {finished} lines: {reason}; to continue, run the same command again"
-        ))
+        let finished = counted(self.finished(), "line", "lines");
+        CtlError::Load(format!("the load stopped after {finished}: {reason}; to continue, run the same command again"))
     }
 
     /// `earlier` is the number of lines that earlier runs have finished.
     fn summary(&self, contents: &Contents, earlier: u64) -> Answer {
         let Progress { ran, failed, .. } = self.progress;
-        let mut text = format!("{ran} lines have run, and {failed} have failed\n");
+        let mut text =
+            format!("{} run, and {} failed\n", counted(ran, "line has", "lines have"), counted(failed, "has", "have"));
         if earlier > 0 && earlier == contents.commands {
             let file = self.progress_file.display();
             text += &format!("nothing was sent, because the load had finished: to load again, delete {file}\n");
         }
         let failure = (failed > 0).then(|| {
-            CtlError::Load(format!("{failed} lines have failed: correct them in a new file, and load that file"))
+            let lines = counted(failed, "line has failed: correct it", "lines have failed: correct them");
+            CtlError::Load(format!("{lines} in a new file, and load that file"))
         });
         Answer { json: json!({"ran": ran, "failed": failed, "finished_earlier": earlier}), text, failure }
     }
+}
+
+/// Writes a number, and the words that fit it.
+fn counted(number: u64, one: &str, other: &str) -> String {
+    format!("{number} {}", if number == 1 { one } else { other })
 }

@@ -81,9 +81,10 @@ pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, C
         }
     }
     if malformed > 0 {
+        let lines = super::counted(malformed, "line is", "lines are");
         let at_least = if malformed == MAX_MALFORMED_LINES { "at least " } else { "" };
         return Err(CtlError::Input(format!(
-            "nothing was sent, because {at_least}{malformed} lines are malformed: each line must look like {EXAMPLE}"
+            "nothing was sent, because {at_least}{lines} malformed: each line must look like {EXAMPLE}"
         )));
     }
     Ok(Contents { commands, digest: hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect() })

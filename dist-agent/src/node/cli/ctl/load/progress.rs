@@ -53,16 +53,16 @@ impl Progress {
         }
         let reason = if saved.digest != digest {
             format!(
-                "it has changed since its load began, and {} lines have run. To continue, undo the change. To run all \
+                "it has changed since its load began: {} run, and {} failed. To continue, undo the change. To run all \
                  lines from the start, delete {}",
-                saved.ran,
+                super::counted(saved.ran, "line has", "lines have"),
+                super::counted(saved.failed, "has", "have"),
                 path.display()
             )
         } else if saved.quota != quota {
             format!(
-                "its load began in the quota {:?}: to load it into {quota:?}, delete {}",
-                saved.quota,
-                path.display()
+                "its load began in the quota {:?}: to load it into {quota:?}, name a new file with --progress",
+                saved.quota
             )
         } else {
             return Ok(saved);
