@@ -16,6 +16,10 @@
 //! requires reports from a majority. The other is `previous stamp + 0.999 * elapsed time`. So if the stamps are ahead
 //! of the median, they advance 0.1 % slower than real time, until the median catches up.
 //!
+//! The reports may be missing, for example just after a partition. The leader then uses its node's own time instead of
+//! the median, if the reports of any group have *confirmed* that time: they have shown that it is not ahead. The
+//! previous stamp alone is not enough, because a replica may have applied it long after it was given.
+//!
 //! Suppose that a command grants a lease. With these rules, the lease lasts as long as intended, even if the machines'
 //! clocks are corrected in the meantime. In a cluster of at least three nodes, the lease also keeps its length during a
 //! rolling restart. A restarted machine's clock may differ from the cluster's time, but the nodes that keep running are
@@ -62,8 +66,7 @@ impl Default for SystemClock {
 
 impl Clock for SystemClock {
     fn wall(&self) -> LogTime {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        LogTime::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        log_time(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 
     fn monotonic(&self) -> Duration {
@@ -119,13 +122,14 @@ struct ClockState {
     clock: Duration,
     at: Duration,
     has_joined: bool,
+    is_confirmed: bool,
     is_off: bool,
 }
 
 impl SteadyClock {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         let (time, at) = (since_epoch(clock.wall()), clock.monotonic());
-        let state = ClockState { time, clock: time, at, has_joined: false, is_off: false };
+        let state = ClockState { time, clock: time, at, has_joined: false, is_confirmed: false, is_off: false };
         Self { clock, state: Mutex::new(state) }
     }
 
@@ -145,11 +149,24 @@ impl SteadyClock {
         }
     }
 
+    /// Compares the node's time with `median`, the median of the times that a majority of a group reports.
+    pub(crate) fn compare_with(&self, median: LogTime) {
+        let mut state = self.updated();
+        state.is_confirmed = state.time <= since_epoch(median).saturating_add(MAX_CLOCK_SKEW);
+    }
+
+    /// The node's time, if the last comparison has shown that it is not ahead of the other nodes.
+    pub(crate) fn confirmed_time(&self) -> Option<LogTime> {
+        let state = self.updated();
+        state.is_confirmed.then(|| log_time(state.time))
+    }
+
     /// Advances the node's time to `logged`, the latest stamp in a group's log, if `logged` is later. All groups of a
     /// node should agree on the time. A group's time cannot go back, so the only way to agree is to move the node's
     /// time forward.
     pub(crate) fn advance_to(&self, logged: LogTime) {
         let mut state = self.updated();
+        state.is_confirmed &= since_epoch(logged) <= state.time.saturating_add(MAX_CLOCK_SKEW);
         state.time = since_epoch(logged).max(state.time);
     }
 
@@ -182,7 +199,7 @@ impl SteadyClock {
 
 impl Clock for SteadyClock {
     fn wall(&self) -> LogTime {
-        LogTime::from_millis(u64::try_from(self.updated().time.as_millis()).unwrap_or(u64::MAX))
+        log_time(self.updated().time)
     }
 
     fn monotonic(&self) -> Duration {
@@ -196,6 +213,10 @@ impl Clock for SteadyClock {
 
 fn since_epoch(time: LogTime) -> Duration {
     Duration::from_millis(time.as_millis())
+}
+
+fn log_time(since_epoch: Duration) -> LogTime {
+    LogTime::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// The clocks of a test in virtual time: tokio's clock, and a wall clock that follows it. Clones share one clock.
@@ -259,17 +280,17 @@ pub(crate) fn median(own: LogTime, others: impl ExactSizeIterator<Item = Option<
     Some(LogTime::from_millis(u64::try_from(*middle).unwrap_or(0)))
 }
 
-/// Limits how far stamps can jump ahead while the leader lacks time reports from a majority. The next stamp is then at
-/// most `last stamp + elapsed time + MAX_STEP_AHEAD`.
+/// Limits how far stamps can jump ahead while the leader has neither time reports from a majority nor a confirmed time.
+/// The next stamp is then at most `last stamp + elapsed time + MAX_STEP_AHEAD`.
 pub(crate) const MAX_STEP_AHEAD: Duration = Duration::from_millis(500);
 
 /// Returns the stamp for a leader's next command.
 ///
-/// `last` is the previous stamp, and `since_last` is the time elapsed since then. If a majority of the members have
-/// reported their times, `agreed` is the median of these times. The new stamp is then `agreed`, no matter how far it is
-/// ahead of `last`. Without a median, the stamp is this node's time, `own`, but at most
-/// `last + since_last + MAX_STEP_AHEAD`. If there is neither a median nor a last stamp, the new stamp is zero, which
-/// means "not known".
+/// `last` is the previous stamp, and `since_last` is the time elapsed since then. `agreed` is the median of the times
+/// that a majority has reported, or else the node's confirmed time. The new stamp is `agreed`, no matter how far it is
+/// ahead of `last`. Without `agreed`, the stamp is this node's time, `own`, but at most
+/// `last + since_last + MAX_STEP_AHEAD`. If there is no last stamp either, the new stamp is zero, which means "not
+/// known".
 ///
 /// Stamps never go back. Even if `last` is ahead of all clocks, the new stamp is at least `last` plus 99.9 % of
 /// `since_last`.
@@ -310,6 +331,20 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1_001)).await;
             assert!(off().abs() <= 2, "{ahead}: {}", off());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_time_is_confirmed_only_while_it_is_not_ahead_of_the_others() {
+        let steady = SteadyClock::new(Arc::new(TokioClock::default()));
+        let shifted = |millis| LogTime::from_millis(steady.wall().as_millis().saturating_add_signed(millis));
+        assert_eq!(steady.confirmed_time(), None, "no other node has reported");
+        steady.compare_with(shifted(-HOUR));
+        assert_eq!(steady.confirmed_time(), None, "the node is ahead");
+        steady.compare_with(shifted(0));
+        steady.advance_to(shifted(10));
+        assert_eq!(steady.confirmed_time(), Some(steady.wall()));
+        steady.advance_to(shifted(HOUR));
+        assert_eq!(steady.confirmed_time(), None, "one group's log has moved the time ahead");
     }
 
     /// A machine in simulated time.

@@ -203,8 +203,8 @@ impl Shared {
         self.clock.wall()
     }
 
-    /// The stamp for commands that this replica, as the leader, proposes now. `agreed` is the median of the members'
-    /// wall-clock times, if a majority has reported its time.
+    /// The stamp for commands that this replica, as the leader, proposes now. `agreed` is the cluster's time, if
+    /// it is known (`clock.rs`).
     pub(crate) fn next_stamp(&self, agreed: Option<LogTime>) -> LogTime {
         let last = *self.last_stamp.lock();
         let since_last = self.clock.monotonic().saturating_sub(last.at);

@@ -122,6 +122,7 @@ struct LatestRounds {
 pub(crate) struct PeerInfo {
     peers: Peers,
     shared: Arc<Shared>,
+    clock: Arc<SteadyClock>,
     rounds: watch::Receiver<LatestRounds>,
     wanted: Arc<Notify>,
 }
@@ -138,8 +139,13 @@ pub(crate) struct PeerPoller {
 /// Creates a [`PeerInfo`], and the [`PeerPoller`] that supplies its answers. The caller must run the poller.
 pub(crate) fn new(peers: Peers, shared: Arc<Shared>, clock: Arc<SteadyClock>) -> (PeerInfo, PeerPoller) {
     let (rounds, wanted) = (watch::Sender::new(LatestRounds::default()), Arc::new(Notify::new()));
-    let peer_info =
-        PeerInfo { peers: peers.clone(), shared: shared.clone(), rounds: rounds.subscribe(), wanted: wanted.clone() };
+    let peer_info = PeerInfo {
+        peers: peers.clone(),
+        shared: shared.clone(),
+        clock: clock.clone(),
+        rounds: rounds.subscribe(),
+        wanted: wanted.clone(),
+    };
     (peer_info, PeerPoller { peers, shared, clock, rounds, wanted })
 }
 
@@ -203,6 +209,11 @@ impl PeerInfo {
         };
         round.time(self.shared.monotonic(), self.shared.wall())
     }
+
+    /// This node's own time, if earlier reports have confirmed it. It replaces a missing median (`clock.rs`).
+    pub(crate) fn confirmed_time(&self) -> Option<LogTime> {
+        self.clock.confirmed_time()
+    }
 }
 
 impl PeerPoller {
@@ -227,12 +238,15 @@ impl PeerPoller {
         }
     }
 
-    /// Makes this node adopt the median time, if the other members that have answered form a majority of the group.
-    fn join(&self, round: &Round) {
-        let time = round.time(self.shared.monotonic(), self.clock.wall());
-        if let Some(time) = time.filter(|_| round.has_majority_of_others()) {
-            self.clock.join(time);
+    /// Compares this node's time with the median. The node first adopts the median, if the other members that have
+    /// answered form a majority of the group. A group of one member says nothing about the node's time.
+    fn learn_time(&self, round: &Round) {
+        let median = round.time(self.shared.monotonic(), self.clock.wall());
+        let Some(median) = median.filter(|_| !round.others.is_empty()) else { return };
+        if round.has_majority_of_others() {
+            self.clock.join(median);
         }
+        self.clock.compare_with(median);
     }
 
     /// Asks all members once. If a caller has requested this round (`is_wanted`), the answers are stored. Otherwise
@@ -273,7 +287,7 @@ impl PeerPoller {
                 }
             }
         }
-        self.join(&round);
+        self.learn_time(&round);
         if is_wanted {
             self.rounds.send_replace(LatestRounds { complete: Some(round.clone()), clocks: Some(round) });
         }
@@ -282,11 +296,14 @@ impl PeerPoller {
     async fn ask_one(&self, at: usize, id: ReplicaId, member: &Member) -> (usize, Option<PeerAnswer>) {
         let before = self.shared.monotonic();
         let answer = self.peers.ask(id, member, RequestBody::VersionAndTime, ANSWER_TIMEOUT).await;
-        let middle = (before + self.shared.monotonic()) / 2;
+        let (now, own) = (self.shared.monotonic(), self.clock.wall());
         let reported = match answer {
             Some(Answer::VersionAndTime { newest, wall }) => {
+                // The member has read its clock at an unknown moment of the round trip. Choose the moment that agrees
+                // best with this node's time, so that a slow answer does not make equal clocks look different.
+                let wall = own.clamp(wall, wall.saturating_add(now.saturating_sub(before)));
                 let wall = i64::try_from(wall.as_millis()).unwrap_or(i64::MAX);
-                Some(PeerAnswer { newest, wall_at_zero: wall.saturating_sub(millis(middle)) })
+                Some(PeerAnswer { newest, wall_at_zero: wall.saturating_sub(millis(now)) })
             }
             _ => None,
         };

@@ -214,7 +214,7 @@ impl Proposer {
         // Only a leader appends commands, so only a leader needs the time for their timestamps.
         let leads = self.raft.is_leader();
         let time = if leads { tokio::join!(renew(&self.raft, self.lease), self.peer_info.time()).1 } else { None };
-        let now = self.shared.next_stamp(time);
+        let now = self.shared.next_stamp(time.or_else(|| self.peer_info.confirmed_time()));
         let mut undecided = Undecided::default();
         if let Some(decisions) = &mut self.decisions {
             let Some(leadership) = leadership(&self.raft) else {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rafted_value::{
     ClientSession, Clock, ClusterTag, CommandError, GroupClient, GroupConfig, Member, QueryError, ReplicaId,
-    ReplicaSpec, Role, Route, StartError, Store, StoreError, SystemClock, UntypedReplica, Value, ValueFactory,
-    decode_answer, decode_reply, encode_command, encode_query,
+    ReplicaSpec, Role, Route, StartError, Store, StoreError, SystemClock, TokioClock, UntypedReplica, Value,
+    ValueFactory, decode_answer, decode_reply, encode_command, encode_query,
 };
 
 use crate::hub::Hub;
@@ -77,6 +77,14 @@ pub struct Node {
     pub replica: UntypedReplica,
 }
 
+/// The clocks of the nodes that do not use the machine's clocks.
+enum CustomClock {
+    /// The name of one node, and its clock.
+    OfNode(String, Arc<dyn Clock>),
+    /// All nodes run in virtual time.
+    Virtual(TokioClock),
+}
+
 pub struct Cluster {
     pub hub: Hub,
     pub nodes: BTreeMap<String, Node>,
@@ -85,8 +93,7 @@ pub struct Cluster {
     /// The nodes that use an in-memory store even if `dirs` is set.
     without_disk: &'static [&'static str],
     config: GroupConfig,
-    /// The name of the node that uses a custom clock, and that clock.
-    clock: Option<(String, Arc<dyn Clock>)>,
+    clock: Option<CustomClock>,
 }
 
 impl Cluster {
@@ -97,7 +104,13 @@ impl Cluster {
 
     /// Creates a group with the members `names`, in memory. The node `with_clock` uses `clock`.
     pub async fn memory_with_clock(names: &[&str], with_clock: &str, clock: Arc<dyn Clock>) -> Self {
-        let clock = Some((with_clock.to_owned(), clock));
+        let clock = Some(CustomClock::OfNode(with_clock.to_owned(), clock));
+        Self::form(names, None, GroupConfig::default(), ValueFactory::of::<Journal>(None), clock).await
+    }
+
+    /// Creates a group with the members `names`, in memory and in virtual time.
+    pub async fn in_virtual_time(names: &[&str], clock: TokioClock) -> Self {
+        let clock = Some(CustomClock::Virtual(clock));
         Self::form(names, None, GroupConfig::default(), ValueFactory::of::<Journal>(None), clock).await
     }
 
@@ -123,7 +136,7 @@ impl Cluster {
         dirs: Option<tempfile::TempDir>,
         config: GroupConfig,
         factory: ValueFactory,
-        clock: Option<(String, Arc<dyn Clock>)>,
+        clock: Option<CustomClock>,
     ) -> Self {
         Self::form_with(names, dirs, &[], config, factory, clock).await
     }
@@ -134,7 +147,7 @@ impl Cluster {
         without_disk: &'static [&'static str],
         config: GroupConfig,
         factory: ValueFactory,
-        clock: Option<(String, Arc<dyn Clock>)>,
+        clock: Option<CustomClock>,
     ) -> Self {
         let session = ClientSession::random();
         let (hub, nodes) = (Hub::default(), BTreeMap::new());
@@ -167,7 +180,8 @@ impl Cluster {
         let store = match self.dir(name) {
             Some(dir) => open(dir, name).await,
             None => match &self.clock {
-                Some((with_clock, clock)) if with_clock == name => Store::memory_with_clock(name, clock.clone()),
+                Some(CustomClock::OfNode(node, clock)) if node == name => Store::memory_with_clock(name, clock.clone()),
+                Some(CustomClock::Virtual(clock)) => Store::memory_simulated_with_clock(name, clock.clone()),
                 _ => Store::memory(name),
             },
         };
@@ -231,10 +245,9 @@ impl Cluster {
                 // missing entries.
                 let _ = self.nodes[&leader].replica.transfer_leader(self.nodes[name].replica.spec().replica).await;
             }
-            let (replica, again) = (&self.nodes[name].replica, Instant::now() + Duration::from_secs(1));
-            while !leads() && Instant::now() < again {
-                let _ = tokio::time::timeout(Duration::from_millis(20), replica.status_changes().changed()).await;
-            }
+            let mut changes = self.nodes[name].replica.status_changes();
+            let taken_over = async { while !leads() && changes.changed().await {} };
+            let _ = tokio::time::timeout(Duration::from_secs(1), taken_over).await;
         }
     }
 

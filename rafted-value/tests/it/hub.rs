@@ -33,6 +33,8 @@ pub struct Hub {
     /// The number of requests, by sender and receiver.
     sent: Arc<Mutex<BTreeMap<(String, String), u64>>>,
     bodies: Arc<Mutex<Bodies>>,
+    /// How long each answer to a request for the time is on its way.
+    time_delay: Arc<Mutex<Duration>>,
 }
 
 /// Statistics of the sent bodies, by sender and receiver, and the planned interruptions.
@@ -86,6 +88,11 @@ impl Hub {
     /// Drops all requests from `from` to `to` without an error, so that the caller times out.
     pub fn silence(&self, from: &str, to: &str) {
         self.silent.lock().insert((from.to_owned(), to.to_owned()));
+    }
+
+    /// Delays the answers to requests for a member's time. Other answers are not affected.
+    pub fn delay_time_reports(&self, delay: Duration) {
+        *self.time_delay.lock() = delay;
     }
 
     pub fn heal(&self) {
@@ -169,7 +176,8 @@ impl Transport for Link {
         let (hub, here, node) = (self.hub.clone(), self.here.clone(), node.to_owned());
         Box::pin(async move {
             let Some(replica) = hub.target(&here, &node, &request)? else { return Ok(wrong_replica()) };
-            if !request.ends_with(&[GROUP.as_bytes(), &[VERSION_AND_TIME]].concat()) {
+            let asks_time = request.ends_with(&[GROUP.as_bytes(), &[VERSION_AND_TIME]].concat());
+            if !asks_time {
                 *hub.sent.lock().entry((here.clone(), node.clone())).or_default() += 1;
             }
             if hub.silent.lock().contains(&(here.clone(), node.clone())) {
@@ -180,6 +188,10 @@ impl Transport for Link {
             let answer = tokio::time::timeout(timeout, replica.handle(request, timeout)).await;
             let answer = answer.map_err(|_| TransportError::Lost(format!("{timeout:?} passed")))?;
             hub.note(&here, &node, &answer);
+            let delay = *hub.time_delay.lock();
+            if asks_time && !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             if hub.is_cut(&node, &here) { Err(TransportError::Lost("cut meanwhile".into())) } else { Ok(answer) }
         })
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
+mod clocks;
 mod cluster;
 mod containment;
 mod exactly_once;
