@@ -1,7 +1,7 @@
 //! `cargo xtask test`: runs all checks that must pass, step by step.
 //!
-//! There are two tiers. The first tier has the checks to run before each commit. The full tier (`--full`), which CI
-//! runs, adds the slower checks.
+//! There are three tiers. The first tier has the checks to run before each commit. The full tier (`--full`), which CI
+//! runs, adds the slower checks. The last tier (`--all`) adds the heavy tests, for which CI has no time.
 //!
 //! The last line of the output is `N passed, N failed`. One step runs the test binaries, and each of their tests is
 //! counted separately. Every other step counts as one test.
@@ -28,12 +28,25 @@ pub struct Options {
     /// dependencies, the Python and TypeScript clients, and tests that kill nodes of a real cluster
     #[arg(long)]
     full: bool,
+    /// Like --full, but also run the heavy tests, which take several more minutes
+    #[arg(long)]
+    all: bool,
     /// If a tool such as rustfmt, clippy or Node.js is missing, fail instead of skipping the steps that need it
     #[arg(long)]
     strict: bool,
     /// Run only the tests of this crate; you can repeat this flag
-    #[arg(short, long = "package", value_name = "CRATE", conflicts_with = "full")]
+    #[arg(short, long = "package", value_name = "CRATE", conflicts_with_all = ["full", "all"])]
     packages: Vec<String>,
+}
+
+impl Options {
+    fn tier(&self) -> Tier {
+        match (self.all, self.full) {
+            (true, _) => Tier::All,
+            (false, true) => Tier::Full,
+            (false, false) => Tier::First,
+        }
+    }
 }
 
 /// A tool that a step needs in addition to cargo and a C compiler. It may not be installed.
@@ -62,7 +75,7 @@ struct StepResult {
 
 /// Runs all steps, even if some fail.
 pub fn run(options: &Options) -> ExitCode {
-    let tier = if options.full { Tier::Full } else { Tier::First };
+    let tier = options.tier();
     // Get the path of the current executable now. Building the tests replaces that file, and `current_exe` then no
     // longer returns a valid path.
     let xtask = std::env::current_exe();
@@ -219,7 +232,7 @@ mod tests {
 
     fn steps(arguments: &[&str]) -> Vec<&'static str> {
         let options = Cli::parse_from([&["test"], arguments].concat()).options;
-        let tier = if options.full { Tier::Full } else { Tier::First };
+        let tier = options.tier();
         ALL.into_iter().flatten().filter(|step| is_wanted(step, tier, &options)).map(|step| step.name).collect()
     }
 
@@ -228,6 +241,7 @@ mod tests {
         let (first, full) = (steps(&[]), steps(&["--full"]));
         assert!(first.iter().all(|step| full.contains(step)));
         assert!(first.len() < full.len() && full.len() == ALL.into_iter().flatten().count());
+        assert_eq!(steps(&["--all"]), full);
         assert_eq!(steps(&["-p", "quota", "-p", "xtask"]), ["tests"]);
     }
 }

@@ -112,7 +112,7 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
 /// limit for commands.
 #[test]
 #[ignore = "long"]
-fn an_agent_with_the_largest_state_is_restored_through_any_node() {
+fn heavy_an_agent_with_the_largest_state_is_restored_through_any_node() {
     let cluster = Cluster::start(1, true, &[]);
     let (client, slow) = (cluster.client(0), [("X-Timeout-Ms", "25000")]);
     client.put_quota("q", "null");

@@ -217,7 +217,7 @@ async fn random_replies_are_in_the_state_of_each_replica_though_nodes_are_killed
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
-async fn random_replies_are_in_the_state_of_each_replica_though_nodes_are_killed_for_long() {
+async fn heavy_random_replies_are_in_the_state_of_each_replica_though_nodes_are_killed_for_long() {
     draw_while_nodes_are_killed(8, 4_000).await;
 }
 
@@ -389,7 +389,7 @@ async fn each_of_many_random_timeouts_runs_once_though_the_leader_is_killed() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
-async fn each_of_1_500_random_timeouts_runs_once_though_the_leader_is_killed() {
+async fn heavy_each_of_1_500_random_timeouts_runs_once_though_the_leader_is_killed() {
     wake_all(1_500, Duration::from_secs(120)).await;
 }
 

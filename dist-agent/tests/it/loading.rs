@@ -88,7 +88,7 @@ fn an_answer_has_a_bounded_size() {
 
 #[test]
 #[ignore = "long"]
-fn a_thousand_commands_in_one_request_are_much_faster_than_single_ones() {
+fn heavy_a_thousand_commands_in_one_request_are_much_faster_than_single_ones() {
     let cluster = Cluster::start(3, false, &[]);
     let (client, items) = (cluster.client(0), (0..1_000).map(add).collect::<Vec<_>>());
     client.put_quota("q", "null");
@@ -108,6 +108,7 @@ fn a_thousand_commands_in_one_request_are_much_faster_than_single_ones() {
 #[test]
 #[ignore = "long"]
 fn a_shard_without_a_leader_delays_only_its_own_commands() {
+    const AGENTS: usize = 200;
     let mut cluster = start(5);
     let client = &cluster.client(0).clone();
     let policy = br#"{"min_shards": 8, "max_shards": 8}"#;
@@ -115,18 +116,18 @@ fn a_shard_without_a_leader_delays_only_its_own_commands() {
     let shards = || client.get("/v1/keyspaces/agents/shards").json()["shards"].as_array().cloned();
     let is_ready = |shards: &Vec<Value>| shards.len() == 8 && shards.iter().all(|shard| shard["phase"] == "serving");
     until(START * 3, "eight shards", || shards().filter(is_ready));
-    let items: Vec<Value> = (0..1_000).map(add).collect();
+    let items: Vec<Value> = (0..AGENTS).map(add).collect();
     let has_replies = |results: &Vec<Value>| results.iter().all(|result| result["reply"].is_i64());
     until(START, "all agents exist", || Some(send(client, &[], &items)).filter(has_replies));
     let replicas = |key| client.get(&format!("/v1/agents/q/counter/{key}")).expect(200).json()["replicas"].take();
-    let replicas: Vec<Value> = (0..1_000).map(replicas).collect();
+    let replicas: Vec<Value> = (0..AGENTS).map(replicas).collect();
     let has_both = |replicas: &Value, pair: [usize; 2]| {
         pair.iter().all(|at| replicas.as_array().unwrap().contains(&format!("n{}", at + 1).into()))
     };
     // Kill the two nodes whose loss stops the most agents.
     let pairs = (1..5).flat_map(|one| (one + 1..5).map(move |other| [one, other]));
     let stopped = |pair: &[usize; 2]| replicas.iter().filter(|replicas| has_both(replicas, *pair)).count();
-    let pair = pairs.filter(|pair| stopped(pair) < 1_000).max_by_key(stopped).unwrap();
+    let pair = pairs.filter(|pair| stopped(pair) < AGENTS).max_by_key(stopped).unwrap();
     assert!(stopped(&pair) > 0);
     pair.into_iter().for_each(|at| cluster.nodes[at].kill());
     until(START, "exactly the commands for shards with a majority run", || {

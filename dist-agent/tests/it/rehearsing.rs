@@ -71,7 +71,7 @@ fn a_line_that_the_old_program_refuses_ends_a_rehearsal_before_any_upgrade() {
 
 #[test]
 #[ignore = "long"]
-fn an_upgrade_that_works_is_rehearsed_there_back_and_there_again() {
+fn heavy_an_upgrade_that_works_is_rehearsed_there_back_and_there_again() {
     let directory = tempfile::tempdir().unwrap();
     let (first, next) = (program(directory.path(), "first"), program(directory.path(), "yes"));
     let script = "command default sum a {\"add\": 1}\ncommand acme points a begin\nquery acme points a null\n";

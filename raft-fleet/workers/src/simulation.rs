@@ -60,7 +60,7 @@ fn consistent_names_never_run_twice() {
 
 #[test]
 #[ignore = "long"]
-fn the_invariants_hold_for_many_seeds() {
+fn heavy_the_invariants_hold_for_many_seeds() {
     check_all(Mode::Available, LONG_SEEDS);
     check_all(Mode::Consistent, LONG_SEEDS);
 }

@@ -63,6 +63,8 @@ const STARTED_EXAMPLES: [&str; 12] = [
 
 /// The argument that makes a test binary also run the tests marked `#[ignore = "long"]`. It is passed with `--full`.
 const WITH_LONG_TESTS: &str = "--include-ignored";
+/// The arguments that make a test binary skip the tests whose names start with `heavy_`. These run only with `--all`.
+const WITHOUT_HEAVY_TESTS: [&str; 2] = ["--skip", "::heavy_"];
 
 /// A test binary.
 #[derive(Debug)]
@@ -81,7 +83,7 @@ pub(super) fn run(tier: Tier, packages: &[String]) -> Result<TestCounts> {
     println!("{} test binaries built in {:.0} s", binaries.len(), started.elapsed().as_secs_f64());
     let (alone, together): (Vec<_>, Vec<_>) = binaries.into_iter().partition(|binary| binary.is_one_of(&ALONE));
     let mut sum = run_all(together, cores() + EXTRA_PARALLELISM, tier);
-    if tier == Tier::Full {
+    if tier >= Tier::Full {
         sum.add(run_all(alone, 1, tier));
     }
     Ok(sum)
@@ -196,9 +198,11 @@ impl Binary {
         command.current_dir(&self.directory).env("CARGO_MANIFEST_DIR", &self.directory);
         // Turn off backtraces. Many tests panic on purpose, and each backtrace with line numbers takes a second.
         command.env("RUST_BACKTRACE", "0");
-        if tier == Tier::Full {
-            command.arg(WITH_LONG_TESTS);
-        }
+        match tier {
+            Tier::First => &mut command,
+            Tier::Full => command.arg(WITH_LONG_TESTS).args(WITHOUT_HEAVY_TESTS),
+            Tier::All => command.arg(WITH_LONG_TESTS),
+        };
         let threads = if self.is_one_of(&WAITING) {
             Some(WAITING_TESTS_PER_CORE * cores())
         } else if self.is_one_of(&SLOWEST[..1]) {

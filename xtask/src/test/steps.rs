@@ -9,8 +9,10 @@ use crate::cluster::EXIT_LOSS;
 pub(super) enum Tier {
     /// The steps to run before each commit.
     First,
-    /// The steps for CI, and before a release.
+    /// The steps for CI.
     Full,
+    /// The same steps, with the heavy tests. This tier runs before a release.
+    All,
 }
 
 pub(super) struct Step {
