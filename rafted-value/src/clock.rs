@@ -9,16 +9,17 @@
 //! the node starts                       set to the later of its machine's clock and the latest stamp in its logs
 //! the node first hears from a majority  set to the median of that majority's times, including the node's own
 //! the node runs                         follows the monotonic clock, slewed by at most 0.1 % toward the wall clock
-//! the node is over 1 s off the median   set to the median again
+//! a leader is over 1 s off the median   set to the median again
 //! ```
 //!
 //! A leader stamps each command with the later of two times. One is the median of the nodes' reported times, which
 //! requires reports from a majority. The other is `previous stamp + 0.999 * elapsed time`. So if the stamps are ahead
 //! of the median, they advance 0.1 % slower than real time, until the median catches up.
 //!
-//! The reports may be missing, for example just after a partition. The leader then uses its node's own time instead of
-//! the median, if the reports of any group have *confirmed* that time: they have shown that it is not ahead. The
-//! previous stamp alone is not enough, because a replica may have applied it long after it was given.
+//! Reports may be missing, for example just after a partition. The previous stamp alone is then not enough, because a
+//! replica may have applied it long after it was given. So each node remembers the last median of any of its groups.
+//! The *confirmed time* is that median plus the elapsed time, but at most the node's own time. It replaces a missing
+//! median, and breaks the tie between an even number of reports.
 //!
 //! Suppose that a command grants a lease. With these rules, the lease lasts as long as intended, even if the machines'
 //! clocks are corrected in the meantime. In a cluster of at least three nodes, the lease also keeps its length during a
@@ -122,14 +123,15 @@ struct ClockState {
     clock: Duration,
     at: Duration,
     has_joined: bool,
-    is_confirmed: bool,
+    /// The last median, and the monotonic time at which it was computed.
+    last_median: Option<(LogTime, Duration)>,
     is_off: bool,
 }
 
 impl SteadyClock {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         let (time, at) = (since_epoch(clock.wall()), clock.monotonic());
-        let state = ClockState { time, clock: time, at, has_joined: false, is_confirmed: false, is_off: false };
+        let state = ClockState { time, clock: time, at, has_joined: false, last_median: None, is_off: false };
         Self { clock, state: Mutex::new(state) }
     }
 
@@ -149,16 +151,18 @@ impl SteadyClock {
         }
     }
 
-    /// Compares the node's time with `median`, the median of the times that a majority of a group reports.
-    pub(crate) fn compare_with(&self, median: LogTime) {
+    /// Remembers `median`, the median of the times that a majority of a group has just reported.
+    pub(crate) fn confirm(&self, median: LogTime) {
         let mut state = self.updated();
-        state.is_confirmed = state.time <= since_epoch(median).saturating_add(MAX_CLOCK_SKEW);
+        state.last_median = Some((median, state.at));
     }
 
-    /// The node's time, if the last comparison has shown that it is not ahead of the other nodes.
+    /// The confirmed time (see the module documentation); `None` before the first median. A wrong clock of this machine
+    /// cannot move it ahead.
     pub(crate) fn confirmed_time(&self) -> Option<LogTime> {
         let state = self.updated();
-        state.is_confirmed.then(|| log_time(state.time))
+        let (median, at) = state.last_median?;
+        Some(median.saturating_add(state.at.saturating_sub(at)).min(log_time(state.time)))
     }
 
     /// Advances the node's time to `logged`, the latest stamp in a group's log, if `logged` is later. All groups of a
@@ -166,7 +170,6 @@ impl SteadyClock {
     /// time forward.
     pub(crate) fn advance_to(&self, logged: LogTime) {
         let mut state = self.updated();
-        state.is_confirmed &= since_epoch(logged) <= state.time.saturating_add(MAX_CLOCK_SKEW);
         state.time = since_epoch(logged).max(state.time);
     }
 
@@ -265,23 +268,32 @@ impl Clock for TokioClock {
 }
 
 /// Returns the median of the members' times. `others` has the other members' times in milliseconds, and `own` is this
-/// member's time. Returns `None` unless the times of a majority are known. With an even number of times, returns the
-/// earlier of the two middle ones. The earlier one is safer: a time that is too far ahead cannot be corrected, because
-/// the group's time never goes back.
-pub(crate) fn median(own: LogTime, others: impl ExactSizeIterator<Item = Option<i64>>) -> Option<LogTime> {
+/// member's time. Returns `None` unless the times of a majority are known.
+///
+/// With an even number of times, `confirmed` counts as one more. Without it, returns the earlier of the two middle
+/// times. The earlier one is safer: a time that is too far ahead cannot be corrected, because the group's time never
+/// goes back.
+pub(crate) fn median(
+    own: LogTime,
+    others: impl ExactSizeIterator<Item = Option<i64>>,
+    confirmed: Option<LogTime>,
+) -> Option<LogTime> {
     let members = others.len() + 1;
-    let own = i64::try_from(own.as_millis()).unwrap_or(i64::MAX);
-    let mut times: Vec<i64> = others.flatten().chain([own]).collect();
+    let millis = |time: LogTime| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
+    let mut times: Vec<i64> = others.flatten().chain([millis(own)]).collect();
     if times.len() * 2 <= members {
         return None;
+    }
+    if times.len().is_multiple_of(2) {
+        times.extend(confirmed.map(millis));
     }
     times.sort_unstable();
     let middle = times.get((times.len() - 1) / 2)?;
     Some(LogTime::from_millis(u64::try_from(*middle).unwrap_or(0)))
 }
 
-/// Limits how far stamps can jump ahead while the leader has neither time reports from a majority nor a confirmed time.
-/// The next stamp is then at most `last stamp + elapsed time + MAX_STEP_AHEAD`.
+/// Limits how far each stamp can jump ahead while the leader has neither a median nor a confirmed time. The next stamp
+/// is then at most `last stamp + elapsed time + MAX_STEP_AHEAD`.
 pub(crate) const MAX_STEP_AHEAD: Duration = Duration::from_millis(500);
 
 /// Returns the stamp for a leader's next command.
@@ -334,17 +346,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn node_time_is_confirmed_only_while_it_is_not_ahead_of_the_others() {
-        let steady = SteadyClock::new(Arc::new(TokioClock::default()));
-        let shifted = |millis| LogTime::from_millis(steady.wall().as_millis().saturating_add_signed(millis));
+    async fn a_wrong_clock_does_not_move_the_confirmed_time_ahead() {
+        let (right, own) = (TokioClock::default(), TokioClock::default());
+        let steady = SteadyClock::new(Arc::new(own.clone()));
         assert_eq!(steady.confirmed_time(), None, "no other node has reported");
-        steady.compare_with(shifted(-HOUR));
-        assert_eq!(steady.confirmed_time(), None, "the node is ahead");
-        steady.compare_with(shifted(0));
-        steady.advance_to(shifted(10));
-        assert_eq!(steady.confirmed_time(), Some(steady.wall()));
-        steady.advance_to(shifted(HOUR));
-        assert_eq!(steady.confirmed_time(), None, "one group's log has moved the time ahead");
+        steady.confirm(right.wall());
+        own.set_ahead(HOUR);
+        steady.wall();
+        tokio::time::sleep(Duration::from_secs(24 * 3_600)).await;
+        assert!(steady.wall() > right.wall().saturating_add(Duration::from_secs(80)), "the node's time has drifted");
+        steady.advance_to(own.wall());
+        assert!(steady.confirmed_time().unwrap().as_millis().abs_diff(right.wall().as_millis()) <= 2);
     }
 
     /// A machine in simulated time.
@@ -381,7 +393,7 @@ mod tests {
         }
 
         fn join(&self, node: usize) {
-            self.nodes[node].join(median(self.nodes[node].wall(), self.others(node)).unwrap());
+            self.nodes[node].join(median(self.nodes[node].wall(), self.others(node), None).unwrap());
         }
 
         /// Lets the node `leader` stamp a command. Returns two measures of the time since the previous command: the
@@ -390,7 +402,7 @@ mod tests {
             self.join(leader);
             let (own, now) = (self.nodes[leader].wall(), self.machines[leader].monotonic());
             let (last, at) = self.last;
-            let stamp = next_stamp(last, now - at, median(own, self.others(leader)), own);
+            let stamp = next_stamp(last, now - at, median(own, self.others(leader), None), own);
             self.last = (stamp, now);
             (Duration::from_millis(stamp.as_millis() - last.as_millis()), now - at)
         }

@@ -65,6 +65,8 @@ const MAX_AGE_OF_CLOCKS: Duration = Duration::from_secs(10);
 /// When the reported times are this old, [`PeerInfo::time`] refreshes them in the background, and meanwhile uses the
 /// old times. So it rarely has to wait for a round.
 const REFRESH_CLOCKS_AFTER: Duration = Duration::from_secs(5);
+/// Replaces `REFRESH_CLOCKS_AFTER` if no majority has reported its time.
+const RETRY_CLOCKS_AFTER: Duration = ANSWER_TIMEOUT;
 /// The initial and the maximum backoff between a starting node's attempts to learn the time.
 const JOIN_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 /// How long a starting node tries to learn the time from the other members. After this timeout, the node continues with
@@ -93,11 +95,11 @@ struct Round {
 }
 
 impl Round {
-    /// The median of the members' times; `None` unless a majority has reported its time. `now` is this node's monotonic
-    /// time, and `own` is this node's wall time.
-    fn time(&self, now: Duration, own: LogTime) -> Option<LogTime> {
-        let wall_now = |answer: PeerAnswer| answer.wall_at_zero.saturating_add(millis(now));
-        median(own, self.others.iter().map(|(_, answer)| answer.map(wall_now)))
+    /// The median of the members' times; `None` unless a majority has reported its time. `clock` is this node's clock.
+    fn time(&self, clock: &SteadyClock) -> Option<LogTime> {
+        let now = millis(clock.monotonic());
+        let wall_now = |answer: PeerAnswer| answer.wall_at_zero.saturating_add(now);
+        median(clock.wall(), self.others.iter().map(|(_, answer)| answer.map(wall_now)), clock.confirmed_time())
     }
 
     /// Whether the other members that have answered form a majority of the group even without this node.
@@ -207,10 +209,14 @@ impl PeerInfo {
                 rounds.clocks.clone()?
             }
         };
-        round.time(self.shared.monotonic(), self.shared.wall())
+        let time = round.time(&self.clock);
+        if time.is_none() && age(&round) >= RETRY_CLOCKS_AFTER {
+            self.wanted.notify_one();
+        }
+        time
     }
 
-    /// This node's own time, if earlier reports have confirmed it. It replaces a missing median (`clock.rs`).
+    /// The node's confirmed time, which replaces a missing median (`clock.rs`).
     pub(crate) fn confirmed_time(&self) -> Option<LogTime> {
         self.clock.confirmed_time()
     }
@@ -238,15 +244,15 @@ impl PeerPoller {
         }
     }
 
-    /// Compares this node's time with the median. The node first adopts the median, if the other members that have
-    /// answered form a majority of the group. A group of one member says nothing about the node's time.
+    /// Remembers the median. The node also adopts it as its own time, if the other members that have answered form a
+    /// majority of the group. A group of one member cannot confirm the node's time.
     fn learn_time(&self, round: &Round) {
-        let median = round.time(self.shared.monotonic(), self.clock.wall());
+        let median = round.time(&self.clock);
         let Some(median) = median.filter(|_| !round.others.is_empty()) else { return };
         if round.has_majority_of_others() {
             self.clock.join(median);
         }
-        self.clock.compare_with(median);
+        self.clock.confirm(median);
     }
 
     /// Asks all members once. If a caller has requested this round (`is_wanted`), the answers are stored. Otherwise
@@ -299,16 +305,24 @@ impl PeerPoller {
         let (now, own) = (self.shared.monotonic(), self.clock.wall());
         let reported = match answer {
             Some(Answer::VersionAndTime { newest, wall }) => {
-                // The member has read its clock at an unknown moment of the round trip. Choose the moment that agrees
-                // best with this node's time, so that a slow answer does not make equal clocks look different.
-                let wall = own.clamp(wall, wall.saturating_add(now.saturating_sub(before)));
-                let wall = i64::try_from(wall.as_millis()).unwrap_or(i64::MAX);
-                Some(PeerAnswer { newest, wall_at_zero: wall.saturating_sub(millis(now)) })
+                let wall = reported_time(wall, now.saturating_sub(before), own);
+                let wall = wall.map(|wall| i64::try_from(wall.as_millis()).unwrap_or(i64::MAX));
+                wall.map(|wall| PeerAnswer { newest, wall_at_zero: wall.saturating_sub(millis(now)) })
             }
             _ => None,
         };
         (at, reported)
     }
+}
+
+/// Estimates a member's time at the moment when its answer `wall` arrives. `own` is this node's time at that moment.
+///
+/// The member has read its clock at an unknown moment of the round trip. Choose the moment that agrees best with `own`,
+/// so that a slow answer does not make equal clocks look different. If the clocks do differ, the estimate may be off by
+/// the whole round trip. So return `None` if the round trip was too long, as it is after this process was frozen.
+fn reported_time(wall: LogTime, round_trip: Duration, own: LogTime) -> Option<LogTime> {
+    let estimate = own.clamp(wall, wall.saturating_add(round_trip));
+    (estimate == own || round_trip <= ANSWER_TIMEOUT).then_some(estimate)
 }
 
 fn millis(duration: Duration) -> i64 {
@@ -404,7 +418,26 @@ mod tests {
         ];
         for (name, own, others, expected) in table {
             let expected = expected.map(|millis| LogTime::from_millis(millis as u64));
-            assert_eq!(median(LogTime::from_millis(own as u64), others.into_iter()), expected, "{name}");
+            assert_eq!(median(LogTime::from_millis(own as u64), others.into_iter(), None), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn the_confirmed_time_decides_between_two_clocks_but_not_against_three() {
+        let at = |millis| Some(LogTime::from_millis(millis));
+        let of = |others: [Option<i64>; 2], confirmed| median(LogTime::from_millis(500), others.into_iter(), confirmed);
+        assert_eq!(of([Some(100), None], at(500)), at(500), "the peer is behind");
+        assert_eq!(of([Some(100), None], at(100)), at(100), "this node is ahead");
+        assert_eq!(of([Some(100), Some(100)], at(500)), at(100));
+        assert_eq!(of([None, None], at(500)), None);
+    }
+
+    #[test]
+    fn a_late_answer_counts_only_if_it_agrees_with_the_own_time() {
+        let at = LogTime::from_millis;
+        let estimate = |round_trip, own| reported_time(at(10_000), Duration::from_millis(round_trip), at(own));
+        assert_eq!([estimate(100, 10_070), estimate(4_000, 13_900)], [Some(at(10_070)), Some(at(13_900))]);
+        assert_eq!([estimate(100, 5), estimate(100, 99_000)], [Some(at(10_000)), Some(at(10_100))]);
+        assert_eq!([estimate(4_000, 5), estimate(4_000, 99_000)], [None, None]);
     }
 }
