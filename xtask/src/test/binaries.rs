@@ -63,7 +63,8 @@ const STARTED_EXAMPLES: [&str; 12] = [
 
 /// The argument that makes a test binary also run the tests marked `#[ignore = "long"]`. It is passed with `--full`.
 const WITH_LONG_TESTS: &str = "--include-ignored";
-/// The arguments that make a test binary skip the tests whose names start with `heavy_`. These run only with `--all`.
+/// The arguments that make a test binary skip the tests whose names start with `heavy_`, in any module. These tests run
+/// only with `--all`.
 const WITHOUT_HEAVY_TESTS: [&str; 2] = ["--skip", "::heavy_"];
 
 /// A test binary.
