@@ -1,6 +1,7 @@
 /* A library that lets xtask skew the wall clock of a node, and fill its disk. It is loaded into the node with
    LD_PRELOAD, and intercepts two calls. `clock_gettime` adds an offset to the real time. While the disk is full,
-   `pwrite64` refuses to make a file longer; overwriting still works, as it does on ext4.
+   `pwrite64` refuses to make a file longer; overwriting still works, as it does on ext4. There is one
+   exception: a node that deletes its file `reserve` may use the freed space for its node file.
 
    The library maps the file that XTASK_MACHINE names into memory, so xtask can change the settings while the node runs.
    The file holds `struct shared`. */
@@ -8,6 +9,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -54,20 +56,28 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     return result;
 }
 
-/* Whether the file belongs to the write-ahead log. */
-static int is_log(int file) {
-    char link[32], path[4096] = {0};
-    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/wal/");
+/* Whether the file at `path` uses only space that the node has freed by deleting `reserve`. These files are the next
+   node file, and the next `reserve`. */
+static int uses_freed_space(const char *path) {
+    const char *name = strrchr(path, '/');
+    if (!name)
+        return 0;
+    char reserve[PATH_MAX];
+    snprintf(reserve, sizeof reserve, "%.*s/reserve", (int)(name - path), path);
+    return strcmp(name, "/reserve") == 0 || (strcmp(name, "/node.tmp") == 0 && access(reserve, F_OK) != 0);
 }
 
 ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
     struct stat status;
     if (shared && shared->is_disk_full && fstat(file, &status) == 0 && offset + (off64_t)count > status.st_size) {
-        if (is_log(file))
-            shared->refused_log_writes++;
-        errno = ENOSPC;
-        return -1;
+        char link[32], path[PATH_MAX] = {0};
+        snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+        if (readlink(link, path, sizeof path - 1) <= 0 || !uses_freed_space(path)) {
+            if (strstr(path, "/wal/"))
+                shared->refused_log_writes++;
+            errno = ENOSPC;
+            return -1;
+        }
     }
     return syscall(SYS_pwrite64, file, bytes, count, offset);
 }
