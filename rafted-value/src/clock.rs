@@ -19,7 +19,8 @@
 //! Reports may be missing, for example just after a partition. The previous stamp alone is then not enough, because a
 //! replica may have applied it long after it was given. So each node remembers the last median of any of its groups.
 //! The *confirmed time* is that median plus the elapsed time, but at most the node's own time. It replaces a missing
-//! median, and breaks the tie between an even number of reports.
+//! median. It also breaks the tie between an even number of reports, but then counts only 99.9 % of the elapsed time.
+//! Otherwise a machine whose clock runs fast would have two votes: its own time, and its confirmed time.
 //!
 //! Suppose that a command grants a lease. With these rules, the lease lasts as long as intended, even if the machines'
 //! clocks are corrected in the meantime. In a cluster of at least three nodes, the lease also keeps its length during a
@@ -157,12 +158,22 @@ impl SteadyClock {
         state.last_median = Some((median, state.at));
     }
 
-    /// The confirmed time (see the module documentation); `None` before the first median. A wrong clock of this machine
-    /// cannot move it ahead.
+    /// The confirmed time (see the module documentation); `None` before the first median. A jump of this machine's
+    /// clock cannot move it ahead, but a clock that runs fast can.
     pub(crate) fn confirmed_time(&self) -> Option<LogTime> {
+        self.since_last_median(|elapsed| elapsed)
+    }
+
+    /// Like [`SteadyClock::confirmed_time`], but not ahead even if this machine's clock runs up to 0.1 % fast.
+    pub(crate) fn tie_breaker(&self) -> Option<LogTime> {
+        self.since_last_median(slowed)
+    }
+
+    /// The last median plus the `counted` part of the elapsed time, but at most the node's time.
+    fn since_last_median(&self, counted: fn(Duration) -> Duration) -> Option<LogTime> {
         let state = self.updated();
         let (median, at) = state.last_median?;
-        Some(median.saturating_add(state.at.saturating_sub(at)).min(log_time(state.time)))
+        Some(median.saturating_add(counted(state.at.saturating_sub(at))).min(log_time(state.time)))
     }
 
     /// Advances the node's time to `logged`, the latest stamp in a group's log, if `logged` is later. All groups of a
@@ -212,6 +223,11 @@ impl Clock for SteadyClock {
     fn thread_time(&self) -> Duration {
         self.clock.thread_time()
     }
+}
+
+/// Returns 99.9 % of `elapsed`.
+fn slowed(elapsed: Duration) -> Duration {
+    elapsed - elapsed / SLEW_DIVISOR
 }
 
 fn since_epoch(time: LogTime) -> Duration {
@@ -270,13 +286,13 @@ impl Clock for TokioClock {
 /// Returns the median of the members' times. `others` has the other members' times in milliseconds, and `own` is this
 /// member's time. Returns `None` unless the times of a majority are known.
 ///
-/// With an even number of times, `confirmed` counts as one more. Without it, returns the earlier of the two middle
+/// With an even number of times, `tie_breaker` counts as one more. Without it, returns the earlier of the two middle
 /// times. The earlier one is safer: a time that is too far ahead cannot be corrected, because the group's time never
 /// goes back.
 pub(crate) fn median(
     own: LogTime,
     others: impl ExactSizeIterator<Item = Option<i64>>,
-    confirmed: Option<LogTime>,
+    tie_breaker: Option<LogTime>,
 ) -> Option<LogTime> {
     let members = others.len() + 1;
     let millis = |time: LogTime| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
@@ -285,7 +301,7 @@ pub(crate) fn median(
         return None;
     }
     if times.len().is_multiple_of(2) {
-        times.extend(confirmed.map(millis));
+        times.extend(tie_breaker.map(millis));
     }
     times.sort_unstable();
     let middle = times.get((times.len() - 1) / 2)?;
@@ -307,7 +323,7 @@ pub(crate) const MAX_STEP_AHEAD: Duration = Duration::from_millis(500);
 /// Stamps never go back. Even if `last` is ahead of all clocks, the new stamp is at least `last` plus 99.9 % of
 /// `since_last`.
 pub(crate) fn next_stamp(last: LogTime, since_last: Duration, agreed: Option<LogTime>, own: LogTime) -> LogTime {
-    let earliest = last.saturating_add(since_last - since_last / SLEW_DIVISOR);
+    let earliest = last.saturating_add(slowed(since_last));
     match agreed {
         Some(agreed) => agreed.max(earliest),
         None if last == LogTime::default() => last,

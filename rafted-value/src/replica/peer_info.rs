@@ -99,7 +99,7 @@ impl Round {
     fn time(&self, clock: &SteadyClock) -> Option<LogTime> {
         let now = millis(clock.monotonic());
         let wall_now = |answer: PeerAnswer| answer.wall_at_zero.saturating_add(now);
-        median(clock.wall(), self.others.iter().map(|(_, answer)| answer.map(wall_now)), clock.confirmed_time())
+        median(clock.wall(), self.others.iter().map(|(_, answer)| answer.map(wall_now)), clock.tie_breaker())
     }
 
     /// Whether the other members that have answered form a majority of the group even without this node.
@@ -420,6 +420,35 @@ mod tests {
             let expected = expected.map(|millis| LogTime::from_millis(millis as u64));
             assert_eq!(median(LogTime::from_millis(own as u64), others.into_iter(), None), expected, "{name}");
         }
+    }
+
+    /// A round of a group of three, in which one other member has just reported `time`.
+    fn round_with_one_report(clock: &SteadyClock, time: LogTime) -> Round {
+        let asked_at = clock.monotonic();
+        let answer = PeerAnswer { newest: 1, wall_at_zero: time.as_millis() as i64 - millis(asked_at) };
+        Round { asked_at, others: vec![("n1".to_owned(), None), ("n3".to_owned(), Some(answer))] }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_that_runs_fast_does_not_outvote_the_only_other_report() {
+        let clock = SteadyClock::new(Arc::new(crate::TokioClock::default()));
+        let start = clock.wall();
+        clock.confirm(start);
+        // This machine measures a week and 30 s, while only a week passes.
+        let week = Duration::from_secs(7 * 24 * 3_600);
+        tokio::time::sleep(week + Duration::from_secs(30)).await;
+        let right = start.saturating_add(week);
+        assert_eq!(round_with_one_report(&clock, right).time(&clock), Some(right));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recent_median_outvotes_a_report_that_is_behind() {
+        let clock = SteadyClock::new(Arc::new(crate::TokioClock::default()));
+        let start = clock.wall();
+        clock.confirm(start);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let median = round_with_one_report(&clock, start).time(&clock).unwrap();
+        assert!((9_985..=10_000).contains(&(median.as_millis() - start.as_millis())), "{median:?} after {start:?}");
     }
 
     #[test]
