@@ -362,7 +362,8 @@ impl<S, R> Outcome<S, R> {
     ///
     /// In three cases, `refuse` acts like [`Outcome::keep`], so the key is remembered and the refusal is final:
     /// - The command comes from another agent.
-    /// - The command has the HTTP header `Idempotency-Refusals: keep`.
+    /// - The caller has asked for it, with the HTTP header `Idempotency-Refusals: keep` or with
+    ///   [`IdempotencyKey::keep_refusals`](crate::IdempotencyKey::keep_refusals).
     /// - The cluster can still be rolled back to an early release of dist-agent that has no `refuse`.
     pub fn refuse(reply: R) -> Self {
         Self::new(StateChange::Refuse, reply)

@@ -85,7 +85,7 @@ use crate::agents::shard_concurrency::ShardQueues;
 use crate::agents::usage_reporter::QuotaReporter;
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
-use crate::error::{ASK_ANOTHER_NODE, AgentError, COMMAND_TOKENS, IdempotencyKey, UNKNOWN_ROOM_WAIT};
+use crate::error::{ASK_ANOTHER_NODE, AgentError, COMMAND_TOKENS, IdempotencyKey, REPLY_GONE, UNKNOWN_ROOM_WAIT};
 use crate::id::{AgentId, IdError};
 use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
@@ -648,6 +648,8 @@ impl From<KvError> for AgentError {
         match error {
             KvError::NotHappened(why) => why.into(),
             KvError::Unknown(why) => why.into(),
+            KvError::AlreadyDone { .. } => Self::Unknown { reason: REPLY_GONE.to_owned() },
+            KvError::SerialTooOld { .. } => Self::Unknown { reason },
             KvError::Failed(reason) => Self::AgentFailed { reason },
             KvError::InvalidKey { bytes } => Self::Id(IdError::Key { bytes }),
             KvError::TooManyClients => Self::Overloaded { reason, retry_after: UNKNOWN_ROOM_WAIT },

@@ -232,6 +232,13 @@ impl IdempotencyKey {
         Ok(Self { keep, ..self })
     }
 
+    /// Makes the agent remember a refusal ([`Outcome::refuse`](crate::Outcome::refuse)) under this key, like any other
+    /// reply. Without this, a delayed attempt may still succeed after its retry was refused.
+    #[must_use]
+    pub fn keep_refusals(self) -> Self {
+        Self { keeps_refusals: true, ..self }
+    }
+
     /// The client name. For a key without a serial number, this is the whole text.
     pub fn client(&self) -> &str {
         self.name.strip_prefix(TEXT).unwrap_or(&self.name)
@@ -287,6 +294,24 @@ impl IdempotencyKeyError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_of_a_request_that_may_have_run_is_not_retryable() {
+        use raft_kv::KvError;
+        let (client, key) = (|| "c".to_owned(), || IdempotencyKey::new("c", 1).unwrap());
+        let may_have_run = [
+            AgentError::Unknown { reason: "no answer".into() },
+            AgentError::AlreadyDone { key: key() },
+            AgentError::SerialTooOld { key: key() },
+            KvError::AlreadyDone { client: client(), serial: 1 }.into(),
+            KvError::SerialTooOld { client: client(), serial: 1 }.into(),
+        ];
+        for error in may_have_run {
+            assert!(!error.is_retryable(), "{error:?}");
+        }
+        let waited = Duration::from_secs(5);
+        assert!(AgentError::from(KvError::NotServing { keyspace: "k".into(), waited }).is_retryable());
+    }
 
     #[test]
     fn idempotency_keys_are_read_or_refused() {

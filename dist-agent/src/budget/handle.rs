@@ -230,7 +230,8 @@ impl<T> BudgetRequest<T> {
     }
 
     /// Sets an idempotency key, so that a command runs only once even if it is sent again. If a limit refuses the
-    /// command, you can retry with the same key, because the refusal is not remembered.
+    /// command, you can retry with the same key, because the refusal is not remembered (but see
+    /// [`IdempotencyKey::keep_refusals`]).
     pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
         self.key = Some(key);
         self
