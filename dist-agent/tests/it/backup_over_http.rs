@@ -62,9 +62,14 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     }
     client.post(&agent("few", "counter/7/command"), "{\"add\": 1}").expect_error(429, "quota_limit_reached");
     client.post(&agent("many", "timer/t/command"), r#"{"after": {"ticks": 40, "note": "later"}}"#).expect(200);
+    let pay = |client: &Client| {
+        let (path, key) = (agent("many", "counter/paid/command"), [("Idempotency-Key", "order-1")]);
+        client.send("POST", &path, &key, Some(b"{\"add\": 1}")).expect(200).json()["reply"].take()
+    };
+    assert_eq!([pay(client), pay(client)], [1, 1]);
     let file = cluster.directory().join("backup");
     let path = file.to_str().unwrap();
-    let all = json!({"quotas": 3, "keyspaces": 3, "keys": KEYS, "agents": 8});
+    let all = json!({"quotas": 3, "keyspaces": 3, "keys": KEYS, "agents": 9});
     let (code, answer, error) = ctl(client, &["backup", path]);
     assert_eq!((code, &answer["saved"]), (0, &all), "{error}");
 
@@ -90,6 +95,7 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     client.post(&agent("few", "counter/7/command"), "{\"add\": 1}").expect_error(429, "quota_limit_reached");
     let fired = || client.post(&agent("many", "timer/t/query"), "\"fired\"").expect(200).json();
     until(TIMEOUT, "the restored timer fires", || (fired() == json!({"answer": ["later"]})).then_some(()));
+    assert_eq!(pay(client), 2, "a backup has no idempotency keys, so a retry runs again");
 
     // Restore again, as after an interruption: newer values are kept, and missing keys are restored.
     client.put("/v1/kv/demo/k%2F1", "newer").expect(204);
@@ -106,6 +112,9 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     assert_eq!((code, &answer["restored"]), (0, &all), "{error}");
     assert!(client.get("/v1/kv/demo/k%2F1").body == value(1));
     assert_eq!(client.get("/v1/quotas/few").json()["limit"], 7);
+    // This cluster still knows the key. So the retry gets the old reply, although the restore has undone the command.
+    assert_eq!(pay(client), 2);
+    assert_eq!(client.post(&agent("many", "counter/paid/query"), "\"get\"").json(), json!({"answer": 1}));
 }
 
 /// A restore sends an agent's whole state in one command. In this test, that command is far larger than the usual size

@@ -124,6 +124,23 @@ async fn an_agent_ends_alone_and_with_its_timeout_and_effects() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deleting_a_quota_drops_the_pending_effects_of_its_agents() {
+    let mailbox = Mailbox::default();
+    let nodes = Site::new(1, 1).start_all(|_| registry(&mailbox)).await;
+    let agents = &nodes[0].agents;
+    for quota in ["deleted", "kept"] {
+        agents.quotas().put(quota, None, TIMEOUT).await.unwrap();
+        agents.agent::<Room>(quota, quota).unwrap().command(RoomCommand::Invite).await.unwrap();
+    }
+    agents.quotas().delete("deleted", TIMEOUT).await.unwrap();
+    sleep(TIMEOUT).await;
+    mailbox.is_open.store(true, Ordering::Relaxed);
+    sleep(4 * TIMEOUT).await;
+    assert_eq!(*mailbox.mails.lock(), ["kept", "timeout of kept"]);
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_agent_of_a_deleted_quota_is_not_found() {
     let nodes = Site::new(1, 1).start_all(|_| registry(&Mailbox::default())).await;
     let (agents, mut leftovers) = (&nodes[0].agents, 0);

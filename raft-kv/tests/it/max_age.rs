@@ -90,6 +90,24 @@ async fn a_replica_that_misses_a_split_or_merge_never_answers_with_too_old_a_val
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_maximum_age_also_limits_the_answer_that_a_key_is_missing() {
+    let world = World::new(3);
+    let nodes = start(&world).await;
+    let read = async |timeout| lists(&nodes[2]).query("0", ()).max_age(MAX_AGE).timeout(timeout).await;
+    let is_missing = |read: Result<_, _>| matches!(read, Err(KvError::KeyNotFound { .. }));
+    assert!(is_missing(read(DEADLINE).await));
+    world.isolate(2);
+    assert!(is_missing(read(TIMEOUT).await), "the node must answer from its own replica");
+    let created = append(&nodes[0]).await;
+    tokio::time::sleep_until(created + MAX_AGE).await;
+    let refused = read(TIMEOUT).await;
+    assert!(refused.as_ref().is_err_and(KvError::is_retryable), "{refused:?}");
+    world.heal();
+    assert_eq!(read(DEADLINE).await, Ok(vec![0]));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_key_is_found_on_each_node_while_it_moves() {
     let world = World::new(3);
     let nodes = start(&world).await;

@@ -9,10 +9,22 @@ use raft_kv::{Kv, KvError, Page, Phase, Policy, Precondition, PutOutcome, ShardI
 use tokio::time::Instant;
 
 use crate::harness::{DEADLINE, World, eventually, lists, shard_groups, stop, stop_all, within};
-use crate::values::{HELD, List, ListCommand, Slow, WAITS};
+use crate::values::{HELD, List, ListCommand, POISON, Slow, WAITS};
 
 fn policy(shards: u32) -> Policy {
     Policy::new().with_shards(shards..=64).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_panics_fails_and_changes_nothing() {
+    let nodes = World::new(3).start_all().await;
+    let lists = nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
+    assert_eq!(lists.command("a", ListCommand::Append(7)).await, Ok(1));
+    let failed = lists.command("a", ListCommand::Append(POISON)).await;
+    assert!(matches!(&failed, Err(KvError::Failed(reason)) if reason.contains("as asked")), "{failed:?}");
+    assert_eq!(lists.query("a", ()).await, Ok(vec![7]));
+    assert_eq!(lists.command("b", ListCommand::Append(8)).await, Ok(1));
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]

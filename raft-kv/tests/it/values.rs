@@ -24,6 +24,9 @@ rafted_value::messages! {
     }
 }
 
+/// Appending this number panics.
+pub const POISON: u32 = 0xdead_beef;
+
 impl KeyedValue for List {
     const NAME: &'static str = "list";
     type Command = ListCommand;
@@ -35,6 +38,7 @@ impl KeyedValue for List {
         let mut list = current.cloned().unwrap_or(Self { items: Vec::new(), until: None });
         let length = list.items.len() as u64;
         match command {
+            ListCommand::Append(POISON) => panic!("as asked"),
             ListCommand::Append(item) => {
                 list.items.push(item);
                 Outcome::set(list, length + 1)

@@ -24,7 +24,7 @@ static RELEASED: AtomicBool = AtomicBool::new(false);
 static QUERIES_RELEASED: AtomicBool = AtomicBool::new(false);
 
 rafted_value::messages! {
-    pub enum Command { Add, Panic, PanicInDrop, PanicIn(Option<Snapshotting>), Block(u64), HoldOn }
+    pub enum Command { Add, Panic, AddThenPanic, PanicInDrop, PanicIn(Option<Snapshotting>), Block(u64), HoldOn }
     /// Where the value panics during a snapshot: in `clone` or in `write_pieces`.
     pub enum Snapshotting { Clone, Write }
     pub enum Query { Count, Panic, HoldOn }
@@ -66,6 +66,10 @@ impl Value for Misbehaving {
         match command {
             Command::Add => self.count += 1,
             Command::Panic => panic!("as asked"),
+            Command::AddThenPanic => {
+                self.count += 1;
+                panic!("as asked")
+            }
             Command::PanicInDrop => drop(Misbehaving { count: MARKED, panics_in: None }),
             Command::PanicIn(panics_in) => self.panics_in = panics_in,
             Command::HoldOn => drop(hold_on(&RELEASED)),
@@ -161,6 +165,10 @@ async fn panics_in_commands_queries_and_destructors_are_answered_on_every_replic
     }
     assert_eq!(send(&cluster, Command::Add).await.unwrap(), 2);
     all_live(&cluster, 2).await;
+
+    // A command keeps the changes that it made before its panic.
+    assert!(matches!(send(&cluster, Command::AddThenPanic).await, Err(CommandError::Failed(_))));
+    all_live(&cluster, 3).await;
     cluster.shutdown().await;
 }
 
