@@ -26,7 +26,7 @@ pub use crate::kv::client::Client;
 pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
 pub use crate::policy::{Policy, PolicyBuilder, PolicyError};
-pub use crate::shard::{Precondition, ShardId, ShardStats};
+pub use crate::shard::{Precondition, ShardId, ShardStats, written_version};
 pub use crate::types::hook::{KeyEvent, KeyedHook};
 pub use crate::types::registry::KeyedTypes;
 
@@ -69,7 +69,7 @@ pub use crate::{
     kv::keyspace::PrefixCursor,
     shard::{
         Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Remembered,
-        ShardActivity, TEXT, Tenure, Ticked, time_of_version, written_version,
+        ShardActivity, TEXT, Tenure, Ticked, time_of_version,
     },
     types::led_shard::LedShard,
 };

@@ -116,6 +116,24 @@ async fn work_under_a_hold_is_charged_unless_it_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refusal_is_final_only_if_the_key_keeps_refusals() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let budget = nodes[0].agents.budget("default", "acme").unwrap();
+    let (plain, keeping) = (IdempotencyKey::new("c", 1).unwrap(), IdempotencyKey::new("c", 2).unwrap().keep_refusals());
+    let is_refused = async |key: &IdempotencyKey| match budget.take([("credits", 5)]).idempotency(key.clone()).await {
+        Ok(_) => false,
+        Err(BudgetError::LimitReached { .. }) => true,
+        Err(error) => panic!("{error}"),
+    };
+    budget.set([("credits", Limit::total(5))]).await.unwrap();
+    budget.take([("credits", 1)]).await.unwrap();
+    assert!(is_refused(&plain).await && is_refused(&keeping).await);
+    budget.set([("credits", Limit::total(100))]).await.unwrap();
+    assert_eq!((is_refused(&plain).await, is_refused(&keeping).await), (false, true));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn budgets_wait_until_the_upgrade_is_released() {
     let site = Site::new(1, 1).upgraded();
     let nodes = site.start_all(|_| registry::<Budget>()).await;

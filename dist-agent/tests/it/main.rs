@@ -18,6 +18,7 @@ mod clients_in_process;
 mod clients_over_http;
 mod cluster_over_http;
 mod command_costs;
+mod corrected_on_every_replica;
 mod corrected_over_http;
 mod decided;
 mod decided_limits;

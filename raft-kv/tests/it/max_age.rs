@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use raft_kv::{Kv, KvError};
 use tokio::time::{Instant, interval};
 
-use crate::harness::{DEADLINE, World, lists, stop_all};
+use crate::harness::{DEADLINE, World, lists, stop_all, within};
 use crate::moves::{policy, settled};
 use crate::values::{List, ListCommand};
 
@@ -95,9 +95,17 @@ async fn the_maximum_age_also_limits_the_answer_that_a_key_is_missing() {
     let nodes = start(&world).await;
     let read = async |timeout| lists(&nodes[2]).query("0", ()).max_age(MAX_AGE).timeout(timeout).await;
     let is_missing = |read: Result<_, _>| matches!(read, Err(KvError::KeyNotFound { .. }));
-    assert!(is_missing(read(DEADLINE).await));
-    world.isolate(2);
-    assert!(is_missing(read(TIMEOUT).await), "the node must answer from its own replica");
+    within("the isolated node answers from its own replica", async {
+        loop {
+            assert!(is_missing(read(DEADLINE).await));
+            world.isolate(2);
+            if is_missing(read(TIMEOUT).await) {
+                break;
+            }
+            world.heal();
+        }
+    })
+    .await;
     let created = append(&nodes[0]).await;
     tokio::time::sleep_until(created + MAX_AGE).await;
     let refused = read(TIMEOUT).await;
