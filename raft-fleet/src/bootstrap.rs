@@ -139,17 +139,10 @@ impl Bootstrap {
             }
             (Decided { cluster, .. }, Event::Initialized) => Member { cluster },
             (
-                state @ (Decided { cluster, .. } | Promised { cluster } | Member { cluster }),
+                Decided { cluster, .. } | Promised { cluster } | Member { cluster },
                 Event::StatusReceived(BootstrapStatus::Member { cluster: other }),
-            ) => {
-                if cluster != other {
-                    return Err(Foreign { own: cluster.id, other: other.id });
-                }
-                match state {
-                    Promised { .. } => Member { cluster },
-                    state => state,
-                }
-            }
+            ) if cluster != other => return Err(Foreign { own: cluster.id, other: other.id }),
+            (Promised { cluster }, Event::StatusReceived(BootstrapStatus::Member { .. })) => Member { cluster },
             (state, _) => state,
         })
     }

@@ -581,8 +581,7 @@ impl ShardGroups for World {
 
 /// Describes a test case for assertion messages.
 fn row(scenario: impl std::fmt::Debug, call: &Call, fault: Fault) -> String {
-    let mut call = format!("{call:?}");
-    call.truncate(call.floor_char_boundary(160));
+    let call: String = format!("{call:?}").chars().take(160).collect();
     format!("{scenario:?}, {fault:?} at {call}")
 }
 
