@@ -261,7 +261,8 @@ fn stop_after(result: &Result<()>, mut nodes: Nodes, mut directory: tempfile::Te
 /// Returns the flag that makes idle Raft groups hibernate (stop their heartbeats) after a few seconds. The faults then
 /// also hit groups that are hibernating or waking up. Returns an empty list if `program` does not support the flag.
 fn chaos_flags(program: &Path) -> Result<Vec<String>> {
-    let help = std::process::Command::new(program).args(["node", "--help"]).output().context("cannot run the node")?;
+    let help = std::process::Command::new(program).args(["node", "--help"]).output();
+    let help = help.with_context(|| format!("cannot run {}: give the path of a node's program", program.display()))?;
     let sleeps = String::from_utf8_lossy(&help.stdout).contains(SLEEP_FLAG);
     Ok(if sleeps { vec![SLEEP_FLAG.to_owned(), SLEEP_AFTER.to_owned()] } else { Vec::new() })
 }

@@ -1,7 +1,7 @@
 //! Checks whether a cluster recovers in time, and then stays stable.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
     time::{Duration, Instant},
@@ -17,7 +17,7 @@ pub use super::super::placement::{View, fetch_view, wait};
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long `watch_for_elections` watches the fault-free cluster. No election may happen during this time.
 pub const CALM: Duration = Duration::from_secs(15);
-/// The maximum number of attempts in `watch_for_elections`. It repeats an attempt if the machine was overloaded.
+/// The maximum number of attempts in `watch_for_elections`. It repeats an attempt that proves nothing.
 const CALM_TRIES: u32 = 4;
 /// The machine counts as overloaded if a thread has to wait this long for a CPU core. A follower may start an election
 /// after only 150 ms without a message from its leader, so such a delay can cause elections.
@@ -43,25 +43,42 @@ pub fn settle(client: &Client, members: &[String], groups: usize) -> Result<Dura
 }
 
 /// Watches the Raft terms of all groups while the clients run without faults. Returns an error if a term changes.
+///
+/// After a merge of shards, the cluster deletes the empty group, and may then assign other leaders. So an attempt is
+/// repeated if the assignments have changed meanwhile. The last attempt has no such excuse.
 pub fn watch_for_elections(client: &Client, members: &[String]) -> Result<Calm> {
-    for _ in 0..CALM_TRIES {
-        let before = terms(&views(client, members)?);
+    for attempt in 1..=CALM_TRIES {
+        let first = views(client, members)?;
+        let before = terms(&first);
         let (waited, late) = with_scheduling_delay(|| wait(CALM));
         waited?;
-        let after = views(client, members);
-        if late < OVERLOAD_DELAY {
-            let after = terms(&after?);
+        let last = views(client, members);
+        let mut groups = before.len();
+        if late >= OVERLOAD_DELAY {
+            println!("          the machine is overloaded: a thread waited {late:?} for a core");
+        } else {
+            let last = last?;
+            let after = terms(&last);
             let risen = after.iter().filter(|(name, term)| before.get(*name) != Some(term));
-            let risen: Vec<_> =
-                risen.map(|(name, term)| format!("{name} ({:?} -> {term})", before.get(name))).collect();
+            let risen: Vec<_> = risen.map(|(name, term)| format!("{name} (now in term {term})")).collect();
+            if risen.is_empty() {
+                return Ok(Calm::NoElection);
+            }
             let shown = risen[..risen.len().min(MAX_SHOWN)].join(", ");
-            ensure!(risen.is_empty(), "{} elections without a fault, within {CALM:?}: {shown}", risen.len());
-            return Ok(Calm::NoElection);
+            let is_excused = attempt < CALM_TRIES && assignments(&first) != assignments(&last);
+            ensure!(is_excused, "{} elections without a fault, within {CALM:?}: {shown}", risen.len());
+            println!("          the cluster has reassigned its groups, so the calm period starts again");
+            groups = last.iter().map(|(_, view)| view.groups.len()).min().unwrap_or(groups);
         }
-        println!("          the machine is overloaded: a thread waited {late:?} for a core");
-        settle(client, members, before.len())?;
+        settle(client, members, groups)?;
     }
     Ok(Calm::Inconclusive)
+}
+
+/// Returns the name of each group, with each list of assigned nodes that some node reports for it.
+fn assignments(views: &[(String, View)]) -> BTreeSet<(&str, &[String])> {
+    let groups = views.iter().flat_map(|(_, view)| &view.groups);
+    groups.map(|(name, group)| (name.as_str(), group.assigned_nodes.as_slice())).collect()
 }
 
 /// Runs `work`. Also returns the maximum scheduling delay during that time, as measured by a probe thread.
@@ -96,6 +113,18 @@ fn terms(views: &[(String, View)]) -> BTreeMap<String, u64> {
 #[cfg(test)]
 mod tests {
     use super::{super::super::placement::Group, *};
+
+    #[test]
+    fn assignments_change_with_the_groups_and_their_nodes_but_not_with_an_election() {
+        let views = |name: &str, nodes: [&str; 2], term: u64| {
+            let group = Group { term, assigned_nodes: nodes.map(str::to_owned).into(), ..Group::default() };
+            [("n1".to_owned(), View { groups: BTreeMap::from([(name.to_owned(), group)]), ..View::default() })]
+        };
+        let before = views("g", ["n1", "n2"], 1);
+        assert_eq!(assignments(&before), assignments(&views("g", ["n1", "n2"], 2)));
+        assert_ne!(assignments(&before), assignments(&views("g", ["n2", "n1"], 2)));
+        assert_ne!(assignments(&before), assignments(&views("h", ["n1", "n2"], 1)));
+    }
 
     #[test]
     fn the_highest_term_counts() {
