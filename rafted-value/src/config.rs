@@ -111,7 +111,8 @@ impl GroupConfig {
     /// with several commands counts once for each of them.
     ///
     /// A snapshot is taken earlier if the total size of the new entries reaches
-    /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes.
+    /// `max(size of the last snapshot, 1 MiB)`. Each entry counts as the size of its command plus 64 bytes. If small
+    /// commands would cause more than one snapshot per second, the 1 MiB rises to at most 4 MiB.
     ///
     /// Each replica multiplies both limits by a random factor of 75 to 100 %, so that the replicas take their snapshots
     /// at different times.

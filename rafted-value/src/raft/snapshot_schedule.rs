@@ -1,5 +1,5 @@
 //! Decides when a replica takes its next snapshot, and which entries stay in the log after that snapshot. This code
-//! does no I/O: the decisions depend only on what was applied since the last snapshot.
+//! does no I/O: the decisions depend only on what was applied, and on when the last snapshots were taken.
 //!
 //! ```text
 //!   kept          last snapshot                  mark    due
@@ -11,8 +11,11 @@
 //! up to the mark are purged. The entries after the mark are kept for members that lag behind.
 //!
 //! A snapshot is due when the total size of the entries since the last snapshot reaches the *distance*, which is
-//! `max(size of the last snapshot, MIN_DISTANCE_BYTES)`. So a replica writes about as many bytes to snapshots as to its
+//! `max(size of the last snapshot, minimum distance)`. So a replica writes about as many bytes to snapshots as to its
 //! log, whatever the size of the state, and its log is never much larger than its state.
+//!
+//! A snapshot also has fixed costs, such as a new file and its syncs. So if many small commands cause snapshots in
+//! quick succession, the minimum distance grows from `MIN_DISTANCE_BYTES` up to `MAX_MIN_DISTANCE_BYTES`.
 //!
 //! The node's write-ahead log consists of segments. Its oldest segment may contain entries that are still needed. To
 //! free that segment, the log copies these entries to the newest segment. The copies count towards the distance like
@@ -27,12 +30,22 @@
 //! The distance is needed because the number of entries alone is a poor measure. If only that number were limited,
 //! snapshots of a large state would be written too often, and the log of a small state could grow too large.
 
+use std::time::Duration;
+
 /// The overhead in bytes that is added to the size of each entry's command. It accounts for the entry's header in the
 /// log, its position in the in-memory index, and the work to apply it.
 pub(crate) const ENTRY_BYTES: u64 = 64;
-/// The minimum distance between two snapshots, however small the state is. It is also the lower limit of `kept_bytes`,
-/// the total size of the entries that stay in the log after a snapshot.
+/// The initial minimum distance between two snapshots, however small the state is. The minimum distance is also the
+/// lower limit of `kept_bytes`, the total size of the entries that stay in the log after a snapshot.
 pub(crate) const MIN_DISTANCE_BYTES: u64 = 1 << 20;
+/// The minimum distance doubles, up to this size, whenever two snapshots are less than [`MIN_INTERVAL`] apart. It
+/// returns to [`MIN_DISTANCE_BYTES`] when they are more than [`CALM_INTERVAL`] apart.
+const MAX_MIN_DISTANCE_BYTES: u64 = 4 << 20;
+/// The minimum distance stays small unless there are this many commands between two snapshots. Otherwise a bulk load of
+/// large values could quickly lengthen the logs of thousands of groups.
+const MANY_COMMANDS: u64 = 1_000;
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const CALM_INTERVAL: Duration = Duration::from_secs(10);
 /// After a snapshot, about `snapshot size / KEPT_SHARE` bytes of entries stay in the log for members that lag behind.
 /// Sending all of these entries to a member is still much cheaper than sending the snapshot.
 const KEPT_SHARE: u64 = 4;
@@ -90,6 +103,9 @@ pub(crate) struct Backlog {
     mark: Option<u64>,
     /// The index of the last snapshot; 0 if there is no snapshot.
     snapshot_index: u64,
+    /// The monotonic time at which this replica has taken its last snapshot.
+    snapshot_at: Option<Duration>,
+    min_distance_bytes: u64,
 }
 
 impl Backlog {
@@ -103,6 +119,8 @@ impl Backlog {
             snapshot_bytes: 0,
             mark: None,
             snapshot_index: 0,
+            snapshot_at: None,
+            min_distance_bytes: MIN_DISTANCE_BYTES,
         }
     }
 
@@ -142,6 +160,16 @@ impl Backlog {
         !self.is_empty() && (weight >= self.distance_bytes() || since.entries >= max_entries)
     }
 
+    /// Adapts the minimum distance to the time between two snapshots. Call this before [`Backlog::snapshotted`].
+    pub(crate) fn pace(&mut self, now: Duration) {
+        let interval = self.snapshot_at.replace(now).map_or(Duration::MAX, |before| now.saturating_sub(before));
+        if interval > CALM_INTERVAL || self.entries() < MANY_COMMANDS {
+            self.min_distance_bytes = MIN_DISTANCE_BYTES;
+        } else if interval < MIN_INTERVAL {
+            self.min_distance_bytes = (2 * self.min_distance_bytes).min(MAX_MIN_DISTANCE_BYTES);
+        }
+    }
+
     /// Records a new snapshot of `bytes` bytes that ends at `index`. `covered` is the amount that had been applied when
     /// the state was copied for the snapshot. Returns the index up to which the log may be purged.
     pub(crate) fn snapshotted(&mut self, covered: Amount, index: u64, bytes: u64, max_entries: u64) -> Option<u64> {
@@ -178,11 +206,11 @@ impl Backlog {
     }
 
     fn distance_bytes(&self) -> u64 {
-        self.jittered(self.snapshot_bytes.max(MIN_DISTANCE_BYTES))
+        self.jittered(self.snapshot_bytes.max(self.min_distance_bytes))
     }
 
     fn kept_bytes(&self) -> u64 {
-        (self.snapshot_bytes / KEPT_SHARE).max(MIN_DISTANCE_BYTES)
+        (self.snapshot_bytes / KEPT_SHARE).max(self.min_distance_bytes)
     }
 
     fn jittered(&self, distance: u64) -> u64 {
@@ -232,6 +260,26 @@ mod tests {
             backlog.add(applied, applied.entries);
             assert_eq!(backlog.is_due(max_entries), is_due, "{what}");
         }
+    }
+
+    #[test]
+    fn only_many_commands_in_a_short_time_raise_the_minimum_distance() {
+        let (mut backlog, mut now, mut index) = (behind(1_000, ALL), Duration::ZERO, 0);
+        // Applies entries of 1 MiB until a snapshot is due, and returns their number.
+        let mut distance = |commands: u64, millis: u64| {
+            let previous = index;
+            while !backlog.is_due(MANY) {
+                (index, now) = (index + 1, now + Duration::from_millis(millis));
+                backlog.add(amount(commands, MIB - commands * ENTRY_BYTES), index);
+            }
+            backlog.pace(now);
+            let purged = backlog.snapshotted(backlog.applied(), index, 1_000, MANY);
+            assert_eq!(purged, Some(previous), "the entries since the previous snapshot must stay");
+            index - previous
+        };
+        assert_eq!([(); 5].map(|()| distance(3_000, 150)), [1, 1, 2, 4, 4], "busy");
+        assert_eq!([(); 3].map(|()| distance(3_000, 5_000)), [4, 1, 1], "calm again");
+        assert_eq!([(); 3].map(|()| distance(10, 10)), [1, 1, 1], "a bulk load");
     }
 
     #[test]
