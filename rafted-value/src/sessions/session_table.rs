@@ -217,8 +217,12 @@ impl Sessions {
     }
 
     fn remember_session(&mut self, id: SessionId, found: &Session) {
+        // Usually nothing changes, and a persistent map is much cheaper to read than to change.
+        if self.sessions.get(&id).is_some_and(|session| session.until >= found.until) {
+            return;
+        }
         match self.sessions.get_mut(&id) {
-            Some(session) => session.until = session.until.max(found.until),
+            Some(session) => session.until = found.until,
             None => {
                 self.sessions.insert(id, found.clone());
                 self.expire_at(found.until, id, SESSION_SENTINEL);

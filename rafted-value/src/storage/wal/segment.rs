@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::record::{FIRST_OFFSET, SEGMENT_HEADER_BYTES, Salt, SegmentHeader, UNUSED};
 use crate::disk::{Disk, DiskFile, is_full, is_out_of_files};
@@ -20,6 +20,7 @@ use crate::disk::{Disk, DiskFile, is_full, is_out_of_files};
 /// are written in two cases. First, they extend the active segment's file if that file is too short for the next batch.
 /// Second, if a spare segment is not fully prepared yet, it gets more zeros after each batch.
 const FILL_BYTES: u64 = 256 * 1024;
+static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; FILL_BYTES as usize]);
 /// A spare segment is synced each time this many zero bytes were written to it. Otherwise, the sync of the segment's
 /// first batch would have to flush all the zeros, and would be slow.
 const FILL_SYNC_BYTES: u64 = 4 * 1024 * 1024;
@@ -287,10 +288,9 @@ fn fill(segment: &SegmentFile, filled: u64, needed: u64, limit: u64) -> Result<u
         return Ok(filled);
     }
     let end = needed.next_multiple_of(FILL_BYTES).min(limit).max(needed);
-    let zeros = vec![0; (end - filled).min(FILL_BYTES) as usize];
     while filled < end {
         let length = (end - filled).min(FILL_BYTES);
-        segment.file.write_at(&zeros[..length as usize], filled)?;
+        segment.file.write_at(&ZEROS[..length as usize], filled)?;
         filled += length;
     }
     Ok(filled)
