@@ -24,6 +24,7 @@ mod status_watch;
 pub(crate) mod version_gate;
 pub(crate) mod proposer;
 mod delivery;
+mod turns;
 pub(crate) mod decisions;
 pub(crate) mod proposal;
 pub(crate) mod batch_policy;

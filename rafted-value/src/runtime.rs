@@ -14,6 +14,7 @@
 
 pub(crate) mod threads;
 mod job_queue;
+pub(crate) mod round_window;
 mod watch_channel;
 
 use std::future::Future;

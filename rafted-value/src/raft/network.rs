@@ -24,6 +24,7 @@ use crate::raft::state_machine::Snapshot;
 use crate::raft_types::{Types, Vote, commit_known_to, encode_payload};
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
+use crate::runtime::round_window::RoundWindow;
 use crate::status::{Member, ReplicaId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
 use crate::sync::AtomicBool;
@@ -41,6 +42,8 @@ pub(crate) struct Network {
     pub(crate) transport: Arc<dyn Transport>,
     /// Limits the concurrency and the bandwidth of snapshot transfers. All transfers of this node share the limits.
     pub(crate) throttle: Arc<SnapshotThrottle>,
+    /// Limits the batches that this node's leaders replicate at the same time.
+    pub(crate) window: Arc<RoundWindow>,
     /// Whether the group hibernates, that is, has stopped its heartbeats because it is idle. If so, requests to
     /// unreachable members are retried with a much longer backoff.
     pub(crate) asleep: Arc<AtomicBool>,
@@ -158,7 +161,8 @@ impl RaftNetworkV2<Types> for RaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        stream_append_sequential(self, Box::pin(commit_coalescing::with_next_entries(input)), option)
+        let requests = commit_coalescing::with_next_entries(input, self.network.window.clone());
+        stream_append_sequential(self, Box::pin(requests), option)
     }
 
     async fn vote(
@@ -301,7 +305,8 @@ mod tests {
     async fn client_over(transport: Arc<dyn Transport>) -> RaftClient {
         let sender = SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(1).unwrap(), 0);
         let throttle = SnapshotThrottle::new(Arc::new(crate::clock::TokioClock::default()));
-        Network { sender, transport, throttle, asleep: Arc::default() }.new_client(2, &Member::default()).await
+        let (window, asleep) = Default::default();
+        Network { sender, transport, throttle, window, asleep }.new_client(2, &Member::default()).await
     }
 
     #[tokio::test(start_paused = true)]

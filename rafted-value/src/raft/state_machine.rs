@@ -112,6 +112,8 @@ pub(crate) struct Shared {
     was_member: AtomicBool,
     /// The result of [`Shared::processor_time`], in nanoseconds.
     processor_nanos: AtomicU64,
+    /// The monotonic time at which the results of an entry were last sent to the task that proposes commands.
+    last_result_at: Mutex<std::time::Duration>,
     commands_per_entry: AtomicU64,
 }
 
@@ -150,6 +152,7 @@ impl Shared {
             replica,
             was_member: AtomicBool::new(false),
             processor_nanos: AtomicU64::new(0),
+            last_result_at: Mutex::default(),
             commands_per_entry: AtomicU64::new(1),
         })
     }

@@ -1,9 +1,10 @@
 //! Decides when a leader proposes its waiting commands as one batch. The decision is a pure function.
 //!
 //! ```text
-//!   no batch is in flight -----------------------------> propose immediately
-//!   at least FULL_BATCH_COMMANDS commands wait --------> propose immediately
 //!   the oldest command has waited for MAX_WAIT --------> propose immediately
+//!   MAX_BATCH commands wait ---------------------------> propose immediately
+//!   no batch is in flight -----------------------------> propose when the node's window has a free permit
+//!   at least LARGE_BATCH commands wait ----------------> propose when the node's window has a free permit
 //!   otherwise -----------------------------------------> wait until the batches in flight are done
 //! ```
 //!
@@ -11,19 +12,68 @@
 //! each follower, a disk sync on each member, and a dozen thread switches. So large batches are cheaper. In a
 //! measurement with 256 clients, a leader that proposed commands as they arrived put only 55 commands into each round.
 //! It used 10 % more CPU time per command than with this policy.
+//!
+//! The *window* limits the rounds of all groups on a node (`runtime/round_window.rs`). It usually has free permits,
+//! unless the node's processor is saturated.
 
 use std::time::Duration;
 
-/// The maximum time that a command waits for the previous batch to be applied. Proposing the command earlier would gain
-/// little. It would still queue behind that batch, because a follower gets one request at a time, and batches are
-/// applied one after another. And on a busy node, where rounds are slow, smaller batches would only add load.
+/// The maximum time that a command waits for the previous batch or for the window. Proposing the command earlier would
+/// gain little. It would still queue behind the previous batch, because a follower gets one request at a time, and
+/// batches are applied one after another. And while the window is full, smaller batches would only add load.
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);
-/// The number of waiting commands at which a batch is proposed even if another batch is in flight.
-const FULL_BATCH_COMMANDS: usize = 64;
+/// The maximum number of commands in one message to openraft's core.
+pub(crate) const MAX_BATCH: usize = 1_024;
+/// The number of waiting commands at which a batch may be proposed even if another batch is in flight.
+const LARGE_BATCH: usize = 64;
 
-/// Whether the `gathered` commands should be proposed now. `is_overdue` is set if the oldest must not wait any longer.
-pub(crate) fn is_due(batches_in_flight: usize, gathered: usize, is_overdue: bool) -> bool {
-    gathered > 0 && (batches_in_flight == 0 || gathered >= FULL_BATCH_COMMANDS || is_overdue)
+/// A round is slow if it takes longer than `SLOW_FACTOR * the group's shortest round + SLOW_MARGIN`. Even on a calm
+/// node, a round may take twice that time, because it may have to wait for the previous sync of the log.
+const SLOW_FACTOR: u32 = 2;
+const SLOW_MARGIN: Duration = Duration::from_millis(1);
+/// If a ready task waits longer than this, the processor counts as saturated. An idle thread wakes in less time.
+const MAX_CALM_DELAY: Duration = Duration::from_micros(150);
+
+/// When a batch is proposed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Due {
+    Later,
+    /// As soon as the node's window has a free permit.
+    InTurn,
+    Now,
+}
+
+/// Returns when the `gathered` commands should be proposed. `is_overdue` is set if the oldest must not wait any longer.
+pub(crate) fn due(batches_in_flight: usize, gathered: usize, is_overdue: bool) -> Due {
+    match gathered {
+        0 => Due::Later,
+        _ if is_overdue || gathered >= MAX_BATCH => Due::Now,
+        _ if batches_in_flight == 0 || gathered >= LARGE_BATCH => Due::InTurn,
+        _ => Due::Later,
+    }
+}
+
+/// The measurements of a round that was applied.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RoundTimes {
+    /// The time from the proposal to the replies.
+    pub(crate) took: Duration,
+    /// How long the proposer's task has waited for the processor after the round was applied.
+    pub(crate) delay: Duration,
+}
+
+/// The shortest round of one group on this node; `None` before the first round.
+#[derive(Debug, Default)]
+pub(crate) struct ShortestRound(Option<Duration>);
+
+impl ShortestRound {
+    /// Records a round, and returns whether it was *late*: it was slow, and the processor is saturated. Both
+    /// conditions are needed. If only the disk or the network is slow, concurrent rounds hide that delay. And if the
+    /// rounds are as fast as usual, something else keeps the processor busy.
+    pub(crate) fn is_late(&mut self, RoundTimes { took, delay }: RoundTimes) -> bool {
+        let shortest = *self.0.insert(self.0.map_or(took, |shortest| shortest.min(took)));
+        took > shortest * SLOW_FACTOR + SLOW_MARGIN && delay > MAX_CALM_DELAY
+    }
 }
 
 #[cfg(test)]
@@ -31,18 +81,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_waits_for_the_previous_one_until_it_is_old_or_full() {
+    fn a_batch_waits_for_the_previous_one_and_for_the_window_until_it_is_old_or_full() {
         let table = [
-            ("nothing to propose", 0, 0, true, false),
-            ("an idle group's command is proposed immediately", 0, 1, false, true),
-            ("a command waits for the batch in flight", 1, 1, false, false),
-            ("63 commands still wait", 1, 63, false, false),
-            ("64 commands do not wait", 1, 64, false, true),
-            ("64 commands do not wait even with many batches in flight", 7, 64, false, true),
-            ("after the maximum wait, rounds overlap", 1, 1, true, true),
+            ("nothing to propose", 0, 0, true, Due::Later),
+            ("an idle group's command needs only a permit", 0, 1, false, Due::InTurn),
+            ("a command waits for the batch in flight", 1, 1, false, Due::Later),
+            ("63 commands still wait", 1, 63, false, Due::Later),
+            ("64 commands need only a permit", 1, 64, false, Due::InTurn),
+            ("64 commands need only a permit, even with many batches in flight", 7, 64, false, Due::InTurn),
+            ("a batch that cannot grow does not wait", 1, MAX_BATCH, false, Due::Now),
+            ("after the maximum wait, rounds overlap", 1, 1, true, Due::Now),
         ];
         for (name, under_way, gathered, is_overdue, expected) in table {
-            assert_eq!(is_due(under_way, gathered, is_overdue), expected, "{name}");
+            assert_eq!(due(under_way, gathered, is_overdue), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_round_is_late_only_if_it_is_slow_and_the_processor_is_saturated() {
+        // Each row has the shortest round and the next round in ms, and the delay of the task in microseconds.
+        let table = [
+            ("rounds queue for the processor", 1, 20, 2_000, true),
+            ("the disk or the network has become slow", 1, 200, 50, false),
+            ("other work saturates the processor, and the followers are far away", 40, 45, 2_000, false),
+            ("the round has waited for the previous sync", 10, 20, 2_000, false),
+        ];
+        for (name, shortest_ms, took_ms, delay_us, expected) in table {
+            let times = |ms| RoundTimes { took: Duration::from_millis(ms), delay: Duration::from_micros(delay_us) };
+            let mut shortest = ShortestRound::default();
+            assert!(!shortest.is_late(times(1_000)) && !shortest.is_late(times(shortest_ms)), "{name}");
+            assert_eq!(shortest.is_late(times(took_ms)), expected, "{name}");
         }
     }
 }

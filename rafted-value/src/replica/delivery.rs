@@ -1,5 +1,7 @@
 //! Turns a batch of commands into log entries, and later delivers the result of each command to its caller.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{ClientWriteError, Fatal};
@@ -56,16 +58,21 @@ pub(super) fn into_entries(
 /// Waits for the result of each entry, and answers the callers of its commands. The leader may have computed a
 /// command's result in advance, and the value may have rejected that result as outdated. Such a command gets no answer
 /// yet: it is sent to the channel `again` for another attempt. `round` is the number of this batch.
+///
+/// Returns how long this task has waited for the processor after the first entry was applied; `None` if the last
+/// entry has failed.
 pub(super) async fn deliver(
     shared: &Shared,
     mut results: impl Stream<Item = Result<WriteResult<Types>, Fatal<Types>>> + Unpin,
     Sent { proposals, counts }: Sent,
     (round, again): (u64, &mpsc::WeakUnboundedSender<Proposal>),
-) {
-    let mut proposals = proposals.into_iter();
+) -> Option<Duration> {
+    let (mut proposals, mut delay) = (proposals.into_iter(), None);
     for count in counts {
         let (error, failed) = match results.next().await {
             Some(Ok(Ok(written))) => {
+                // Measure only once: later readings would include the time that answering takes.
+                delay.get_or_insert_with(|| shared.since_last_result());
                 for (proposal, applied) in proposals.by_ref().take(count).zip(written.response) {
                     answer(shared, proposal, applied, (round, again));
                 }
@@ -77,9 +84,10 @@ pub(super) async fn deliver(
         };
         proposals.by_ref().take(failed).for_each(|proposal| proposal.reply.send(Err(error.clone())));
         if proposals.len() == 0 {
-            return;
+            return None;
         }
     }
+    delay
 }
 
 fn answer(

@@ -3,7 +3,7 @@
 //!
 //! A value may have a *decider*: user code on the leader that *decides* commands, that is, computes their results
 //! before they are proposed (`decisions.rs`). Each batch then first passes through the decider. One such pass is a
-//! *round*. The decider may postpone a command to a later round.
+//! *round*, which lasts until the batch is applied. The decider may postpone a command to a later round.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -20,16 +20,16 @@ use tokio::time::Instant;
 
 use crate::error::NotHappened;
 use crate::raft::state_machine::{Raft, Shared};
-use crate::replica::batch_policy;
+use crate::replica::batch_policy::{self, Due, MAX_BATCH, RoundTimes};
 use crate::replica::decisions::{Decisions, Leadership, Undecided};
 use crate::replica::delivery::{deliver, interrupted, into_entries};
 use crate::replica::peer_info::PeerInfo;
 use crate::replica::peers::known_leader;
 use crate::replica::proposal::{Proposal, ProposeError};
+use crate::replica::turns::Turns;
+use crate::runtime::round_window::RoundWindow;
 use crate::sessions::command_envelope;
 
-/// The maximum number of commands in one message to openraft's core.
-const MAX_BATCH: usize = 1_024;
 /// The maximum number of batches that wait for their replies at the same time. The total number of commands is limited
 /// separately, before they enter the proposer's queue.
 const MAX_BATCHES_IN_FLIGHT: usize = 256;
@@ -86,7 +86,7 @@ struct Proposed<D> {
 }
 
 /// Runs the proposer until all senders of the queue are dropped and all pending commands are answered.
-pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+pub(crate) async fn run(proposer: Proposer, window: Arc<RoundWindow>, mut queue: mpsc::UnboundedReceiver<Proposal>) {
     let shared = proposer.shared.clone();
     let mut batch = Vec::new();
     let mut in_flight = FuturesUnordered::new();
@@ -101,6 +101,7 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
     let mut rounds = Rounds::default();
     // Fires when the waiting commands must be proposed, even if another batch is still in flight.
     let mut waited_long = pin!(tokio::time::sleep(Duration::ZERO));
+    let mut turns = Turns::new(window);
     let mut is_open = true;
     while is_open
         || !batch.is_empty()
@@ -114,7 +115,8 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
         tokio::select! {
             // Deliver replies first, because a reply is cheap, and its caller may have the next command ready.
             biased;
-            Some(round) = in_flight.next(), if !in_flight.is_empty() => {
+            Some((round, times)) = in_flight.next(), if !in_flight.is_empty() => {
+                turns.end(times);
                 rounds.in_flight.remove(&round);
                 if rounds.in_flight.is_empty() {
                     let decisions = idle.as_ref().and_then(|idle| idle.decisions.as_ref());
@@ -129,6 +131,8 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
                 if let Some(delivery) = delivery {
                     rounds.in_flight.insert(round);
                     in_flight.push(delivery);
+                } else {
+                    turns.end(None);
                 }
                 if !undecided.later.is_empty() {
                     later = undecided.later;
@@ -142,6 +146,7 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
                     busy_pause = FIRST_BUSY_PAUSE;
                 }
             }
+            () = turns.changed() => {}
             () = shared.needs_other_leader(), if idle.is_some() => {
                 if let Some(proposer) = &mut idle {
                     proposer.hand_over().await;
@@ -169,13 +174,18 @@ pub(crate) async fn run(proposer: Proposer, mut queue: mpsc::UnboundedReceiver<P
                 proposal.reply.refuse(NotHappened::stopped(shared.group(), "the replica was stopped"));
             }
         }
-        let is_overdue = || waited_long.deadline() <= Instant::now();
-        let is_due = || !is_open || batch_policy::is_due(in_flight.len(), batch.len(), is_overdue());
-        if !batch.is_empty()
-            && in_flight.len() < MAX_BATCHES_IN_FLIGHT
-            && is_due()
-            && let Some(proposer) = idle.take()
-        {
+        if batch.is_empty() || idle.is_none() || in_flight.len() >= MAX_BATCHES_IN_FLIGHT {
+            continue;
+        }
+        let is_overdue = !is_open || waited_long.deadline() <= Instant::now();
+        let is_due = match batch_policy::due(in_flight.len(), batch.len(), is_overdue) {
+            Due::Later => false,
+            // A follower only redirects the callers, so it need not wait.
+            Due::InTurn => turns.request() || idle.as_ref().is_some_and(|idle| !idle.raft.is_leader()),
+            Due::Now => true,
+        };
+        if is_due && let Some(proposer) = idle.take() {
+            turns.begin();
             // Put the postponed commands first, because they arrived before the rest of the batch.
             later.append(&mut batch);
             proposing = proposer.propose(std::mem::take(&mut later), rounds.ended()).boxed().fuse();
@@ -204,7 +214,7 @@ impl Proposer {
         mut self,
         mut batch: Vec<Proposal>,
         ended: u64,
-    ) -> Proposed<impl Future<Output = u64> + Send + use<>> {
+    ) -> Proposed<impl Future<Output = (u64, Option<RoundTimes>)> + Send + use<>> {
         divert_unreadable(&self.raft, &self.shared, &self.peer_info, &self.to_version_gate, &mut batch);
         // Drop the commands that their callers have cancelled. They are not in the log yet, so they need not run.
         batch.retain(|proposal| !proposal.reply.caller.is_closed());
@@ -237,12 +247,13 @@ impl Proposer {
             return self.proposed(None, undecided);
         }
         let (entries, sent) = into_entries(batch, now, |version| self.shared.factory().shares_entries(version));
+        let began = Instant::now();
         let delivery = match self.raft.client_write_many(entries).await {
             Ok(results) => {
                 let (shared, again) = (self.shared.clone(), self.again.clone());
                 Some(async move {
-                    deliver(&shared, results, sent, (round, &again)).await;
-                    round
+                    let delay = deliver(&shared, results, sent, (round, &again)).await;
+                    (round, delay.map(|delay| RoundTimes { took: began.elapsed(), delay }))
                 })
             }
             Err(fatal) => {

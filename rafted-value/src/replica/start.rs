@@ -10,7 +10,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::{Participation, Queries, RejoinState, ReplicaSpec, RunningReplica, Standalone, UntypedReplica};
-use crate::clock::SteadyClock;
 use crate::config::GroupConfig;
 use crate::error::{StartError, StoreError};
 use crate::raft::log_storage::LogStore;
@@ -63,6 +62,7 @@ impl UntypedReplica {
             sender: sender.clone(),
             throttle: store.throttle().clone(),
             transport: transport.clone(),
+            window: store.round_window().clone(),
             asleep: asleep.clone(),
         };
         let log = LogStore::new(store.wal().clone(), replica.get(), store.threads().clone()).claiming(claim);
@@ -80,7 +80,7 @@ impl UntypedReplica {
         let limits = Limits::new();
         let decisions = Decisions::new(&shared, store.threads(), limits.bytes());
         let lease = core_config.election().1;
-        let proposals = start_proposal_tasks(&mut tasks, &peers, &shared, store.time(), lease, decisions);
+        let proposals = start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, decisions);
         let queries = Queries::start(&mut tasks, peers, &shared, sleeper.clone(), store.threads().clone());
         let installer = SnapshotReceiver {
             group: spec.group.clone(),
@@ -177,12 +177,12 @@ fn start_proposal_tasks(
     tasks: &mut JoinSet<()>,
     peers: &Peers,
     shared: &Arc<Shared>,
-    time: &Arc<SteadyClock>,
+    store: &Store,
     lease: Duration,
     decisions: Option<Decisions>,
 ) -> mpsc::UnboundedSender<Proposal> {
     let (proposals, queue) = mpsc::unbounded_channel();
-    let (peer_info, asking) = peer_info::new(peers.clone(), shared.clone(), time.clone());
+    let (peer_info, asking) = peer_info::new(peers.clone(), shared.clone(), store.time().clone());
     runtime::spawn_on(tasks, asking.run());
     let (to_version_gate, gate_queue) = mpsc::unbounded_channel();
     let again = proposals.downgrade();
@@ -190,6 +190,6 @@ fn start_proposal_tasks(
     runtime::spawn_on(tasks, gate);
     let (raft, shared) = (peers.raft.clone(), shared.clone());
     let proposer = Proposer { raft, shared, lease, peer_info, to_version_gate, again, decisions, handed_over: None };
-    runtime::spawn_on(tasks, proposer::run(proposer, queue));
+    runtime::spawn_on(tasks, proposer::run(proposer, store.round_window().clone(), queue));
     proposals
 }

@@ -34,6 +34,7 @@ use crate::disk::{self, Disk, RealDisk};
 use crate::error::StoreError;
 use crate::membership::boot_history::{Start, Starts};
 use crate::rpc::ClusterTag;
+use crate::runtime::round_window::RoundWindow;
 use crate::runtime::threads::Threads;
 use crate::stats::TimeCounts;
 use crate::status::ReplicaId;
@@ -76,6 +77,7 @@ struct StoreState {
     /// The same clock as `environment.clock`, but as its concrete type instead of a trait object.
     time: Arc<SteadyClock>,
     throttle: Arc<SnapshotThrottle>,
+    round_window: Arc<RoundWindow>,
     /// The running replicas. A replica must never have two instances at the same time: each instance has its own Raft
     /// core, so the replica could vote twice in a term.
     running: Mutex<BTreeSet<ReplicaId>>,
@@ -301,6 +303,7 @@ impl Store {
                 environment,
                 time,
                 throttle,
+                round_window: Arc::default(),
                 running,
                 created,
             }),
@@ -516,6 +519,10 @@ impl Store {
         let files = self.inner.files.as_ref().map(|files| (files.disk.clone(), files.dir.join("snapshots")));
         let snapshots = SnapshotStore::new(replica.get(), self.inner.wal.clone(), files, self.threads().clone());
         snapshots.sharing(self.inner.throttle.clone())
+    }
+
+    pub(crate) fn round_window(&self) -> &Arc<RoundWindow> {
+        &self.inner.round_window
     }
 
     pub(crate) fn throttle(&self) -> &Arc<SnapshotThrottle> {

@@ -12,6 +12,7 @@
 //! short wait, the leader would send the commit index just when it answers the client. The client's next command would
 //! then have to wait until the follower has answered.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -19,6 +20,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
 use crate::raft_types::Types;
+use crate::runtime::round_window::RoundWindow;
 
 /// The minimum time that a commit index waits for the next entries. If the members are near each other, this is long
 /// enough for a single client to receive its reply and send its next command.
@@ -35,14 +37,19 @@ fn wait_after(round_trip: Duration) -> Duration {
 
 /// Forwards the requests of one stream. Skips a request without entries if the next request follows soon. The caller
 /// must wait for the answer to one request before it takes the next request from the returned stream.
+///
+/// While the node's `window` is full, the node is saturated, and the group's next entries may have to wait for their
+/// turn. So the commit index then waits for up to [`MAX_WAIT`].
 pub(super) fn with_next_entries(
     requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+    window: Arc<RoundWindow>,
 ) -> impl Stream<Item = AppendEntriesRequest<Types>> {
-    stream::unfold((requests.fuse(), None), |(mut requests, entries_sent_at): (_, Option<Instant>)| async move {
+    let start = (requests.fuse(), window, None::<Instant>);
+    stream::unfold(start, |(mut requests, window, entries_sent_at)| async move {
         let wait = entries_sent_at.map_or(MIN_WAIT, |at| wait_after(at.elapsed()));
         let mut request = requests.next().await?;
         if request.entries.is_empty() {
-            let mut waited = std::pin::pin!(tokio::time::sleep(wait));
+            let mut waited = std::pin::pin!(tokio::time::sleep(if window.is_full() { MAX_WAIT } else { wait }));
             while request.entries.is_empty() {
                 tokio::select! {
                     biased;
@@ -56,7 +63,7 @@ pub(super) fn with_next_entries(
             }
         }
         let entries_sent_at = (!request.entries.is_empty()).then(Instant::now);
-        Some((request, (requests, entries_sent_at)))
+        Some((request, (requests, window, entries_sent_at)))
     })
 }
 
@@ -77,9 +84,15 @@ mod tests {
         AppendEntriesRequest { vote: vote(1, 1, true), prev_log_id, entries, leader_commit }
     }
 
-    fn of(receiver: mpsc::UnboundedReceiver<AppendEntriesRequest<Types>>) -> impl Stream<Item = (usize, u64)> {
+    type Requests = mpsc::UnboundedReceiver<AppendEntriesRequest<Types>>;
+
+    fn of(receiver: Requests) -> impl Stream<Item = (usize, u64)> {
+        in_window(receiver, Arc::default())
+    }
+
+    fn in_window(receiver: Requests, window: Arc<RoundWindow>) -> impl Stream<Item = (usize, u64)> {
         let requests = stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) });
-        with_next_entries(Box::pin(requests))
+        with_next_entries(Box::pin(requests), window)
             .map(|request| (request.entries.len(), request.leader_commit.map_or(0, |id| id.index)))
     }
 
@@ -115,6 +128,17 @@ mod tests {
             let start = Instant::now();
             assert_eq!((sent.next().await, start.elapsed()), (Some((0, 5)), Duration::from_millis(wait)));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_index_waits_longest_while_the_window_is_full() {
+        let ((sender, receiver), window) = (mpsc::unbounded_channel(), Arc::<RoundWindow>::default());
+        let mut sent = std::pin::pin!(in_window(receiver, window.clone()));
+        window.saturate();
+        let _permit = window.try_enter();
+        sender.send(request(5, false, 5)).unwrap();
+        let start = Instant::now();
+        assert_eq!((sent.next().await, start.elapsed()), (Some((0, 5)), MAX_WAIT));
     }
 
     #[tokio::test(start_paused = true)]

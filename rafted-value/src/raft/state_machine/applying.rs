@@ -51,6 +51,8 @@ impl Shared {
                 self.commands_per_entry.store(applied.entries, Ordering::Relaxed);
                 amount = amount.plus(applied);
                 if let Some(responder) = responder {
+                    let now = self.clock.monotonic();
+                    *self.last_result_at.lock() = now;
                     responder.send(results);
                 }
             }

@@ -12,6 +12,13 @@ impl Shared {
         Duration::from_nanos(self.processor_nanos.load(Relaxed))
     }
 
+    /// The time since the results of an entry were last sent. If the task that receives them calls this immediately,
+    /// it learns how long it has waited for the processor.
+    pub(crate) fn since_last_result(&self) -> Duration {
+        let at = *self.last_result_at.lock();
+        self.clock.monotonic().saturating_sub(at)
+    }
+
     /// Runs `work` on this thread, and adds its CPU time to the total.
     pub(crate) fn count_processor_time<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = self.clock.thread_time();

@@ -60,7 +60,7 @@ impl Store {
         dir: &Path,
         name: &str,
         config: WalConfig,
-        clock: TokioClock,
+        clock: impl Clock,
     ) -> Result<Self, StoreError> {
         Self::open_simulated_in(StoreEnvironment::simulated(Arc::new(clock)), disk, dir, name, config)
     }

@@ -128,6 +128,7 @@ fn client(throttle: &Arc<SnapshotThrottle>, receivers: &Arc<Receivers>, to: u64)
         sender: SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(SENDER).unwrap(), 0),
         transport: Arc::new(Link(receivers.clone())),
         throttle: throttle.clone(),
+        window: Arc::default(),
         asleep: Arc::default(),
     };
     RaftClient { network, to, node: format!("n{to}"), warned_unreadable: false.into() }

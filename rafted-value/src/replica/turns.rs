@@ -1,0 +1,90 @@
+//! One group's turns in its node's window (`runtime/round_window.rs`). Before the group's leader proposes a batch, it
+//! waits for a *permit* of the window. It returns the permit when the batch is applied.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture};
+use tokio::time::{Instant, Sleep};
+
+use crate::replica::batch_policy::{MAX_WAIT, RoundTimes, ShortestRound};
+use crate::runtime::round_window::{Permit, RoundWindow};
+
+pub(crate) struct Turns {
+    window: Arc<RoundWindow>,
+    /// The wait for the next batch's permit.
+    entering: Fuse<BoxFuture<'static, Option<Permit>>>,
+    next: Option<Permit>,
+    /// The permits of the batches in flight.
+    held: VecDeque<Permit>,
+    /// Fires when the group has held permits for [`MAX_WAIT`] without a break. It must then return them. Otherwise a
+    /// group that runs slow code, or has lost its majority, would take the window away from the other groups.
+    held_long: Pin<Box<Sleep>>,
+    shortest: ShortestRound,
+}
+
+impl Turns {
+    pub(crate) fn new(window: Arc<RoundWindow>) -> Self {
+        let (entering, held_long) = (Fuse::terminated(), Box::pin(tokio::time::sleep(MAX_WAIT)));
+        Self { window, entering, next: None, held: VecDeque::new(), held_long, shortest: ShortestRound::default() }
+    }
+
+    /// Whether the next batch has a permit. If not, the group joins the window's queue.
+    pub(crate) fn request(&mut self) -> bool {
+        if self.next.is_none() && self.entering.is_terminated() {
+            self.next = self.window.try_enter();
+            if self.next.is_none() {
+                self.entering = self.window.enter().boxed().fuse();
+            }
+        }
+        self.next.is_some()
+    }
+
+    /// Waits until the requested permit has arrived, or until overdue permits were returned. Cancel-safe.
+    pub(crate) async fn changed(&mut self) {
+        tokio::select! {
+            biased;
+            permit = &mut self.entering, if !self.entering.is_terminated() => self.next = permit,
+            () = &mut self.held_long, if !self.held.is_empty() => self.held.clear(),
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Records that the next batch is proposed, with or without a permit.
+    pub(crate) fn begin(&mut self) {
+        self.entering = Fuse::terminated();
+        if self.held.is_empty() {
+            self.held_long.as_mut().reset(Instant::now() + MAX_WAIT);
+        }
+        self.held.extend(self.next.take());
+    }
+
+    /// Records that a batch has ended, and adapts the window. `times` is `None` if the batch was not applied.
+    pub(crate) fn end(&mut self, times: Option<RoundTimes>) {
+        let permit = self.held.pop_front();
+        match times.map(|times| self.shortest.is_late(times)) {
+            Some(true) => self.window.narrow(permit),
+            Some(false) => self.window.widen(),
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stuck_group_passes_its_permit_on() {
+        let window = Arc::<RoundWindow>::default();
+        window.saturate();
+        let (mut stuck, mut other, began) = (Turns::new(window.clone()), Turns::new(window), Instant::now());
+        assert!(stuck.request());
+        stuck.begin();
+        assert!(!other.request());
+        tokio::join!(stuck.changed(), other.changed());
+        assert_eq!((other.request(), began.elapsed()), (true, MAX_WAIT));
+    }
+}
