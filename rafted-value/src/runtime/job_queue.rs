@@ -8,12 +8,17 @@
 //!
 //! The second rule keeps a slow job of one group from delaying the jobs of other groups. The first job does not wait if
 //! the previous job came from the same replica, because then probably no other group is busy.
+//!
+//! When the queue is empty, a few threads stay *on standby*, and the oldest of them is always woken first. tokio's pool
+//! would instead use all its idle threads in turn. Each job would then run with cold caches, and would free memory that
+//! belongs to the heap of another thread.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
+use std::thread::{self, Thread};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -25,6 +30,10 @@ use crate::sync::Mutex;
 
 /// If a job is still queued after this time, one more thread is woken for it.
 const MAX_WAIT: Duration = Duration::from_millis(2);
+/// How long a thread stays on standby before it returns to the pool.
+pub(super) const STANDBY_TIME: Duration = Duration::from_millis(100);
+/// The maximum number of threads on standby. They cannot run the pool's other work, so this is far below its size.
+const MAX_ON_STANDBY: usize = 16;
 
 #[derive(Clone)]
 pub(crate) struct JobQueue {
@@ -32,6 +41,7 @@ pub(crate) struct JobQueue {
     pub(super) runtime: Handle,
     /// The maximum number of threads that are woken together.
     max_threads: usize,
+    standby_time: Duration,
     state: Arc<Mutex<State>>,
 }
 
@@ -44,6 +54,8 @@ struct State {
     is_wake_pending: bool,
     /// The replica that has queued a job most recently.
     last_replica: Option<u64>,
+    /// The threads on standby. A thread's key is the value of `wakes` when the thread was taken from the pool.
+    standby: BTreeMap<u64, Thread>,
     /// How often a thread was woken.
     wakes: u64,
 }
@@ -64,10 +76,10 @@ impl Drop for PendingWake<'_> {
 }
 
 impl JobQueue {
-    pub(crate) fn new(runtime: Handle) -> Self {
+    pub(crate) fn new(runtime: Handle, standby_time: Duration) -> Self {
         // Leave half of the cores to the threads of Raft and the network.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { runtime, max_threads: (cores / 2).max(1), state: Arc::default() }
+        Self { runtime, max_threads: (cores / 2).max(1), standby_time, state: Arc::default() }
     }
 
     /// Runs a replica's job, and waits for it. An error means that it panicked, or that the runtime has shut down.
@@ -86,7 +98,7 @@ impl JobQueue {
         let mut result = pin!(async { result.await.map_err(|_| io::Error::other("the job panicked")) });
         // Wake one more thread after each `MAX_WAIT`, until this job has started. One extra thread may not be enough,
         // because that thread may pick up an earlier job that is slow.
-        let mut thread = None;
+        let mut thread = None::<JoinHandle<()>>;
         loop {
             if let Ok(result) = tokio::time::timeout(MAX_WAIT, &mut result).await {
                 return result;
@@ -94,9 +106,10 @@ impl JobQueue {
             if self.state.lock().started > number {
                 return result.await;
             }
-            if let Some(Some(Err(shut_down))) = thread.replace(self.wake_thread()).map(FutureExt::now_or_never) {
+            if let Some(Err(shut_down)) = thread.and_then(FutureExt::now_or_never) {
                 return Err(io::Error::other(shut_down));
             }
+            thread = self.wake_thread();
         }
     }
 
@@ -110,16 +123,42 @@ impl JobQueue {
         (number, is_first.then(|| PendingWake(self)))
     }
 
-    fn wake_thread(&self) -> JoinHandle<()> {
-        self.state.lock().wakes += 1;
-        let state = self.state.clone();
-        let next = move || {
-            let mut state = state.lock();
-            state.jobs.pop_front().inspect(|_| state.started += 1)
+    /// Wakes a thread on standby. If there is none, requests a thread from the pool, and returns that request.
+    fn wake_thread(&self) -> Option<JoinHandle<()>> {
+        let (number, on_standby) = {
+            let mut state = self.state.lock();
+            state.wakes += 1;
+            (state.wakes, state.standby.pop_first())
         };
-        // A panic drops the job's sender, which reports the panic to the waiting task.
-        self.runtime
-            .spawn_blocking(|| std::iter::from_fn(next).for_each(|job| drop(catch_unwind(AssertUnwindSafe(job)))))
+        if let Some((_, thread)) = on_standby {
+            thread.unpark();
+            return None;
+        }
+        let (state, standby_time) = (self.state.clone(), self.standby_time);
+        Some(self.runtime.spawn_blocking(move || run_jobs(&state, number, standby_time)))
+    }
+}
+
+/// Runs jobs on the current thread, until the thread has been on standby for `standby_time` without being woken.
+fn run_jobs(queue: &Mutex<State>, number: u64, standby_time: Duration) {
+    loop {
+        let mut state = queue.lock();
+        // `wake_thread` removes a thread from `standby`. So no job relies on a thread that is still there.
+        if state.standby.remove(&number).is_some() {
+            return;
+        }
+        if let Some(job) = state.jobs.pop_front() {
+            state.started += 1;
+            drop(state);
+            // A panic drops the job's sender, which reports the panic to the waiting task.
+            drop(catch_unwind(AssertUnwindSafe(job)));
+        } else if state.standby.len() < MAX_ON_STANDBY {
+            state.standby.insert(number, thread::current());
+            drop(state);
+            thread::park_timeout(standby_time);
+        } else {
+            return;
+        }
     }
 }
 
@@ -138,7 +177,7 @@ mod tests {
     use super::*;
 
     fn queue() -> JobQueue {
-        JobQueue { max_threads: 1, ..JobQueue::new(Handle::current()) }
+        JobQueue { max_threads: 1, ..JobQueue::new(Handle::current(), Duration::ZERO) }
     }
 
     /// Virtual time stands still while a thread runs, so no job reaches `MAX_WAIT`.
@@ -197,10 +236,55 @@ mod tests {
         assert_eq!((queue.run(4, || 3).await.unwrap(), start.elapsed()), (3, Duration::ZERO));
     }
 
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    async fn until_on_standby(queue: &JobQueue, threads: usize) {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        while queue.state.lock().standby.len() != threads {
+            assert!(tokio::time::Instant::now() < deadline, "expected {threads} threads on standby");
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn one_thread_runs_consecutive_jobs_although_many_are_idle() {
+        let (queue, threads) = (JobQueue { standby_time: TIMEOUT, ..queue() }, MAX_ON_STANDBY + 3);
+        let barriers = std::iter::repeat_n(Arc::new(Barrier::new(threads)), threads);
+        let jobs = barriers.map(|barrier| queue.run(1, move || barrier.wait().is_leader()));
+        futures_util::future::try_join_all(jobs).await.unwrap();
+        // Each thread has a reference to the state until it returns to the pool.
+        let surplus_returned = async {
+            while Arc::strong_count(&queue.state) > 1 + MAX_ON_STANDBY {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT / 2, surplus_returned).await.unwrap();
+        let mut used = std::collections::HashSet::new();
+        for _ in 0..20 {
+            used.insert(queue.run(1, || thread::current().id()).await.unwrap());
+            until_on_standby(&queue, MAX_ON_STANDBY).await;
+        }
+        assert_eq!(used.len(), 1);
+        // End the standby early, because the runtime waits for its threads.
+        queue.state.lock().standby.values().for_each(Thread::unpark);
+    }
+
+    /// This test bypasses `run`, whose timer would hide a lost wake-up.
+    #[tokio::test]
+    async fn no_job_is_lost_while_threads_return_to_the_pool() {
+        let queue = JobQueue { standby_time: Duration::from_micros(1), ..queue() };
+        for _ in 0..300 {
+            let (done, ran) = std::sync::mpsc::channel();
+            drop(queue.push(Box::new(move || done.send(()).unwrap())));
+            ran.recv_timeout(TIMEOUT).unwrap();
+        }
+        until_on_standby(&queue, 0).await;
+    }
+
     #[tokio::test]
     async fn a_job_fails_if_the_threads_have_shut_down() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let queue = JobQueue::new(runtime.handle().clone());
+        let queue = JobQueue::new(runtime.handle().clone(), STANDBY_TIME);
         runtime.shutdown_background();
         assert!(queue.run(1, || ()).await.is_err());
     }

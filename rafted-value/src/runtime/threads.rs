@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::job_queue::JobQueue;
+use super::job_queue::{JobQueue, STANDBY_TIME};
 
 /// Threads for blocking work. Clones share the threads.
 #[derive(Debug, Clone)]
@@ -32,8 +32,16 @@ const MAX_SIMULATED_WAIT: Duration = Duration::from_millis(4);
 const WORK_PER_WAIT: u32 = 4;
 
 impl Threads {
+    /// The threads of a test's own runtime. No thread stays on standby, because that would stop the
+    /// runtime's virtual time.
+    #[cfg(test)]
     pub(crate) fn of(runtime: tokio::runtime::Handle) -> Self {
-        Self::Pool(JobQueue::new(runtime))
+        Self::Pool(JobQueue::new(runtime, Duration::ZERO))
+    }
+
+    /// The threads of a runtime that exists only for them. Some stay on standby between short jobs (`job_queue.rs`).
+    pub(crate) fn dedicated(runtime: tokio::runtime::Handle) -> Self {
+        Self::Pool(JobQueue::new(runtime, STANDBY_TIME))
     }
 
     /// Starts work. The work runs to completion, even if no task waits for it any more.

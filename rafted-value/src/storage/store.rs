@@ -113,7 +113,7 @@ impl StoreEnvironment {
     fn system() -> Self {
         disk::allow_open_files();
         let apply_threads = ApplyThreads::start();
-        let threads = Threads::of(apply_threads.handle.clone());
+        let threads = Threads::dedicated(apply_threads.handle.clone());
         Self { clock: Arc::new(SystemClock::default()), threads, apply_threads: Some(apply_threads) }
     }
 }
