@@ -67,7 +67,7 @@ use self::ownership::{KeyAction, Owner, Ownership};
 use self::receipts::{NameHash, hash_name};
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::hash::{HashRange, KeyHash};
-use crate::keyed_value::{KeyedValue, Next};
+use crate::keyed_value::{KeyedValue, Next, Outcome};
 
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
@@ -416,9 +416,10 @@ impl<K: KeyedValue> Shard<K> {
                 Verdict::Refused(refused) => return ShardReply::Refused(refused),
             }
         }
-        let current = self.cells.get(hash, &key);
-        let found = current.map(|record| record.version);
-        if !precondition.holds(found) {
+        if precondition != Precondition::None
+            && let found = self.cells.get(hash, &key).map(|record| record.version)
+            && !precondition.holds(found)
+        {
             if let Some(once) = once {
                 let kept = KeptReply::PreconditionFailed { version: found };
                 let receipt = self.cells.record(hash, &key, once, kept, rules, now);
@@ -428,27 +429,30 @@ impl<K: KeyedValue> Shard<K> {
             return ShardReply::Refused(Refused::PreconditionFailed { version: found });
         }
         let before = context.is_hooked().then(|| self.cells.record_of(&key).cloned());
-        let outcome = K::command_in(context, current.map(|record| &record.value), &key, command);
-        self.load = self.load.saturating_add(u64::from(outcome.load));
         let next_version = self.next_version(now);
-        let version = match &outcome.next {
-            Next::Keep => found,
-            Next::Set(_) => Some(next_version),
-            Next::Remove => None,
-        };
-        self.cells.apply(hash, &key, outcome.next, next_version, (outcome.load, now));
+        let (reply, version, ran) = self.cells.update(hash, &key, (next_version, now), |current| {
+            let value = current.map(|record| &record.value);
+            let Outcome { next, reply, load, ran } = K::command_in(context, value, &key, command);
+            self.load = self.load.saturating_add(u64::from(load));
+            let version = match &next {
+                Next::Keep => current.map(|record| record.version),
+                Next::Set(_) => Some(next_version),
+                Next::Remove => None,
+            };
+            (next, (load, (reply, version, ran)))
+        });
         self.last_version = next_version;
         self.mark_changed(hash, &key);
-        if let Some(before) = before.filter(|_| outcome.ran) {
+        if let Some(before) = before.filter(|_| ran) {
             self.notify_hook(context, &key, before);
         }
         if let Some(once) = once
-            && outcome.ran
+            && ran
         {
-            let receipt = self.cells.record(hash, &key, once, to_kept_reply(&outcome.reply, version), rules, now);
+            let receipt = self.cells.record(hash, &key, once, to_kept_reply(&reply, version), rules, now);
             self.mark_receipt_changed(hash, &key, receipt);
         }
-        ShardReply::Ran(VersionedReply { reply: outcome.reply, version, repeated: false })
+        ShardReply::Ran(VersionedReply { reply, version, repeated: false })
     }
 
     fn remove_prefix(&mut self, prefix: &str, limit: u32) -> ShardReply<K::Reply> {

@@ -130,10 +130,23 @@ impl<K: KeyedValue> Cells<K> {
     /// Sets the next value of a key. This calls methods of the user's value type, which may panic. It calls them before
     /// it changes anything, so a panic leaves the cells as they were.
     pub(crate) fn apply(&mut self, hash: KeyHash, key: &str, next: Next<K>, version: u64, load: (u32, LogTime)) {
+        self.update(hash, key, (version, load.1), |_| (next, (load.0, ())));
+    }
+
+    /// Like [`Self::get`] followed by [`Self::apply`], but searches for the key only once. `run` gets the key's record,
+    /// and returns `(next value, (load, result))`. This method returns `result`.
+    pub(crate) fn update<T>(
+        &mut self,
+        hash: KeyHash,
+        key: &str,
+        (version, now): (u64, LogTime),
+        run: impl FnOnce(Option<&Record<K>>) -> (Next<K>, (u32, T)),
+    ) -> T {
         self.change(hash, |cell| {
-            cell.keys.apply(key, next, version);
-            cell.recent_load.add(hash, load.0, load.1);
-        });
+            let (load, result) = cell.keys.update(key, version, run);
+            cell.recent_load.add(hash, load, now);
+            result
+        })
     }
 
     /// Returns the time until `key` has room for the record of this request. Call this after `check` has refused the

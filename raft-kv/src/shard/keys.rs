@@ -84,14 +84,39 @@ impl<K: KeyedValue> Keys<K> {
         self.accounts.iter().map(|(account, &count)| (account.as_str(), count))
     }
 
-    /// Sets the next value of a key, with this version. This calls methods of the user's value type, which may panic.
-    /// It calls them before it changes anything, so a panic leaves the keys as they were.
-    pub(crate) fn apply(&mut self, key: &str, next: Next<K>, version: u64) {
-        match next {
-            Next::Keep => {}
-            Next::Remove => self.remove(key),
-            Next::Set(value) => self.insert(key, Record::new(key, value, version)),
+    /// Passes a key's record to `run`, and stores the next value that `run` returns, with this version. The user's code
+    /// may panic. It runs before anything changes, so a panic leaves the keys as they were.
+    pub(crate) fn update<T>(
+        &mut self,
+        key: &str,
+        version: u64,
+        run: impl FnOnce(Option<&Record<K>>) -> (Next<K>, T),
+    ) -> T {
+        let found = self.by_key.get_key_value_mut(key);
+        let (next, result) = run(found.as_ref().map(|(_, record)| &***record));
+        match (next, found) {
+            (Next::Keep, _) => {}
+            (Next::Remove, _) => self.remove(key),
+            (Next::Set(value), None) => self.insert_new(Key::new(key), Arc::new(Record::new(key, value, version))),
+            (Next::Set(value), Some((key, known))) => {
+                let record = Record::new(key.as_str(), value, version);
+                let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.size);
+                let (old_deadline, old_size) = (known.value.deadline(), known.size);
+                let is_indexed = deadline != old_deadline || has_work || !self.working.is_empty();
+                let indexed = is_indexed.then(|| key.clone());
+                // The old value is dropped last, because its destructor is user code, which may panic.
+                let _replaced = match Arc::get_mut(known) {
+                    Some(unshared) => Either::Left(std::mem::replace(unshared, record)),
+                    None => Either::Right(std::mem::replace(known, Arc::new(record))),
+                };
+                self.bytes = self.bytes.saturating_sub(old_size).saturating_add(size);
+                if let Some(key) = indexed {
+                    update_index(&mut self.deadlines, &key, old_deadline, deadline);
+                    self.set_working(&key, has_work);
+                }
+            }
         }
+        result
     }
 
     /// Returns the keys that come after `after` and begin with `prefix`, in order.
@@ -141,27 +166,6 @@ impl<K: KeyedValue> Keys<K> {
     /// Returns the earliest deadline.
     pub(crate) fn next_deadline(&self) -> Option<LogTime> {
         self.deadlines.get_min().map(|(at, _)| *at)
-    }
-
-    fn insert(&mut self, key: &str, record: Record<K>) {
-        let Some((key, known)) = self.by_key.get_key_value_mut(key) else {
-            self.insert_new(Key::new(key), Arc::new(record));
-            return;
-        };
-        let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.size);
-        let (old_deadline, old_size) = (known.value.deadline(), known.size);
-        let is_indexed = deadline != old_deadline || has_work || !self.working.is_empty();
-        let indexed = is_indexed.then(|| key.clone());
-        // The old value is dropped last, because its destructor is user code, which may panic.
-        let _replaced = match Arc::get_mut(known) {
-            Some(unshared) => Either::Left(std::mem::replace(unshared, record)),
-            None => Either::Right(std::mem::replace(known, Arc::new(record))),
-        };
-        self.bytes = self.bytes.saturating_sub(old_size).saturating_add(size);
-        if let Some(key) = indexed {
-            update_index(&mut self.deadlines, &key, old_deadline, deadline);
-            self.set_working(&key, has_work);
-        }
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
