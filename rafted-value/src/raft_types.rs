@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::codec::{Coded, Malformed, Reader, Writer};
 use crate::status::{LogPosition, Member, Members, ReplicaId};
-use crate::value::LogTime;
+use crate::value::{LogTime, kept_outcome};
 
 openraft::declare_raft_types!(
     /// The type config that all groups share.
@@ -83,31 +83,10 @@ pub(crate) enum Applied {
     Undecided,
 }
 
-const KEPT_REPLY: u8 = 0;
-const KEPT_FAILURE: u8 = 1;
-
 impl Applied {
-    /// Encodes the reply or the failure. The group stores the encoded bytes in the client's session, so that a retried
-    /// command gets the same reply.
-    pub(crate) fn to_kept(&self) -> Bytes {
-        let (kind, bytes) = match self {
-            Self::Reply(reply) => (KEPT_REPLY, &reply[..]),
-            Self::Failed(message) => (KEPT_FAILURE, message.as_bytes()),
-            _ => (KEPT_REPLY, &[][..]),
-        };
-        let mut writer = Writer::with_capacity(1 + bytes.len());
-        writer.u8(kind);
-        writer.raw(bytes);
-        writer.into_bytes()
-    }
-
-    /// Reads what [`Applied::to_kept`] wrote.
-    pub(crate) fn from_kept(kept: Bytes) -> Self {
-        match kept.first() {
-            Some(&KEPT_REPLY) => Self::Reply(kept.slice(1..)),
-            Some(_) => Self::Failed(String::from_utf8_lossy(&kept[1..]).into_owned()),
-            None => Self::ReplyGone,
-        }
+    /// Reads an outcome that the group keeps for retries (`value/kept_outcome.rs`).
+    pub(crate) fn from_kept(kept: &[u8]) -> Self {
+        kept_outcome::read(kept).map_or(Self::ReplyGone, |outcome| outcome.map_or_else(Self::Failed, Self::Reply))
     }
 }
 

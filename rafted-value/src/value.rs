@@ -6,6 +6,7 @@ pub(crate) mod decider;
 pub(crate) mod hook;
 pub(crate) mod snapshot_pieces;
 pub(crate) mod version_parts;
+pub(crate) mod kept_outcome;
 pub(crate) mod wire;
 
 use std::any::Any;

@@ -20,8 +20,8 @@ use crate::value::decider::{AnyDecider, TypedDecider};
 use crate::value::hook::{self, AnyHook, LeaderHook};
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceSink, PieceSource, PieceWriter};
 use crate::value::version_parts::VersionParts;
-use crate::value::wire::{Wire, check, decode, encode_to_vec};
-use crate::value::{Context, LongQuery, UpgradeError, Value, read_command};
+use crate::value::wire::{Wire, check, decode, encode_to_vec, with_encoded};
+use crate::value::{Context, LongQuery, UpgradeError, Value, kept_outcome, read_command};
 
 /// Why a command has no reply.
 #[derive(Debug)]
@@ -62,7 +62,8 @@ impl Drop for RestOfQuery {
 
 /// A type-erased value.
 pub(crate) trait AnyValue: Send + Sync {
-    /// Runs an encoded command. Returns the reply, and whether the command ran according to `Value::ran`.
+    /// Runs an encoded command. Returns the reply in the form of `kept_outcome.rs`, and whether the command ran
+    /// according to `Value::ran`.
     fn command(&mut self, context: &Context<'_>, schema: u32, payload: &[u8]) -> Result<(Bytes, bool), CommandFault>;
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String>;
     /// Returns a copy of the value for a snapshot. Later commands do not change the copy. The snapshot will use the
@@ -287,7 +288,8 @@ impl<V: Value> AnyValue for TypedValue<V> {
                 Err(error) => return Err(CommandFault::Unreadable(error)),
             };
             let reply = self.value.command_in(context, command);
-            Ok((encoded(&reply).map_err(CommandFault::Failed)?, V::ran(&reply)))
+            let kept = with_encoded(&reply, kept_outcome::of_reply);
+            Ok((kept.map_err(|error| CommandFault::Failed(error.to_string()))?, V::ran(&reply)))
         };
         catch_panic(run).unwrap_or_else(|message| Err(CommandFault::Failed(message)))
     }

@@ -20,9 +20,9 @@ use crate::stats;
 use crate::status::LogPosition;
 use crate::storage::snapshot::Content;
 use crate::storage::wal::LogEntry;
-use crate::value::Context;
 use crate::value::erased_value::CommandFault;
 use crate::value::hook::Call;
+use crate::value::{Context, kept_outcome};
 
 /// A batch ends once it has this many commands. The lock on the state is released between two batches.
 pub(super) const FULL_BATCH: usize = 512;
@@ -37,6 +37,17 @@ pub(super) fn max_commands(entry: &Entry) -> usize {
     }
 }
 
+/// The results of an entry's commands; `None` if no caller waits for them, as on a follower.
+struct Results(Option<Vec<Applied>>);
+
+impl Results {
+    fn add(&mut self, result: impl FnOnce() -> Applied) {
+        if let Some(results) = &mut self.0 {
+            results.push(result());
+        }
+    }
+}
+
 impl Shared {
     pub(super) fn apply_batch(&self, batch: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(()) };
@@ -45,12 +56,11 @@ impl Shared {
             let mut state = self.state.write();
             let mut amount = Amount::default();
             for (entry, responder) in batch {
-                let mut results = Vec::new();
-                let keep = |applied| results.extend(responder.is_some().then_some(applied));
-                let applied = self.apply(&mut state, entry, keep)?;
+                let mut results = Results(responder.is_some().then(Vec::new));
+                let applied = self.apply(&mut state, entry, &mut results)?;
                 self.commands_per_entry.store(applied.entries, Ordering::Relaxed);
                 amount = amount.plus(applied);
-                if let Some(responder) = responder {
+                if let Some((responder, results)) = responder.zip(results.0) {
                     let now = self.clock.monotonic();
                     *self.last_result_at.lock() = now;
                     responder.send(results);
@@ -100,8 +110,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Applies one entry, and passes the result of each of its commands to `report`.
-    fn apply(&self, state: &mut Content, entry: Entry, mut report: impl FnMut(Applied)) -> io::Result<Amount> {
+    /// Applies one entry, and adds one result for each of its commands.
+    fn apply(&self, state: &mut Content, entry: Entry, results: &mut Results) -> io::Result<Amount> {
         let mut amount = Amount::of_entry(0);
         match entry.payload {
             EntryPayload::Blank => {}
@@ -113,10 +123,10 @@ impl Shared {
                 amount = Amount::default();
                 for (position, command) in shared_entry::commands(data.0).enumerate() {
                     amount = amount.plus(Amount::of_entry(command.len()));
-                    report(match Command::decode(command) {
-                        Ok(command) => self.apply_command(state, (entry.log_id, position), command)?,
-                        Err(error) => Applied::Failed(error.to_string()),
-                    });
+                    match Command::decode(command) {
+                        Ok(command) => self.apply_command(state, (entry.log_id, position), command, results)?,
+                        Err(error) => results.add(|| Applied::Failed(error.to_string())),
+                    }
                 }
             }
         }
@@ -128,7 +138,13 @@ impl Shared {
     }
 
     /// `at` is the command's entry, and its position in that entry.
-    fn apply_command(&self, state: &mut Content, at: (LogId, usize), command: Command) -> io::Result<Applied> {
+    fn apply_command(
+        &self,
+        state: &mut Content,
+        at: (LogId, usize),
+        command: Command,
+        results: &mut Results,
+    ) -> io::Result<()> {
         let index = at.0.index;
         if command.stamp > state.log_time {
             state.log_time = command.stamp;
@@ -139,27 +155,26 @@ impl Shared {
             self.use_version(state, command.schema);
         }
         state.sessions.expire(now);
-        if let Some(id) = &command.id {
-            match state.sessions.check(id, now) {
-                SessionDecision::Run => {}
-                SessionDecision::Ran(kept) => return Ok(kept.map_or(Applied::ReplyGone, Applied::from_kept)),
-                SessionDecision::Expired => return Ok(Applied::Expired { log_time: now }),
-                SessionDecision::TooFarAhead => {
-                    return Ok(Applied::TooFarAhead { log_time: now, not_after: id.not_after });
-                }
-                SessionDecision::Crowded => return Ok(Applied::Crowded),
-            }
+        let not_run = command.id.as_ref().and_then(|id| match state.sessions.check(id, now) {
+            SessionDecision::Run => None,
+            SessionDecision::Ran(kept) => Some(kept.as_deref().map_or(Applied::ReplyGone, Applied::from_kept)),
+            SessionDecision::Expired => Some(Applied::Expired { log_time: now }),
+            SessionDecision::TooFarAhead => Some(Applied::TooFarAhead { log_time: now, not_after: id.not_after }),
+            SessionDecision::Crowded => Some(Applied::Crowded),
+        });
+        if let Some(result) = not_run {
+            results.add(|| result);
+            return Ok(());
         }
-        let (applied, ran) = match command.to {
+        let outcome = match command.to {
             Recipient::Value => self.run(state, at, &command)?,
-            Recipient::Group => (self.apply_config(state, index, &command)?, true),
+            Recipient::Group => Some((self.apply_config(state, index, &command)?, true)),
         };
-        if let Some(id) = &command.id
-            && applied != Applied::Undecided
-        {
-            state.sessions.record(id, command.key_hash, applied.to_kept(), ran);
+        results.add(|| outcome.as_ref().map_or(Applied::Undecided, |(kept, _)| Applied::from_kept(kept)));
+        if let (Some(id), Some((kept, ran))) = (&command.id, outcome) {
+            state.sessions.record(id, command.key_hash, kept, ran);
         }
-        Ok(applied)
+        Ok(())
     }
 
     /// Raises the version in use to at least `version`, the version of the command that is being applied.
@@ -172,13 +187,14 @@ impl Shared {
         }
     }
 
-    /// Runs a command on the value. Returns the result, and whether the sessions must record the command as having run.
+    /// Runs a command on the value. Returns the outcome to keep, and whether the sessions must record the command as
+    /// having run. Returns `None` if the leader must decide the command again.
     fn run(
         &self,
         state: &mut Content,
         (at, position): (LogId, usize),
         command: &Command,
-    ) -> io::Result<(Applied, bool)> {
+    ) -> io::Result<Option<(Bytes, bool)>> {
         let (term, now) = (**at.committed_leader_id(), state.log_time);
         let index = self.context_index(state, at.index, position);
         let hooks = self.hooks.get().filter(|hooks| hooks.leading_term() == term);
@@ -191,10 +207,10 @@ impl Shared {
             return Err(self.unsupported(at.index, "run a command", &reason));
         }
         if asked.is_undecided {
-            return Ok((Applied::Undecided, false));
+            return Ok(None);
         }
-        let (applied, ran) = match result {
-            Ok((reply, ran)) => {
+        let (kept, ran) = match result {
+            Ok((kept, ran)) => {
                 if asked.keeps_log {
                     self.needs_log.store(true, Ordering::Release);
                 }
@@ -203,22 +219,23 @@ impl Shared {
                     state.log_time = asked.log_time;
                     self.remember_stamp(asked.log_time);
                 }
-                (Applied::Reply(reply), ran)
+                (kept, ran)
             }
             Err(CommandFault::Unreadable(error)) => return Err(self.unsupported(at.index, "read a command", &error)),
             Err(CommandFault::Failed(message)) => {
                 tracing::error!(group = %self.group, index = at.index, message, "command failed in the value's code");
                 stats::count(stats::FAILED_COMMANDS, self.factory.type_name());
-                (Applied::Failed(message), true)
+                (kept_outcome::of_failure(&message), true)
             }
         };
-        if let (Some(hooks), Applied::Reply(reply)) = (hooks, &applied) {
-            let Command { schema, payload, .. } = command;
-            let (schema, command, reply) = (*schema, payload.clone(), reply.clone());
+        if let Some(hooks) = hooks
+            && let Some(Ok(reply)) = kept_outcome::read(&kept)
+        {
+            let (schema, command) = (command.schema, command.payload.clone());
             let (messages, message_bytes) = (asked.hook_messages, asked.hook_message_bytes);
             hooks.push(Call::Applied { term, index, log_time: now, schema, command, reply, messages, message_bytes });
         }
-        Ok((applied, ran))
+        Ok(Some((kept, ran)))
     }
 
     /// Creates the error that stops this replica when its program cannot apply an entry. If the replica continued, its
@@ -231,18 +248,18 @@ impl Shared {
     /// Applies new settings. If the settings are invalid, the command fails but the replica continues, because every
     /// replica rejects them in the same way. If the settings have an unknown version, this replica stops. If it
     /// continued, it would diverge from the replicas that can apply them.
-    fn apply_config(&self, state: &mut Content, index: u64, command: &Command) -> io::Result<Applied> {
+    fn apply_config(&self, state: &mut Content, index: u64, command: &Command) -> io::Result<Bytes> {
         match GroupConfig::decode(command.schema, &command.payload) {
             Ok(config) => {
                 tracing::info!(group = %self.group, index, ?config, "group settings changed");
                 self.effective_config.set_agreed(Some(&config));
                 state.config = Some(config);
-                Ok(Applied::Reply(Bytes::new()))
+                Ok(kept_outcome::of_reply(&[]))
             }
             Err(error @ UnreadableConfig::Version(_)) => {
                 Err(self.unsupported(index, "read the group settings", &error))
             }
-            Err(error) => Ok(Applied::Failed(error.to_string())),
+            Err(error) => Ok(kept_outcome::of_failure(&error.to_string())),
         }
     }
 }
