@@ -2,9 +2,8 @@
 //!
 //! ```text
 //!   the oldest command has waited for MAX_WAIT --------> propose immediately
-//!   MAX_BATCH commands wait ---------------------------> propose immediately
+//!   at least LARGE_BATCH commands wait ----------------> propose immediately
 //!   no batch is in flight -----------------------------> propose when the node's window has a free permit
-//!   at least LARGE_BATCH commands wait ----------------> propose when the node's window has a free permit
 //!   otherwise -----------------------------------------> wait until the batches in flight are done
 //! ```
 //!
@@ -18,14 +17,16 @@
 
 use std::time::Duration;
 
+use crate::runtime::round_window;
+
 /// The maximum time that a command waits for the previous batch or for the window. Proposing the command earlier would
 /// gain little. It would still queue behind the previous batch, because a follower gets one request at a time, and
 /// batches are applied one after another. And while the window is full, smaller batches would only add load.
-pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);
+pub(crate) const MAX_WAIT: Duration = round_window::MAX_WAIT;
 /// The maximum number of commands in one message to openraft's core.
 pub(crate) const MAX_BATCH: usize = 1_024;
-/// The number of waiting commands at which a batch may be proposed even if another batch is in flight.
-const LARGE_BATCH: usize = 64;
+/// The number of waiting commands at which a batch is proposed immediately. A larger batch would save little.
+const LARGE_BATCH: usize = 128;
 
 /// A round is slow if it takes longer than `SLOW_FACTOR * the group's shortest round + SLOW_MARGIN`. Even on a calm
 /// node, a round may take twice that time, because it may have to wait for the previous sync of the log.
@@ -33,6 +34,9 @@ const SLOW_FACTOR: u32 = 2;
 const SLOW_MARGIN: Duration = Duration::from_millis(1);
 /// If a ready task waits longer than this, the processor counts as saturated. An idle thread wakes in less time.
 const MAX_CALM_DELAY: Duration = Duration::from_micros(150);
+/// If a round takes longer than this even in the narrowest window, other rounds are not the cause. The group's shortest
+/// round is then outdated, for example because its only nearby follower has failed.
+const MAX_NARROW_ROUND: Duration = Duration::from_millis(25);
 
 /// When a batch is proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +51,8 @@ pub(crate) enum Due {
 pub(crate) fn due(batches_in_flight: usize, gathered: usize, is_overdue: bool) -> Due {
     match gathered {
         0 => Due::Later,
-        _ if is_overdue || gathered >= MAX_BATCH => Due::Now,
-        _ if batches_in_flight == 0 || gathered >= LARGE_BATCH => Due::InTurn,
+        _ if is_overdue || gathered >= LARGE_BATCH => Due::Now,
+        _ if batches_in_flight == 0 => Due::InTurn,
         _ => Due::Later,
     }
 }
@@ -70,7 +74,10 @@ impl ShortestRound {
     /// Records a round, and returns whether it was *late*: it was slow, and the processor is saturated. Both
     /// conditions are needed. If only the disk or the network is slow, concurrent rounds hide that delay. And if the
     /// rounds are as fast as usual, something else keeps the processor busy.
-    pub(crate) fn is_late(&mut self, RoundTimes { took, delay }: RoundTimes) -> bool {
+    pub(crate) fn is_late(&mut self, RoundTimes { took, delay }: RoundTimes, is_narrowest: bool) -> bool {
+        if is_narrowest && took > MAX_NARROW_ROUND {
+            self.0 = None;
+        }
         let shortest = *self.0.insert(self.0.map_or(took, |shortest| shortest.min(took)));
         took > shortest * SLOW_FACTOR + SLOW_MARGIN && delay > MAX_CALM_DELAY
     }
@@ -81,15 +88,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_waits_for_the_previous_one_and_for_the_window_until_it_is_old_or_full() {
+    fn a_batch_waits_for_the_previous_one_and_for_the_window_until_it_is_old_or_large() {
         let table = [
             ("nothing to propose", 0, 0, true, Due::Later),
             ("an idle group's command needs only a permit", 0, 1, false, Due::InTurn),
             ("a command waits for the batch in flight", 1, 1, false, Due::Later),
-            ("63 commands still wait", 1, 63, false, Due::Later),
-            ("64 commands need only a permit", 1, 64, false, Due::InTurn),
-            ("64 commands need only a permit, even with many batches in flight", 7, 64, false, Due::InTurn),
-            ("a batch that cannot grow does not wait", 1, MAX_BATCH, false, Due::Now),
+            ("127 commands still wait", 1, 127, false, Due::Later),
+            ("128 commands need no permit", 0, 128, false, Due::Now),
+            ("a stuck group takes no further permits", 7, 128, false, Due::Now),
             ("after the maximum wait, rounds overlap", 1, 1, true, Due::Now),
         ];
         for (name, under_way, gathered, is_overdue, expected) in table {
@@ -109,8 +115,18 @@ mod tests {
         for (name, shortest_ms, took_ms, delay_us, expected) in table {
             let times = |ms| RoundTimes { took: Duration::from_millis(ms), delay: Duration::from_micros(delay_us) };
             let mut shortest = ShortestRound::default();
-            assert!(!shortest.is_late(times(1_000)) && !shortest.is_late(times(shortest_ms)), "{name}");
-            assert_eq!(shortest.is_late(times(took_ms)), expected, "{name}");
+            assert!(!shortest.is_late(times(1_000), false) && !shortest.is_late(times(shortest_ms), false), "{name}");
+            assert_eq!(shortest.is_late(times(took_ms), false), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn a_group_whose_majority_has_moved_far_away_does_not_keep_the_window_narrow() {
+        let mut shortest = ShortestRound::default();
+        let rounds = [(1, false), (40, false), (40, true), (40, false), (1, false), (5, true)];
+        let are_late = rounds.map(|(ms, is_narrowest)| {
+            shortest.is_late(RoundTimes { took: Duration::from_millis(ms), delay: 2 * MAX_CALM_DELAY }, is_narrowest)
+        });
+        assert_eq!(are_late, [false, true, false, false, false, true]);
     }
 }

@@ -1,7 +1,6 @@
 //! One group's turns in its node's window (`runtime/round_window.rs`). Before the group's leader proposes a batch, it
 //! waits for a *permit* of the window. It returns the permit when the batch is applied.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -17,9 +16,9 @@ pub(crate) struct Turns {
     /// The wait for the next batch's permit.
     entering: Fuse<BoxFuture<'static, Option<Permit>>>,
     next: Option<Permit>,
-    /// The permits of the batches in flight.
-    held: VecDeque<Permit>,
-    /// Fires when the group has held permits for [`MAX_WAIT`] without a break. It must then return them. Otherwise a
+    /// The permit of the oldest batch in flight.
+    held: Option<Permit>,
+    /// Fires when the group has held its permit for [`MAX_WAIT`]. It must then return the permit. Otherwise a
     /// group that runs slow code, or has lost its majority, would take the window away from the other groups.
     held_long: Pin<Box<Sleep>>,
     shortest: ShortestRound,
@@ -28,7 +27,7 @@ pub(crate) struct Turns {
 impl Turns {
     pub(crate) fn new(window: Arc<RoundWindow>) -> Self {
         let (entering, held_long) = (Fuse::terminated(), Box::pin(tokio::time::sleep(MAX_WAIT)));
-        Self { window, entering, next: None, held: VecDeque::new(), held_long, shortest: ShortestRound::default() }
+        Self { window, entering, next: None, held: None, held_long, shortest: ShortestRound::default() }
     }
 
     /// Whether the next batch has a permit. If not, the group joins the window's queue.
@@ -42,12 +41,12 @@ impl Turns {
         self.next.is_some()
     }
 
-    /// Waits until the requested permit has arrived, or until overdue permits were returned. Cancel-safe.
+    /// Waits until the requested permit has arrived, or until an overdue permit was returned. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
         tokio::select! {
             biased;
             permit = &mut self.entering, if !self.entering.is_terminated() => self.next = permit,
-            () = &mut self.held_long, if !self.held.is_empty() => self.held.clear(),
+            () = &mut self.held_long, if self.held.is_some() => self.held = None,
             else => std::future::pending().await,
         }
     }
@@ -55,16 +54,16 @@ impl Turns {
     /// Records that the next batch is proposed, with or without a permit.
     pub(crate) fn begin(&mut self) {
         self.entering = Fuse::terminated();
-        if self.held.is_empty() {
+        if let Some(permit) = self.next.take() {
+            self.held = Some(permit);
             self.held_long.as_mut().reset(Instant::now() + MAX_WAIT);
         }
-        self.held.extend(self.next.take());
     }
 
     /// Records that a batch has ended, and adapts the window. `times` is `None` if the batch was not applied.
     pub(crate) fn end(&mut self, times: Option<RoundTimes>) {
-        let permit = self.held.pop_front();
-        match times.map(|times| self.shortest.is_late(times)) {
+        let permit = self.held.take();
+        match times.map(|times| self.shortest.is_late(times, self.window.is_narrowest())) {
             Some(true) => self.window.narrow(permit),
             Some(false) => self.window.widen(),
             None => {}
@@ -79,7 +78,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stuck_group_passes_its_permit_on() {
         let window = Arc::<RoundWindow>::default();
-        window.saturate();
+        let mut permits = window.saturate();
+        permits.pop();
         let (mut stuck, mut other, began) = (Turns::new(window.clone()), Turns::new(window), Instant::now());
         assert!(stuck.request());
         stuck.begin();

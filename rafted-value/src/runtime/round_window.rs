@@ -7,7 +7,7 @@
 //! grow. So the same commands need fewer rounds, and are answered sooner.
 //!
 //! The window is narrow only while the processor is saturated. `replica/batch_policy.rs` decides whether a round was
-//! *late*, that is, slow because the processor is saturated. It also limits how long a batch waits for the window.
+//! *late*, that is, slow because the processor is saturated. A group holds at most one permit.
 //!
 //! ```text
 //!   a round is timely --> the window gains one permit
@@ -15,19 +15,25 @@
 //! ```
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::sync::Mutex;
 
-/// The window grows until it has this many free permits. So a calm node admits a burst of this many groups at once.
+/// The maximum time that a batch waits for a permit, and that a group holds one.
+pub(crate) const MAX_WAIT: Duration = Duration::from_millis(100);
+/// The window grows until it has this many free permits. So a calm node admits a burst of this many groups.
 const MAX_FREE_PERMITS: usize = 256;
+/// The window keeps at least this many permits. Concurrent rounds share packets, syncs and wake-ups, so a narrower
+/// window would cost more. Also, a single slow group must not fill the window.
+const MIN_PERMITS: usize = 4;
 
 /// The window of one node. All replicas of the node share it.
 #[derive(Debug)]
 pub(crate) struct RoundWindow {
     permits: Arc<Semaphore>,
-    /// The number of free and taken permits, which is at least 1.
+    /// The number of free and taken permits, which is at least [`MIN_PERMITS`].
     size: Mutex<usize>,
 }
 
@@ -44,6 +50,11 @@ impl RoundWindow {
     /// Whether all permits are taken.
     pub(crate) fn is_full(&self) -> bool {
         self.permits.available_permits() == 0
+    }
+
+    /// Whether the window has its minimum size.
+    pub(crate) fn is_narrowest(&self) -> bool {
+        *self.size.lock() == MIN_PERMITS
     }
 
     /// Takes a permit, if one is free.
@@ -65,11 +76,11 @@ impl RoundWindow {
         }
     }
 
-    /// Records a late round. `permit` is `None` if the round has bypassed the window.
+    /// Records a late round. `permit` is `None` if the round's group holds none.
     pub(crate) fn narrow(&self, permit: Option<Permit>) {
         let mut size = self.size.lock();
-        *size -= self.permits.forget_permits(self.permits.available_permits() / 2);
-        if let Some(permit) = permit.filter(|_| *size > 1) {
+        *size -= self.permits.forget_permits((self.permits.available_permits() / 2).min(*size - MIN_PERMITS));
+        if let Some(permit) = permit.filter(|_| *size > MIN_PERMITS) {
             permit.forget();
             *size -= 1;
         }
@@ -78,11 +89,12 @@ impl RoundWindow {
 
 #[cfg(test)]
 impl RoundWindow {
-    /// Narrows a window without taken permits to a single permit, as a saturated processor would.
-    pub(crate) fn saturate(&self) {
-        while *self.size.lock() > 1 {
+    /// Narrows a window without taken permits as a saturated processor would, and takes all remaining permits.
+    pub(crate) fn saturate(&self) -> Vec<Permit> {
+        while *self.size.lock() > MIN_PERMITS {
             self.narrow(self.try_enter());
         }
+        std::iter::from_fn(|| self.try_enter()).collect()
     }
 }
 
@@ -93,15 +105,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_late_rounds_narrow_the_window_to_one_permit_and_timely_rounds_widen_it_again() {
+    fn a_few_late_rounds_narrow_the_window_to_its_minimum_and_timely_rounds_widen_it_again() {
         let window = RoundWindow::default();
         let late_round = || {
             window.narrow(window.try_enter());
             window.permits.available_permits()
         };
-        assert_eq!([(); 10].map(|()| late_round()), [128, 64, 32, 16, 8, 4, 2, 1, 1, 1]);
+        assert_eq!([(); 10].map(|()| late_round()), [128, 64, 32, 16, 8, 4, 4, 4, 4, 4]);
         window.narrow(None);
-        assert!(!window.is_full(), "the last permit must stay");
+        assert_eq!(window.permits.available_permits(), MIN_PERMITS);
         (0..2 * MAX_FREE_PERMITS).for_each(|_| window.widen());
         assert_eq!((window.permits.available_permits(), *window.size.lock()), (MAX_FREE_PERMITS, MAX_FREE_PERMITS));
     }
@@ -109,8 +121,8 @@ mod tests {
     #[test]
     fn a_permit_goes_to_the_group_that_has_waited_longest() {
         let window = RoundWindow::default();
-        window.saturate();
-        let permit = window.try_enter();
+        let mut permits = window.saturate();
+        let permit = permits.pop();
         let mut waiting = [(); 3].map(|()| window.enter().boxed());
         assert!(window.is_full() && waiting.iter_mut().all(|group| group.now_or_never().is_none()));
         let [first, mut second, mut third] = waiting;

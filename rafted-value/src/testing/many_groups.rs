@@ -28,9 +28,9 @@ use crate::value::LogTime;
 use crate::value::erased_value::ValueFactory;
 
 const SEED: u64 = 7;
-const GROUPS: usize = 16;
-const CLIENTS: u32 = 64;
-const COMMANDS_EACH: u32 = 24;
+const GROUPS: usize = 32;
+const CLIENTS: u32 = 96;
+const COMMANDS_EACH: u32 = 16;
 /// How long a request between members occupies the followers. They handle one request at a time.
 const REQUEST_TIME: Duration = Duration::from_millis(1);
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -162,8 +162,7 @@ async fn a_command_bypasses_a_window_that_stays_full_and_widens_it() {
     let store = Store::memory_simulated("n1");
     let leader = start(&store, "g").await;
     command(&leader).await;
-    store.round_window().saturate();
-    let _of_other_group = store.round_window().try_enter().unwrap();
+    let _of_other_groups = store.round_window().saturate();
     let began = Instant::now();
     command(&leader).await;
     assert!(began.elapsed() >= batch_policy::MAX_WAIT);

@@ -20,36 +20,41 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
 use crate::raft_types::Types;
-use crate::runtime::round_window::RoundWindow;
+use crate::runtime::round_window::{self, RoundWindow};
 
 /// The minimum time that a commit index waits for the next entries. If the members are near each other, this is long
 /// enough for a single client to receive its reply and send its next command.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// The maximum time that a commit index waits for the next entries. During the wait, the followers do not know of the
-/// commit, so reads from followers are delayed.
+/// Replaces [`MIN_WAIT`] if entries arrived while the previous commit index was waiting. More entries will then
+/// probably follow. With the short wait, a client that is slightly late would have to wait for an extra request.
+const MIN_WAIT_IN_SERIES: Duration = Duration::from_millis(10);
+/// The maximum time that a commit index waits for the next entries on a calm node. During the wait, the followers do
+/// not know of the commit, so reads from followers are delayed.
 const MAX_WAIT: Duration = Duration::from_millis(50);
 
 /// Returns how long a commit index waits, if the last request with entries took `round_trip`. A long round trip means
 /// that the follower is busy or far away. In both cases, an extra request costs more.
-fn wait_after(round_trip: Duration) -> Duration {
-    round_trip.saturating_mul(2).clamp(MIN_WAIT, MAX_WAIT)
+fn wait_after(round_trip: Duration, is_in_series: bool) -> Duration {
+    round_trip.saturating_mul(2).clamp(if is_in_series { MIN_WAIT_IN_SERIES } else { MIN_WAIT }, MAX_WAIT)
 }
 
 /// Forwards the requests of one stream. Skips a request without entries if the next request follows soon. The caller
 /// must wait for the answer to one request before it takes the next request from the returned stream.
 ///
 /// While the node's `window` is full, the node is saturated, and the group's next entries may have to wait for their
-/// turn. So the commit index then waits for up to [`MAX_WAIT`].
+/// turn. So the commit index then waits just as long, for up to [`round_window::MAX_WAIT`].
 pub(super) fn with_next_entries(
     requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
     window: Arc<RoundWindow>,
 ) -> impl Stream<Item = AppendEntriesRequest<Types>> {
-    let start = (requests.fuse(), window, None::<Instant>);
-    stream::unfold(start, |(mut requests, window, entries_sent_at)| async move {
-        let wait = entries_sent_at.map_or(MIN_WAIT, |at| wait_after(at.elapsed()));
+    let start = (requests.fuse(), window, None::<(Instant, bool)>);
+    stream::unfold(start, |(mut requests, window, last_entries)| async move {
+        let wait = last_entries.map_or(MIN_WAIT, |(sent_at, is_in_series)| wait_after(sent_at.elapsed(), is_in_series));
         let mut request = requests.next().await?;
-        if request.entries.is_empty() {
-            let mut waited = std::pin::pin!(tokio::time::sleep(if window.is_full() { MAX_WAIT } else { wait }));
+        let must_wait = request.entries.is_empty();
+        if must_wait {
+            let mut waited =
+                std::pin::pin!(tokio::time::sleep(if window.is_full() { round_window::MAX_WAIT } else { wait }));
             while request.entries.is_empty() {
                 tokio::select! {
                     biased;
@@ -62,8 +67,8 @@ pub(super) fn with_next_entries(
                 }
             }
         }
-        let entries_sent_at = (!request.entries.is_empty()).then(Instant::now);
-        Some((request, (requests, window, entries_sent_at)))
+        let last_entries = (!request.entries.is_empty()).then(|| (Instant::now(), must_wait));
+        Some((request, (requests, window, last_entries)))
     })
 }
 
@@ -109,11 +114,16 @@ mod tests {
         let start = Instant::now();
         sender.send(request(6, false, 6)).unwrap();
         assert_eq!(sent.next().await, Some((0, 6)), "without a next entry, the commit index is sent alone");
-        assert_eq!(start.elapsed(), MIN_WAIT);
+        assert_eq!(start.elapsed(), MIN_WAIT_IN_SERIES);
         sender.send(request(6, false, 7)).unwrap();
         assert_eq!(sent.next().now_or_never(), None);
         sender.send(request(6, false, 8)).unwrap();
         assert_eq!(sent.next().await, Some((0, 8)), "a later commit index replaces the pending one");
+        sender.send(request(7, true, 8)).unwrap();
+        sender.send(request(7, false, 9)).unwrap();
+        let start = Instant::now();
+        assert_eq!((sent.next().await, sent.next().await), (Some((1, 8)), Some((0, 9))));
+        assert_eq!(start.elapsed(), MIN_WAIT, "the series has ended");
     }
 
     #[tokio::test(start_paused = true)]
@@ -134,11 +144,10 @@ mod tests {
     async fn a_commit_index_waits_longest_while_the_window_is_full() {
         let ((sender, receiver), window) = (mpsc::unbounded_channel(), Arc::<RoundWindow>::default());
         let mut sent = std::pin::pin!(in_window(receiver, window.clone()));
-        window.saturate();
-        let _permit = window.try_enter();
+        let _permits = window.saturate();
         sender.send(request(5, false, 5)).unwrap();
         let start = Instant::now();
-        assert_eq!((sent.next().await, start.elapsed()), (Some((0, 5)), MAX_WAIT));
+        assert_eq!((sent.next().await, start.elapsed()), (Some((0, 5)), round_window::MAX_WAIT));
     }
 
     #[tokio::test(start_paused = true)]
