@@ -52,6 +52,9 @@ struct ScopeState {
     /// When `tasks` reaches this length, the finished tasks are removed from it.
     sweep_at: usize,
     ended: bool,
+    /// How often the scope's tasks were polled.
+    #[cfg(test)]
+    polls: u64,
 }
 
 const FIRST_SWEEP: usize = 256;
@@ -61,7 +64,7 @@ impl Scope {
     #[cfg(test)]
     pub(crate) fn new(seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        let owned = ScopeState { random, tasks: Vec::new(), sweep_at: FIRST_SWEEP, ended: false };
+        let owned = ScopeState { random, tasks: Vec::new(), sweep_at: FIRST_SWEEP, ended: false, polls: 0 };
         Self { inner: Arc::new(Mutex::new(owned)) }
     }
 
@@ -86,6 +89,22 @@ impl Scope {
         let mut owned = self.inner.lock();
         owned.ended = true;
         owned.tasks.drain(..).for_each(|task| task.abort());
+    }
+
+    /// How often the scope's tasks were polled. A task is polled when it starts, and after each wake-up.
+    #[cfg(test)]
+    pub(crate) fn polls(&self) -> u64 {
+        self.inner.lock().polls
+    }
+
+    /// Wraps the future of a new task, so that it runs in the scope.
+    fn enclose<T>(&self, mut future: BoxFuture<'static, T>) -> impl Future<Output = T> + use<T> {
+        let poll = move |context: &mut std::task::Context<'_>| {
+            #[cfg(test)]
+            SCOPE.with(|scope| scope.inner.lock().polls += 1);
+            future.poll_unpin(context)
+        };
+        SCOPE.scope(self.clone(), std::future::poll_fn(poll))
     }
 
     fn add_task(&self, task: AbortHandle) {
@@ -124,7 +143,7 @@ where
 #[track_caller]
 fn spawn_boxed<T: Send + 'static>(future: BoxFuture<'static, T>) -> JoinHandle<T> {
     let Ok(scope) = SCOPE.try_with(Scope::clone) else { return tokio::spawn(future) };
-    let task = tokio::spawn(SCOPE.scope(scope.clone(), future));
+    let task = tokio::spawn(scope.enclose(future));
     scope.add_task(task.abort_handle());
     task
 }
@@ -132,7 +151,7 @@ fn spawn_boxed<T: Send + 'static>(future: BoxFuture<'static, T>) -> JoinHandle<T
 #[track_caller]
 fn spawn_boxed_on<T: Send + 'static>(tasks: &mut JoinSet<T>, future: BoxFuture<'static, T>) {
     match SCOPE.try_with(Scope::clone) {
-        Ok(scope) => scope.add_task(tasks.spawn(SCOPE.scope(scope.clone(), future))),
+        Ok(scope) => scope.add_task(tasks.spawn(scope.enclose(future))),
         Err(_) => drop(tasks.spawn(future)),
     }
 }

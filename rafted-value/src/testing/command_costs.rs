@@ -1,7 +1,7 @@
-//! Measures the cost of commands in a group of three members: the number of rounds, requests between members, log syncs
-//! and log bytes. A *round* is a batch of commands that the leader writes and replicates together. The test runs in
-//! virtual time with a fixed seed, so the result is the same on every machine. It fails if a change makes batching less
-//! effective.
+//! Measures the cost of commands in a group of three members: the number of rounds, requests between members, log
+//! syncs, log bytes and wake-ups of tasks. A *round* is a batch of commands that the leader writes and replicates
+//! together. The test runs in virtual time with a fixed seed, so the result is the same on every machine. It fails if a
+//! change makes batching less effective.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,7 +32,7 @@ use crate::value::erased_value::ValueFactory;
 ///
 /// The test prints the measured counts. When you update a limit, set it 25 % above the printed count. For the limit on
 /// bytes, 5 % is enough, because the size of the log hardly depends on how commands are batched.
-const AT_MOST: [(&str, u64, &str); 4] = [
+const AT_MOST: [(&str, u64, &str); 5] = [
     ("rounds of the leader", 40, "commands are not batched while a round is in flight (replica/batch_policy.rs)"),
     (
         "requests between members",
@@ -41,6 +41,7 @@ const AT_MOST: [(&str, u64, &str); 4] = [
     ),
     ("syncs of the three logs", 125, "a round takes more than one sync per member, or rounds are small"),
     ("bytes in a member's log", 200_000, "an entry, or the records written with it, have become longer"),
+    ("wake-ups of tasks", 4_500, "a command or a round passes through more tasks, or rounds are small"),
 ];
 
 const SEED: u64 = 7;
@@ -141,25 +142,25 @@ async fn found(network: &CountingNetwork) -> Vec<GroupMember> {
 }
 
 /// Returns the counts so far, in the order of [`AT_MOST`].
-fn totals(network: &CountingNetwork, members: &[GroupMember]) -> [u64; AT_MOST.len()] {
+fn totals(scope: &Scope, network: &CountingNetwork, members: &[GroupMember]) -> [u64; AT_MOST.len()] {
     let logs: Vec<_> = members.iter().map(|member| member.store.log_stats()).collect();
     // The leader writes the commands of a round as one batch.
     let rounds = logs[0].batches;
     let syncs = logs.iter().map(|log| log.syncs).sum();
     let bytes = logs.iter().map(|log| log.bytes).sum::<u64>() / logs.len() as u64;
-    [rounds, network.requests.load(Ordering::Relaxed), syncs, bytes]
+    [rounds, network.requests.load(Ordering::Relaxed), syncs, bytes, scope.polls()]
 }
 
 /// Returns the total cost of the clients' commands.
-async fn count() -> [u64; AT_MOST.len()] {
+async fn count(scope: Scope) -> [u64; AT_MOST.len()] {
     let network = CountingNetwork::default();
     let members = found(&network).await;
     // Before the first command, the leader asks the members which versions of the value's type they can read. Do not
     // count these requests.
     members[0].serve(1).await;
-    let before = totals(&network, &members);
+    let before = totals(&scope, &network, &members);
     members[0].serve(COMMANDS_EACH).await;
-    let after = totals(&network, &members);
+    let after = totals(&scope, &network, &members);
     // Break the reference cycle between the network and the members.
     network.members.lock().clear();
     std::array::from_fn(|at| after[at] - before[at])
@@ -168,7 +169,7 @@ async fn count() -> [u64; AT_MOST.len()] {
 #[tokio::test(start_paused = true)]
 async fn a_command_costs_no_more_than_it_did() {
     let scope = Scope::new(SEED);
-    let counted = scope.spawn(count()).await.unwrap();
+    let counted = scope.spawn(count(scope.clone())).await.unwrap();
     scope.end();
     let mut exceeded = Vec::new();
     for ((what, at_most, lost), counted) in AT_MOST.into_iter().zip(counted) {
