@@ -48,9 +48,14 @@ const ROWS: [(&str, Setup, usize); 8] = [
     ("groups-2000-cpu", MANY_GROUPS, 256),
 ];
 
+/// The name and the number of clients of each row that compares [`MANY_SHARDS`] with [`ONE_SHARD`].
+const SHARDING_ROWS: [(&str, usize); 2] = [("sharding-cpu", 256), ("sharding-busy-cpu", 2_048)];
+/// The number of clients of the single shard in these rows.
+const ONE_SHARD_CLIENTS: usize = 256;
+
 /// The running processes of a [`Setup`].
 enum Running {
-    Agents(AgentNodes),
+    Agents { nodes: AgentNodes, shards: u32 },
     Cluster(Box<Cluster>),
 }
 
@@ -60,7 +65,7 @@ impl Running {
             Setup::Agents { shards } => {
                 let mut nodes = AgentNodes::start(Protocol::Agents, tls)?;
                 nodes.set_shards(shards)?;
-                Ok(Self::Agents(nodes))
+                Ok(Self::Agents { nodes, shards })
             }
             Setup::Cluster(side) => Ok(Self::Cluster(Box::new(Cluster::start(side, tls)?))),
         }
@@ -68,8 +73,16 @@ impl Running {
 
     fn round(&mut self, work: Work) -> Result<Round> {
         match self {
-            Self::Agents(nodes) => nodes.round(TargetAgents::Existing, work),
+            Self::Agents { nodes, .. } => nodes.round(TargetAgents::Existing, work),
             Self::Cluster(cluster) => Ok(cluster.round(work)?.0),
+        }
+    }
+
+    /// Waits until many shards have stopped their heartbeats, which would disturb the other side's round.
+    fn wait_until_quiet(&mut self) -> Result<()> {
+        match self {
+            Self::Agents { nodes, shards: 2.. } => nodes.wait_until_idle(),
+            _ => Ok(()),
         }
     }
 }
@@ -88,26 +101,52 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
         }
         for &(name, _, clients) in same_setup {
             options.begin(&[name]);
-            rows.push(row(options, name, clients, &mut sides)?);
+            rows.push(row(options, name, [clients; 2], &mut sides)?);
         }
     }
+    rows.extend(sharding_rows(options, tls.path())?);
     Ok(rows)
 }
 
-fn row(options: &Options, name: &'static str, tasks: usize, sides: &mut [(&str, Running)]) -> Result<Row> {
+/// Measures the [`SHARDING_ROWS`]. With `--earlier`, the earlier program runs the single shard.
+fn sharding_rows(options: &Options, tls: &Path) -> Result<Vec<Row>> {
+    if !options.selects(&SHARDING_ROWS.map(|(name, _)| name)) {
+        return Ok(Vec::new());
+    }
+    let start = || Running::start(ONE_SHARD, tls);
+    let baseline = match &options.earlier {
+        Some(program) => ("earlier program, one shard", with_program(program, start)?),
+        None => ("one shard", start()?),
+    };
+    let mut sides = [("64 shards", Running::start(MANY_SHARDS, tls)?), baseline];
+    let selected = SHARDING_ROWS.into_iter().filter(|(name, _)| options.selects(&[name]));
+    let measure = |(name, clients)| {
+        options.begin(&[name]);
+        row(options, name, [clients, ONE_SHARD_CLIENTS], &mut sides)
+    };
+    selected.map(measure).collect()
+}
+
+/// Measures one or two sides in turns. `clients` has the number of clients of each side.
+fn row(options: &Options, name: &'static str, clients: [usize; 2], sides: &mut [(&str, Running)]) -> Result<Row> {
     let measure = Duration::from_secs_f64(options.seconds);
-    let work = Work { kind: Kind::Write, bytes: BYTES, tasks, warm_up: WARM_UP, measure };
     let mut measured: Vec<_> = sides.iter().map(|_| Measured::default()).collect();
     for _ in 0..options.rounds {
-        for ((side, running), measured) in sides.iter_mut().zip(&mut measured) {
+        for (at, measured) in measured.iter_mut().enumerate() {
+            if let Some((_, other)) = sides.get_mut(1 - at) {
+                other.wait_until_quiet()?;
+            }
+            let (side, running) = &mut sides[at];
+            let work = Work { kind: Kind::Write, bytes: BYTES, tasks: clients[at], warm_up: WARM_UP, measure };
             let round = undisturbed(options, || running.round(work))?;
             println!("  {side}: {}", describe(&round));
             measured.add(&round);
         }
     }
-    let shown: Vec<&Rounds> = measured.iter().map(|side| if tasks == 1 { &side.p50_us } else { side.cpu() }).collect();
+    let shown: Vec<&Rounds> =
+        measured.iter().map(|side| if clients[0] == 1 { &side.p50_us } else { side.cpu() }).collect();
     Ok(match sides.get(1) {
-        Some((earlier, _)) => Row::against(name, "us", shown[0], (earlier, shown[1]), None),
+        Some((baseline, _)) => Row::against(name, "us", shown[0], (baseline, shown[1]), None),
         None => Row::alone(name, "us", shown[0], None),
     })
 }
