@@ -26,6 +26,7 @@ mod pieces;
 mod checkpoints;
 mod prefix_scan;
 mod splitting;
+mod moving;
 mod copying;
 mod decisions;
 mod timeouts;
@@ -63,7 +64,7 @@ use self::idempotency::{KeptReply, Retention, Verdict};
 use self::keys::Record;
 use self::load::QueryLoads;
 use self::named_requests::Rules;
-use self::ownership::{KeyAction, Owner, Ownership};
+use self::ownership::{Owner, Ownership};
 use self::receipts::{NameHash, hash_name};
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::hash::{HashRange, KeyHash};
@@ -515,100 +516,6 @@ impl<K: KeyedValue> Shard<K> {
         {
             self.changed.receipts.insert((Key::new(key), name));
         }
-    }
-
-    fn take(&mut self, context: &Context<'_>, step: Step) -> Result<StepTaken, StepRefused> {
-        let frozen = match self.ownership.phase() {
-            Phase::Frozen { transfer, .. } => Some(transfer.range),
-            _ => None,
-        };
-        if let Step::Own { frozen, .. } = step
-            && context.log_time().saturating_add(step::MAX_TIME_JUMP).as_millis() < frozen.log_time
-        {
-            let (log_time, source_time) = (context.log_time().as_millis(), frozen.log_time);
-            return Err(StepRefused::TooFarAhead { log_time, source_time });
-        }
-        if matches!(step, Step::Freeze { .. })
-            && self.ownership.tracked_range().is_some()
-            && !self.checkpoints.is_empty()
-        {
-            return Err(StepRefused::HasCheckpoint);
-        }
-        let taken = self.ownership.take(step)?;
-        if let (Step::Drop { target: Some(shard), .. }, Some(range)) = (step, frozen)
-            && taken != KeyAction::Already
-        {
-            self.redirects.add(Destination { range, shard });
-        }
-        match taken {
-            KeyAction::Already | KeyAction::Changed => {}
-            KeyAction::NextRound { with_last } => {
-                let mut changed = std::mem::take(&mut self.changed);
-                if with_last {
-                    std::mem::swap(&mut changed, &mut self.round);
-                    self.round.extend(changed);
-                } else {
-                    self.round = changed;
-                }
-            }
-            KeyAction::Join(range) => {
-                if let Step::Own { frozen, .. } = step {
-                    self.last_version = self.last_version.max(frozen.last_version);
-                    // Advance this shard's log time to that of the source. Once a request has expired, a shard refuses
-                    // its retries, and may delete the request's record (see the sessions of `rafted-value`). So this
-                    // shard may have received no record of a request that expired at the source. With an earlier log
-                    // time, this shard would accept a retry, and run the request a second time.
-                    context.advance_log_time(LogTime::from_millis(frozen.log_time));
-                }
-                self.redirects.remove_overlapping(range);
-                let received = std::mem::take(&mut self.received);
-                self.cells.add(range, received);
-            }
-            KeyAction::ForgetReceived => {
-                self.partial = None;
-                let received = std::mem::take(&mut self.received);
-                self.discard(received);
-            }
-            KeyAction::ForgetNoted => (self.changed, self.round) = Default::default(),
-            KeyAction::Forget(range) => {
-                (self.changed, self.round) = Default::default();
-                let moved = self.cells.take_range(range);
-                self.discard(moved);
-            }
-            KeyAction::ForgetAll => {
-                (self.changed, self.round, self.partial) = Default::default();
-                let (cells, received) = (std::mem::take(&mut self.cells), std::mem::take(&mut self.received));
-                self.discard(cells);
-                self.discard(received);
-            }
-            KeyAction::Sweep => {
-                let mut left = SWEPT_AT_ONCE;
-                while let Some(cells) = self.garbage.last_mut() {
-                    left -= cells.drop_cells(left);
-                    if left == 0 {
-                        break;
-                    }
-                    self.garbage.pop();
-                }
-                self.unswept = self.unswept.saturating_sub(SWEPT_AT_ONCE);
-            }
-        }
-        Ok(self.step_taken(context))
-    }
-
-    fn step_taken(&self, context: &Context<'_>) -> StepTaken {
-        let round = match self.ownership.phase() {
-            Phase::Sending { round, .. } | Phase::Frozen { round, .. } => *round,
-            _ => 0,
-        };
-        let (last_version, unswept) = (self.last_version, self.unswept);
-        StepTaken { log_time: context.log_time().as_millis(), last_version, round, unswept }
-    }
-
-    /// Queues removed cells for `Step::Sweep`, which frees their memory in batches.
-    fn discard(&mut self, cells: Cells<K>) {
-        self.unswept = self.unswept.saturating_add(cells.count());
-        self.garbage.push(cells);
     }
 
     /// Returns the next key version: `max(last_version + 1, log time in ms << VERSIONS_PER_MILLISECOND_BITS)`. Versions

@@ -104,6 +104,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "keyspaces/move_state.rs",
             "shard.rs",
             "shard/ownership.rs",
+            "shard/moving.rs",
             "shard/splitting.rs",
             "shard/activity.rs",
             "shard/cells.rs",
