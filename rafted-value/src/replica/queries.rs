@@ -200,11 +200,12 @@ impl UntypedReplica {
 
     /// Answers an encoded query from this replica's own value, with a staleness of at most `max`. If this call begins
     /// at time `T`, the answer reflects every command that was committed by `T - max`. With `Duration::ZERO`, the
-    /// answer is linearizable.
+    /// answer is linearizable. Just after a command, a follower may have to wait for the leader's commit index: usually
+    /// for up to 10 ms, and for up to 100 ms if the leader's node is saturated. Allow for this wait in the timeout.
     ///
-    /// To ensure this, the replica asks the leader for its read index, and waits until it has applied the log up to
-    /// that index. Later queries reuse that read index while it is recent enough. If a query finds that the read index
-    /// is older than `max / 2`, the replica renews the index in the background.
+    /// To ensure the bound, the replica asks the leader for its read index, and waits until it has applied the log up
+    /// to that index. Later queries reuse that read index while it is recent enough. If a query finds that the read
+    /// index is older than `max / 2`, the replica renews the index in the background.
     ///
     /// Time is measured on this node's monotonic clock. On systems other than Linux, that clock may stop while the
     /// machine is suspended. After a suspension, an answer may therefore be older than `max`.

@@ -16,7 +16,7 @@ pub(crate) struct Turns {
     /// The wait for the next batch's permit.
     entering: Fuse<BoxFuture<'static, Option<Permit>>>,
     next: Option<Permit>,
-    /// The permit of the oldest batch in flight.
+    /// The permit of a batch in flight. It is returned when any of the group's batches ends.
     held: Option<Permit>,
     /// Fires when the group has held its permit for [`MAX_WAIT`]. It must then return the permit. Otherwise a
     /// group that runs slow code, or has lost its majority, would take the window away from the other groups.

@@ -6,8 +6,9 @@
 //! wait behind them. With the limit, the groups queue instead, in the order of their arrival. Meanwhile, their batches
 //! grow. So the same commands need fewer rounds, and are answered sooner.
 //!
-//! The window is narrow only while the processor is saturated. `replica/batch_policy.rs` decides whether a round was
-//! *late*, that is, slow because the processor is saturated. A group holds at most one permit.
+//! The window narrows only while the processor is saturated. `replica/batch_policy.rs` decides whether a round was
+//! *late*, that is, slow because the processor is saturated. A group holds at most one permit. A large batch needs no
+//! permit, and neither does a batch that has waited for [`MAX_WAIT`].
 //!
 //! ```text
 //!   a round is timely --> the window gains one permit
