@@ -12,12 +12,13 @@ use std::io::{self, IoSlice};
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
@@ -31,7 +32,10 @@ pub(super) const UNREAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The socket as hyper reads and writes it.
 pub(super) struct Socket {
-    stream: Arc<TcpStream>,
+    /// After a read that has emptied the socket, this half waits for more input. `TcpStream::try_read` would first
+    /// read again, which costs one more system call per request.
+    reader: OwnedReadHalf,
+    writer: Arc<OwnedWriteHalf>,
     /// The timer for [`UNREAD_TIMEOUT`]. It is set while a write is blocked.
     unread: Option<Pin<Box<Sleep>>>,
     /// Never sends. The receiver gets an error when the socket is dropped.
@@ -40,7 +44,7 @@ pub(super) struct Socket {
 
 /// A second handle to the socket. It reports when the connection breaks.
 #[derive(Clone)]
-pub(super) struct SocketWatch(Arc<TcpStream>);
+pub(super) struct SocketWatch(Arc<OwnedWriteHalf>);
 
 impl Socket {
     /// Wraps `stream`. The returned receiver completes when the socket is dropped.
@@ -50,16 +54,28 @@ impl Socket {
         let _ = stream.set_nodelay(true);
         let probes = TcpKeepalive::new().with_time(PROBE_EVERY).with_interval(PROBE_EVERY);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
-        let stream = Arc::new(stream);
+        let (reader, writer) = stream.into_split();
+        let writer = Arc::new(writer);
         let (alive, dropped) = oneshot::channel();
-        (Self { stream: stream.clone(), unread: None, _alive: alive }, SocketWatch(stream), dropped)
+        (Self { reader, writer: writer.clone(), unread: None, _alive: alive }, SocketWatch(writer), dropped)
     }
 
-    /// Applies [`UNREAD_TIMEOUT`] to the result of a write: fails if writes have been blocked for that long.
-    fn limit(&mut self, written: Poll<io::Result<usize>>, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if written.is_ready() {
-            self.unread = None;
-            return written;
+    /// Calls `write` whenever the socket is ready, until the result is not `WouldBlock`. Fails if writes have been
+    /// blocked for [`UNREAD_TIMEOUT`].
+    fn poll_write_with(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl Fn(&TcpStream) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        let stream: &TcpStream = (*self.writer).as_ref();
+        while stream.poll_write_ready(context)?.is_ready() {
+            match write(stream) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                written => {
+                    self.unread = None;
+                    return Poll::Ready(written);
+                }
+            }
         }
         let unread = self.unread.get_or_insert_with(|| Box::pin(tokio::time::sleep(UNREAD_TIMEOUT)));
         unread.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
@@ -89,31 +105,15 @@ impl SocketWatch {
     }
 }
 
-/// Calls `attempt` whenever the socket is ready, until the result is not `WouldBlock`. If the socket is not ready,
-/// returns `Pending`, and the task is woken once the socket is ready again.
-fn poll_io<T>(
-    mut poll_ready: impl FnMut() -> Poll<io::Result<()>>,
-    mut attempt: impl FnMut() -> io::Result<T>,
-) -> Poll<io::Result<T>> {
-    loop {
-        ready!(poll_ready())?;
-        match attempt() {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            result => return Poll::Ready(result),
-        }
-    }
-}
-
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        poll_io(|| self.stream.poll_read_ready(context), || self.stream.try_read_buf(buffer)).map_ok(drop)
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.reader).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = poll_io(|| self.stream.poll_write_ready(context), || self.stream.try_write(bytes));
-        self.limit(written, context)
+        self.poll_write_with(context, |stream| stream.try_write(bytes))
     }
 
     fn poll_write_vectored(
@@ -121,8 +121,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = poll_io(|| self.stream.poll_write_ready(context), || self.stream.try_write_vectored(parts));
-        self.limit(written, context)
+        self.poll_write_with(context, |stream| stream.try_write_vectored(parts))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -134,6 +133,27 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(SockRef::from(&*self.stream).shutdown(Shutdown::Write))
+        Poll::Ready(SockRef::from(self.reader.as_ref()).shutdown(Shutdown::Write))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_short_request_costs_one_read() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut socket, ..) = Socket::new(listener.accept().await.unwrap().0);
+        for _ in 0..2 {
+            client.write_all(b"request").await.unwrap();
+            assert_eq!(socket.read(&mut [0; 64]).await.unwrap(), 7);
+            assert!(socket.reader.readable().now_or_never().is_none(), "the next read would be a useless system call");
+        }
     }
 }
