@@ -70,7 +70,10 @@ pub enum NotHappened {
         max_bytes: usize,
     },
     /// Too many requests are waiting for their replies, at the group's leader or in this process.
-    #[error("{queued} requests are in flight, which is the limit of group {group} or of this process; retry later")]
+    #[error(
+        "group {group} or this process has reached its limit of {queued} requests in flight, or the limit on their \
+         total size; retry later"
+    )]
     Overloaded {
         /// The group.
         group: String,
