@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::Json;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt as _;
@@ -123,6 +123,8 @@ pub(crate) struct Options {
     pub(crate) idempotency: Option<IdempotencyKey>,
     pub(crate) rate_limit: Option<Rate>,
     pub(crate) integers: Integers,
+    /// Whether the client waits for `100 Continue` before it sends the body.
+    expects_continue: bool,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Options {
@@ -140,7 +142,8 @@ impl Options {
         let refusals = if key.is_some() { text(headers, &REFUSALS_HEADER)? } else { None };
         let idempotency = idempotency(key, text(headers, &KEEP_HEADER)?, refusals)?;
         let rate_limit = text(headers, &RATE_HEADER)?.map(read_rate).transpose()?;
-        Ok(Self { deadline: now + timeout, idempotency, rate_limit, integers: integers(headers)? })
+        let expects_continue = headers.contains_key(header::EXPECT);
+        Ok(Self { deadline: now + timeout, idempotency, rate_limit, integers: integers(headers)?, expects_continue })
     }
 
     /// Returns the time that is left until the deadline.
@@ -150,7 +153,15 @@ impl Options {
 
     /// Reads a body. Fails if the body exceeds the size limit, or does not arrive before the request's deadline.
     pub(crate) async fn body(&self, body: Body) -> Result<Bytes, ApiError> {
-        let late = |_| ApiError::invalid("the body did not arrive before the request's deadline; nothing was done");
+        let is_too_large = body.size_hint().lower() > MAX_BODY_BYTES as u64;
+        // Reading would send `100 Continue`, and so invite the client to send a body that is refused anyway.
+        if is_too_large && self.expects_continue {
+            return Err(too_large());
+        }
+        let late = |_| match is_too_large {
+            true => too_large(),
+            false => ApiError::invalid("the body did not arrive before the request's deadline; nothing was done"),
+        };
         tokio::time::timeout(self.timeout(), read_body(body)).await.map_err(late)?
     }
 
@@ -257,9 +268,13 @@ async fn read_body(body: Body) -> Result<Bytes, ApiError> {
         }
     }
     if total > MAX_BODY_BYTES {
-        return Err(ApiError::new(Code::TOO_LARGE, format!("the body is over the limit of {MAX_BODY_BYTES} bytes")));
+        return Err(too_large());
     }
     Ok(gathered.freeze())
+}
+
+fn too_large() -> ApiError {
+    ApiError::new(Code::TOO_LARGE, format!("the body is over the limit of {MAX_BODY_BYTES} bytes"))
 }
 
 /// Reads a JSON body.
