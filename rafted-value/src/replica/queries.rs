@@ -201,7 +201,8 @@ impl UntypedReplica {
     /// Answers an encoded query from this replica's own value, with a staleness of at most `max`. If this call begins
     /// at time `T`, the answer reflects every command that was committed by `T - max`. With `Duration::ZERO`, the
     /// answer is linearizable. Just after a command, a follower may have to wait for the leader's commit index: usually
-    /// for up to 10 ms, and for up to 100 ms if the leader's node is saturated. Allow for this wait in the timeout.
+    /// for up to 10 ms. The wait can reach 50 ms if the follower is far away or busy, and 100 ms if the leader's node
+    /// is saturated. Allow for this wait in the timeout.
     ///
     /// To ensure the bound, the replica asks the leader for its read index, and waits until it has applied the log up
     /// to that index. Later queries reuse that read index while it is recent enough. If a query finds that the read

@@ -1,5 +1,5 @@
 //! One group's turns in its node's window (`runtime/round_window.rs`). Before the group's leader proposes a batch, it
-//! waits for a *permit* of the window. It returns the permit when the batch is applied.
+//! waits for a *permit* of the window. It returns the permit when one of its batches ends.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ impl Threads {
         Self::Pool(JobQueue::new(runtime, Duration::ZERO))
     }
 
-    /// Like [`Self::of`], but some threads stay on standby between short jobs (`job_queue.rs`).
+    /// The blocking threads of `runtime`. Some of them stay on standby between short jobs (`job_queue.rs`).
     pub(crate) fn dedicated(runtime: tokio::runtime::Handle) -> Self {
         Self::Pool(JobQueue::new(runtime, STANDBY_TIME))
     }

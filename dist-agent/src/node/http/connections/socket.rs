@@ -35,6 +35,7 @@ pub(super) struct Socket {
     /// After a read that has emptied the socket, this half waits for more input. `TcpStream::try_read` would first
     /// read again, which costs one more system call per request.
     reader: OwnedReadHalf,
+    /// When its last handle is dropped, this half shuts down writing, and the socket is closed.
     writer: Arc<OwnedWriteHalf>,
     /// The timer for [`UNREAD_TIMEOUT`]. It is set while a write is blocked.
     unread: Option<Pin<Box<Sleep>>>,
@@ -106,7 +107,11 @@ impl SocketWatch {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.reader).poll_read(context, buffer)
     }
 }
