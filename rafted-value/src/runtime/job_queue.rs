@@ -261,9 +261,13 @@ mod tests {
         tokio::time::timeout(TIMEOUT / 2, surplus_returned).await.unwrap();
         let mut used = std::collections::HashSet::new();
         for _ in 0..20 {
-            used.insert(queue.run(1, || thread::current().id()).await.unwrap());
             until_on_standby(&queue, MAX_ON_STANDBY).await;
+            // Bypass `run`: on a busy machine, its timer would rightly wake a second thread after `MAX_WAIT`.
+            let (done, ran) = std::sync::mpsc::channel();
+            drop(queue.push(Box::new(move || done.send(thread::current().id()).unwrap())));
+            used.insert(ran.recv_timeout(TIMEOUT).unwrap());
         }
+        until_on_standby(&queue, MAX_ON_STANDBY).await;
         assert_eq!(used.len(), 1);
         // End the standby early, because the runtime waits for its threads.
         queue.state.lock().standby.values().for_each(Thread::unpark);
