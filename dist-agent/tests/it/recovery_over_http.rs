@@ -141,7 +141,11 @@ fn recover(leave: fn(&mut NodeProcess), return_: fn(&mut NodeProcess)) {
         leave(&mut cluster.nodes[node]);
     }
     let http = cluster.nodes[stays].argument_after("--http");
-    let (code, text) = ctl(&http, &["remove", &format!("n{}", gone[0] + 1)]);
+    // One of the missing nodes may have led the cluster group. Until that group has a new leader, `remove` cannot check
+    // the other groups, and asks for a retry.
+    let remove = || ctl(&http, &["remove", &format!("n{}", gone[0] + 1)]);
+    let checked = || Some(remove()).filter(|(_, text)| !text.contains("it is not known yet"));
+    let (code, text) = until(TIMEOUT, "`remove` has checked the groups", checked);
     assert!(code == 1 && text.contains(&group) && text.contains("--force"), "`remove` must ask for --force: {text}");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("plan");
