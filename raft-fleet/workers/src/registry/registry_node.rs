@@ -137,6 +137,8 @@ enum HostedRun<W: Worker> {
     Paused(Arc<Core<W>>, Paused<W>),
     /// The worker is ending, or must end as soon as it has started.
     Ending(StopReason),
+    /// The worker has moved, and is ending. The messages in its inbox are being forwarded to its new node.
+    Forwarding(Arc<Core<W>>, StopReason),
 }
 
 /// Why a request about a name got no answer.
@@ -398,6 +400,17 @@ impl<W: Worker> RegistryNode<W> {
     pub(super) fn worker(&self, name: &str) -> Option<Arc<Core<W>>> {
         match self.workers.lock().last(name)? {
             HostedRun::Running(core) | HostedRun::Paused(core, _) => Some(core.clone()),
+            HostedRun::Starting | HostedRun::Ending(_) | HostedRun::Forwarding(..) => None,
+        }
+    }
+
+    /// Like [`RegistryNode::worker`], but also returns a worker whose inbox is being forwarded. A new message must wait
+    /// at that inbox. If its sender went to the new node immediately, the message could overtake the forwarded ones.
+    pub(super) fn recipient(&self, name: &str) -> Option<Arc<Core<W>>> {
+        match self.workers.lock().last(name)? {
+            HostedRun::Running(core) | HostedRun::Paused(core, _) | HostedRun::Forwarding(core, _) => {
+                Some(core.clone())
+            }
             HostedRun::Starting | HostedRun::Ending(_) => None,
         }
     }
@@ -424,7 +437,7 @@ impl<W: Worker> RegistryNode<W> {
             // If the worker was ordered to end, use the reason given in that order, even if the worker has meanwhile
             // finished or been aborted. The reason decides whether the worker's saved state is deleted. With the wrong
             // reason, the state could be deleted while the worker's next run needs it.
-            Some(HostedRun::Ending(ordered)) => ordered.clone(),
+            Some(HostedRun::Ending(ordered) | HostedRun::Forwarding(_, ordered)) => ordered.clone(),
             _ => ending,
         };
         let is_over = hosted.is_some()
@@ -435,7 +448,8 @@ impl<W: Worker> RegistryNode<W> {
             };
         // If the worker ended because this node is leaving or shutting down, another node must restart it. This does
         // not apply to a worker that the directory had ordered to end.
-        let is_ordered = core.supervisor.is_none() || matches!(hosted, Some(HostedRun::Ending(_)));
+        let is_ordered =
+            core.supervisor.is_none() || matches!(hosted, Some(HostedRun::Ending(_) | HostedRun::Forwarding(..)));
         let is_shut_down = self.context.is_shut_down();
         let has_left =
             ending == StopReason::Moved || (is_shut_down && matches!(ending, StopReason::Stopped | StopReason::CutOff));
@@ -491,7 +505,7 @@ impl<W: Worker> RegistryNode<W> {
     fn movable(&self) -> usize {
         let is_movable = |hosted: &HostedRun<W>| match hosted {
             HostedRun::Running(core) | HostedRun::Paused(core, _) => core.supervisor.is_some(),
-            HostedRun::Starting | HostedRun::Ending(_) => true,
+            HostedRun::Starting | HostedRun::Ending(_) | HostedRun::Forwarding(..) => true,
         };
         self.workers.lock().iter().filter(|(.., hosted)| is_movable(hosted)).count()
     }
@@ -596,8 +610,15 @@ impl<W: MovableWorker> RegistryNode<W> {
             EndReason::Conflict => StopReason::Conflict,
             EndReason::Moved => StopReason::Moved,
         };
-        let ends = HostedRun::Ending(ending.clone());
-        let hosted = self.workers.lock().get_mut(&name, token).map(|hosted| std::mem::replace(hosted, ends));
+        let hosted = self.workers.lock().get_mut(&name, token).map(|hosted| {
+            let ends = match hosted {
+                HostedRun::Paused(core, _) if successor.is_some() => {
+                    HostedRun::Forwarding(core.clone(), ending.clone())
+                }
+                _ => HostedRun::Ending(ending.clone()),
+            };
+            std::mem::replace(hosted, ends)
+        });
         match hosted {
             Some(HostedRun::Running(core)) => {
                 if let Some(successor) = successor.filter(|_| core.supervisor.is_some()) {
@@ -611,7 +632,7 @@ impl<W: MovableWorker> RegistryNode<W> {
                 }
                 paused.die(ending).await;
             }
-            Some(HostedRun::Starting | HostedRun::Ending(_)) => {}
+            Some(HostedRun::Starting | HostedRun::Ending(_) | HostedRun::Forwarding(..)) => {}
             // The worker has already ended, either by itself or when this node stopped all its workers.
             None => self.notify(Event::Ended { name, token, again: false }),
         }
@@ -619,7 +640,7 @@ impl<W: MovableWorker> RegistryNode<W> {
 
     /// Delivers a message from another node to a worker here.
     pub(super) async fn deliver(&self, sent: MessageByName) -> MessageOutcome {
-        let Some(core) = self.worker(&sent.name) else { return MessageOutcome::NotHere };
+        let Some(core) = self.recipient(&sent.name) else { return MessageOutcome::NotHere };
         let message = match read::<W::Message>(&sent.message) {
             Ok(message) => message,
             Err(why) => return MessageOutcome::Unreadable(why),

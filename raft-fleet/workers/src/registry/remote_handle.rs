@@ -121,7 +121,7 @@ impl<W: MovableWorker> RemoteRecipient<W> for ByName<W> {
                 let left = until.saturating_duration_since(Instant::now());
                 let tried = if host != self.registry.here {
                     self.send_to(host, message, wants_reply, left).await
-                } else if let Some(core) = self.registry.worker(&self.name) {
+                } else if let Some(core) = self.registry.recipient(&self.name) {
                     deliver_here(Route::One(Ref::here(core)), message, wants_reply, left).await
                 } else {
                     Err((AskError::NotHappened(NotHappened::NoWorker), Some(message)))

@@ -16,23 +16,16 @@ use crate::worker::core::{Core, Ref};
 /// order. Forwarding is needed because the senders have already got `Ok`, and will not resend the messages.
 pub(super) async fn forward_inbox<W: Worker>(core: &Core<W>, successor: &Ref<W>, ending: &StopReason) {
     let until = Instant::now() + DEFAULT_GRACE;
-    loop {
-        // Taking messages frees space in the inbox, so blocked senders can add their messages. The next iteration takes
-        // those new messages.
-        let messages = core.mailbox.take(|envelope| matches!(envelope.to, WaitingSender::Nobody));
-        if messages.is_empty() {
-            // All one-way messages have been forwarded. Any other message in the inbox has a sender that is waiting for
-            // a result. Close the inbox now, which returns these messages to their senders. If the inbox stayed open
-            // during `Worker::die`, more messages could arrive, and no worker would read them.
-            return core.close(None, ending);
-        }
-        for (_, envelope) in messages {
-            let left = until.saturating_duration_since(Instant::now());
-            if let Err(back) = successor.tell(envelope.message).timeout(left).await {
-                core.context.undelivered(W::KIND, back.why.to_string(), Some(back.into_message()));
-            }
+    // Accept no further messages. Their senders wait until the inbox is closed, and then resend them.
+    core.mailbox.set_room(0);
+    for (_, envelope) in core.mailbox.take(|envelope| matches!(envelope.to, WaitingSender::Nobody)) {
+        let left = until.saturating_duration_since(Instant::now());
+        if let Err(back) = successor.tell(envelope.message).timeout(left).await {
+            core.context.undelivered(W::KIND, back.why.to_string(), Some(back.into_message()));
         }
     }
+    // Close the inbox now instead of after `Worker::die`, so that the waiting senders get their messages back sooner.
+    core.close(None, ending);
 }
 
 /// Ends a worker between two messages. If the worker does not finish its current message in time, its task is aborted.

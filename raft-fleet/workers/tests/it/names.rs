@@ -3,6 +3,7 @@
 mod restarts;
 mod consistent;
 mod list_and_watch;
+mod message_order;
 mod meter;
 mod saved;
 
@@ -38,6 +39,8 @@ messages! {
         Leave,
         /// The device sleeps for this many milliseconds.
         Sleep(u64),
+        /// Adds 1, but only if the total is this number.
+        IncrementFrom(u64),
     }
 
     pub struct Seen {
@@ -93,6 +96,7 @@ impl Worker for Device {
         while let Some(received) = inbox.recv().await {
             match received.message {
                 ToDevice::Add(number) => self.total += number,
+                ToDevice::IncrementFrom(total) => self.total += u64::from(self.total == total),
                 ToDevice::Fail => return Err("as asked".into()),
                 ToDevice::Sleep(takes) => sleep(ms(takes)).await,
                 ToDevice::Leave => {
