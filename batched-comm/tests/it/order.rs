@@ -72,7 +72,7 @@ fn nothing_comes_twice_or_out_of_order_and_every_answer_is_its_calls_own() {
 
 #[test]
 #[ignore = "long"]
-fn nothing_comes_twice_or_out_of_order_by_many_seeds() {
+fn heavy_nothing_comes_twice_or_out_of_order_by_many_seeds() {
     run_all(LONG_SEEDS);
 }
 

@@ -256,7 +256,10 @@ impl Agent for Page {
                 lines = (0..count).map(|line| format!("line {line} says {:x}", rand::random::<u64>())).collect();
             }
             PageCommand::Append(line) => lines.push(line),
-            PageCommand::Noise(bytes) => noise = (0..bytes).map(|_| rand::random()).collect(),
+            PageCommand::Noise(bytes) => {
+                noise = vec![0; bytes as usize];
+                rand::fill(&mut noise[..]);
+            }
         }
         Outcome::set(Self { lines, noise }, ())
     }

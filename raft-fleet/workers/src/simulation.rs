@@ -69,7 +69,8 @@ fn heavy_the_invariants_hold_for_many_seeds() {
 #[ignore = "long"]
 fn planted_bugs_are_found() {
     for (bug, mode, seeds) in planted_bug::ALL {
-        let found = seeds.clone().any(|seed| run(mode, bug, seed).is_err());
-        assert!(found, "none of the seeds {seeds:?} finds the planted bug {bug:?}");
+        let found = seeds.clone().find(|&seed| run(mode, bug, seed).is_err());
+        let seed = found.unwrap_or_else(|| panic!("none of the seeds {seeds:?} finds the planted bug {bug:?}"));
+        println!("{bug:?} was found with seed {seed}");
     }
 }

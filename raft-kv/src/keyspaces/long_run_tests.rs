@@ -258,7 +258,7 @@ fn only_far_too_large_shards_skip_the_cool_down_and_the_shard_count_settles() {
 
 #[test]
 #[ignore = "long"]
-fn only_far_too_large_shards_skip_the_cool_down_with_many_seeds() {
+fn heavy_only_far_too_large_shards_skip_the_cool_down_with_many_seeds() {
     run(LONG_SEEDS);
 }
 

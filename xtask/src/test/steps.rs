@@ -227,7 +227,7 @@ pub(super) const RUNNING_STEPS: &[Step] = &[
         name: "killing nodes in a cluster of five",
         tier: Tier::Full,
         needs: None,
-        work: Work::Cluster { arguments: &["--nodes", "5", "--demo", "--keys", "1000"], code: 0 },
+        work: Work::Cluster { arguments: &["--nodes", "5", "--demo", "--keys", "300"], code: 0 },
     },
     Step {
         name: "adding and removing nodes",

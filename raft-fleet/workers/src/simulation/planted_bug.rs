@@ -31,12 +31,12 @@ pub(super) enum PlantedBug {
 /// finds the bug. After a code change that uses the random numbers differently, that seed may miss the bug. The test
 /// should then still pass, because each range contains many other seeds that find the bug.
 pub(super) const ALL: [(PlantedBug, Mode, Range<u64>); 6] = [
-    (PlantedBug::NoLastRead, Mode::Consistent, 42..400),
-    (PlantedBug::CopiesNotRenewed, Mode::Available, 68..200),
+    (PlantedBug::NoLastRead, Mode::Consistent, 56..400),
+    (PlantedBug::CopiesNotRenewed, Mode::Available, 70..200),
     (PlantedBug::DieFirst, Mode::Available, 105..1_200),
     (PlantedBug::EndsLate, Mode::Consistent, 0..50),
-    (PlantedBug::OldClaims, Mode::Consistent, 1..50),
-    (PlantedBug::KeepEnded, Mode::Available, 16..300),
+    (PlantedBug::OldClaims, Mode::Consistent, 2..50),
+    (PlantedBug::KeepEnded, Mode::Available, 45..300),
 ];
 
 impl PlantedBug {
