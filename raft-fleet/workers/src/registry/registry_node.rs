@@ -408,9 +408,8 @@ impl<W: Worker> RegistryNode<W> {
     /// at that inbox. If its sender went to the new node immediately, the message could overtake the forwarded ones.
     pub(super) fn recipient(&self, name: &str) -> Option<Arc<Core<W>>> {
         match self.workers.lock().last(name)? {
-            HostedRun::Running(core) | HostedRun::Paused(core, _) | HostedRun::Forwarding(core, _) => {
-                Some(core.clone())
-            }
+            HostedRun::Running(core) | HostedRun::Paused(core, _) => Some(core.clone()),
+            HostedRun::Forwarding(core, _) => (!core.mailbox.is_closed()).then(|| core.clone()),
             HostedRun::Starting | HostedRun::Ending(_) => None,
         }
     }

@@ -142,7 +142,7 @@ impl<W: MovableWorker> RemoteRecipient<W> for ByName<W> {
     }
 
     fn try_tell(&self, message: W::Message) -> Result<(), TellError<W::Message>> {
-        if let Some(core) = self.registry.worker(&self.name) {
+        if let Some(core) = self.registry.recipient(&self.name) {
             return Ref::here(core).try_tell(message);
         }
         let unknown = NotHappened::NotTaken(Duration::ZERO);

@@ -16,7 +16,9 @@ use crate::worker::core::{Core, Ref};
 /// order. Forwarding is needed because the senders have already got `Ok`, and will not resend the messages.
 pub(super) async fn forward_inbox<W: Worker>(core: &Core<W>, successor: &Ref<W>, ending: &StopReason) {
     let until = Instant::now() + DEFAULT_GRACE;
-    // Accept no further messages. Their senders wait until the inbox is closed, and then resend them.
+    // Accept no further messages. Their senders wait until the inbox is closed, and then get them back. A `Ref` that
+    // addresses the worker by its name then resends its message to the new instance.
+    core.leave_groups();
     core.mailbox.set_room(0);
     for (_, envelope) in core.mailbox.take(|envelope| matches!(envelope.to, WaitingSender::Nobody)) {
         let left = until.saturating_duration_since(Instant::now());

@@ -9,10 +9,16 @@ async fn count(device: Ref<Device>, must_stop: Arc<AtomicBool>) -> bool {
     let Seen { node: first_host, mut total } = add(&device, 0).await;
     // A busy worker has a backlog when it pauses, so its old node has many messages to forward.
     device.tell(ToDevice::Sleep(400)).await.unwrap();
+    let backlog_end = total + 30;
     while !must_stop.load(Ordering::Relaxed) {
         device.tell(ToDevice::IncrementFrom(total)).await.unwrap();
         total += 1;
-        sleep(ms(10)).await;
+        if total >= backlog_end {
+            // A failed `try_tell` can start a lookup. That lookup must not let the next `tell` bypass the old node.
+            sleep(ms(200)).await;
+            _ = device.try_tell(ToDevice::Add(0));
+            sleep(ms(70)).await;
+        }
     }
     let seen = add(&device, 0).await;
     assert_eq!(seen.total, total, "{device}: a message was lost or overtaken");
