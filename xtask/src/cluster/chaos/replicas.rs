@@ -27,6 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Compares the replicas of the agents with these URL paths. Returns an error if two replicas of an agent differ.
 pub fn compare(nodes: &mut Nodes, client: &Client, paths: &[String]) -> Result<()> {
+    if paths.is_empty() {
+        println!("replicas: skipped, because the run has no agents to compare");
+        return Ok(());
+    }
     let mut groups: BTreeMap<String, (Vec<String>, Vec<&String>)> = BTreeMap::new();
     for path in paths {
         let agent = client.send(&Request::get(path), || false)?.json()?;
