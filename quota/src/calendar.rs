@@ -32,10 +32,22 @@ impl Period {
             Self::Hour => return (time / HOUR + 1).saturating_mul(HOUR),
             Self::Day => day + 1,
             Self::Week => day + 7 - (day + DAYS_AFTER_MONDAY) % 7,
-            Self::Month => first_of_next_month(day),
+            Self::Month => first_of(month_of(day) + 1),
             Self::Year => new_year(year_of(day) + 1),
         };
         first_day.saturating_mul(DAY)
+    }
+
+    /// Like [`Period::end`], for periods that are shifted so that one of them begins at the time `anchor`.
+    pub(crate) fn anchored_end(self, anchor: u64, time: u64) -> u64 {
+        let length = match self {
+            Self::Hour => HOUR,
+            Self::Day => DAY,
+            Self::Week => 7 * DAY,
+            Self::Month => return next_anniversary(anchor, 1, time),
+            Self::Year => return next_anniversary(anchor, 12, time),
+        };
+        time.saturating_add(length - (time % length + length - anchor % length) % length)
     }
 }
 
@@ -51,17 +63,32 @@ fn year_of(day: u64) -> u64 {
     (estimate..=estimate + 1).rev().find(|year| new_year(*year) <= day).unwrap_or(estimate - 1)
 }
 
-fn first_of_next_month(day: u64) -> u64 {
+/// Returns the number of days from 1970 to the first day of `month`. January 1970 is month 0.
+fn first_of(month: u64) -> u64 {
+    let year = 1970 + month / 12;
+    let february = 28 + (new_year(year + 1) - new_year(year) - 365);
+    let lengths = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30];
+    new_year(year) + lengths[..(month % 12) as usize].iter().sum::<u64>()
+}
+
+fn month_of(day: u64) -> u64 {
     let year = year_of(day);
-    let mut first = new_year(year);
-    let february = 28 + (new_year(year + 1) - first - 365);
-    for days in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
-        first += days;
-        if first > day {
-            break;
-        }
-    }
-    first
+    // No month has more than 31 days, so the estimate is right, or one month too early.
+    let estimate = (year - 1970) * 12 + (day - new_year(year)) / 31;
+    estimate + u64::from(first_of(estimate + 1) <= day)
+}
+
+/// Returns the first time after `time` that is a multiple of `months` months away from `anchor`. If a month is too
+/// short for the anchor's day, its last day is used.
+fn next_anniversary(anchor: u64, months: u64, time: u64) -> u64 {
+    let anchor_month = month_of(anchor / DAY);
+    let days_into_month = anchor / DAY - first_of(anchor_month);
+    let time_in = |month| {
+        let day = (first_of(month) + days_into_month).min(first_of(month + 1) - 1);
+        day.saturating_mul(DAY).saturating_add(anchor % DAY)
+    };
+    let month = month_of(time / DAY) / months * months + anchor_month % months;
+    if time_in(month) > time { time_in(month) } else { time_in(month + months) }
 }
 
 #[cfg(test)]
@@ -77,6 +104,27 @@ mod tests {
         assert_eq!(Period::Week.end(now), 1_798_416_000_000, "Monday, 28 December");
         assert_eq!([Period::Month.end(now), Period::Year.end(now)], [1_798_761_600_000; 2], "1 January 2027");
         assert_eq!(Period::Month.end(u64::MAX), u64::MAX);
+    }
+
+    #[test]
+    fn anchored_periods_keep_their_day_after_a_short_month() {
+        let at =
+            |(year, month, day): (u64, u64, u64)| (first_of((year - 1970) * 12 + month - 1) + day - 1) * DAY + HOUR;
+        let rows = [
+            (Period::Month, [(2027, 12, 31), (2028, 1, 31), (2028, 2, 29), (2028, 3, 31), (2028, 4, 30)]),
+            (Period::Month, [(2026, 12, 30), (2027, 1, 30), (2027, 2, 28), (2027, 3, 30), (2027, 4, 30)]),
+            (Period::Year, [(2027, 2, 28), (2028, 2, 29), (2029, 2, 28), (2030, 2, 28), (2031, 2, 28)]),
+            (Period::Week, [(2026, 12, 18), (2026, 12, 25), (2027, 1, 1), (2027, 1, 8), (2027, 1, 15)]),
+            (Period::Day, [(2026, 12, 30), (2026, 12, 31), (2027, 1, 1), (2027, 1, 2), (2027, 1, 3)]),
+        ];
+        for (period, starts) in rows {
+            let anchor = at(starts[1]);
+            for pair in starts.map(at).windows(2) {
+                let ends = [pair[0], pair[1] - 1].map(|time| period.anchored_end(anchor, time));
+                assert_eq!(ends, [pair[1]; 2], "{starts:?}");
+            }
+            assert_eq!(period.anchored_end(u64::MAX, u64::MAX), u64::MAX);
+        }
     }
 
     #[test]

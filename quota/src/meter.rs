@@ -39,6 +39,14 @@ pub enum Refill {
     Window(NonZeroU64),
     /// All units come back at the end of each period.
     Calendar(Period),
+    /// Like `Calendar`, but the periods are shifted, for instance to a customer's billing day. If a month is too short
+    /// for the anchor's day, the period ends on that month's last day.
+    Anchored {
+        /// The length of each period.
+        period: Period,
+        /// The start of any one period, in milliseconds since 1970.
+        anchor: u64,
+    },
 }
 
 impl Rule {
@@ -84,6 +92,12 @@ impl Meter {
         i128::from(rule.units) + i128::from(self.added) - i128::from(self.used)
     }
 
+    /// The number of units that were used beyond the limit, and are not yet paid for with added units.
+    #[must_use]
+    pub fn excess(&self, rule: Rule) -> u64 {
+        (self.used - self.spent).saturating_sub(rule.units)
+    }
+
     /// Brings back the units that are due at `now`. If `now` is earlier than in the previous call, nothing changes.
     #[inline]
     pub fn advance(&mut self, rule: Rule, now: u64) {
@@ -101,14 +115,17 @@ impl Meter {
                     (self.used, self.fraction) = (self.used - whole as u64, (parts - whole * every) as u64);
                 }
             }
-            (_, Some(end)) if end <= now => {
-                self.remove_spent();
-                self.used = 0;
-            }
+            (_, Some(end)) if end <= now => self.reset(),
             (Refill::Window(_), Some(_)) => return,
             _ => {}
         }
         self.since = now;
+    }
+
+    /// Brings back all of the limit's own units, as the end of a period does. Unused added units stay.
+    pub fn reset(&mut self) {
+        self.remove_spent();
+        (self.used, self.fraction) = (0, 0);
     }
 
     /// Counts `units` as used, even if fewer are left.
@@ -133,6 +150,7 @@ impl Meter {
             Refill::Steady { .. } => false,
             Refill::Window(_) => self.since <= charged_at,
             Refill::Calendar(period) => self.since < period.end(charged_at),
+            Refill::Anchored { period, anchor } => self.since < period.anchored_end(anchor, charged_at),
         };
         let refunded = if is_counted { units.min(self.used) } else { 0 };
         self.spent -= refunded.saturating_sub(self.excess(rule)).min(self.spent);
@@ -180,6 +198,7 @@ impl Meter {
         match rule.refill {
             Refill::Window(length) if self.used > 0 => Some(self.since.saturating_add(length.get())),
             Refill::Calendar(period) => Some(period.end(self.since)),
+            Refill::Anchored { period, anchor } => Some(period.anchored_end(anchor, self.since)),
             _ => None,
         }
     }
@@ -192,11 +211,6 @@ impl Meter {
     /// The inverse of [`Meter::from_parts`].
     pub(crate) fn parts(&self) -> (u64, u64) {
         (self.used, self.fraction)
-    }
-
-    /// Returns the number of units that were used beyond the limit, and are not yet paid for with added units.
-    fn excess(&self, rule: Rule) -> u64 {
-        (self.used - self.spent).saturating_sub(rule.units)
     }
 
     /// Spends added units to cover the use that exceeds the limit. `most` is the maximum number to spend.
