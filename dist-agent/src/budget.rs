@@ -1,5 +1,5 @@
 //! Exact limits for credits, rates and seats, shared by all processes of a cluster. The manual's page [Budgets] has the
-//! rules and three recipes.
+//! rules and recipes.
 //!
 //! A [`Budget`] is an agent with many named limits. Each limit counts *units*, such as requests or tokens. A command
 //! can take units from several limits. If one of them has too few, the command takes nothing. A *hold* reserves units
@@ -40,7 +40,9 @@
 mod handle;
 mod state;
 mod holds;
+mod account;
 mod notices;
+mod balance;
 mod invalid;
 mod messages;
 

@@ -243,7 +243,7 @@ mod tests {
     fn a_program_with_its_own_module_named_budget_keeps_that_module() {
         let version = |builder: NodeBuilder| builder.parts().unwrap().0.module("budget").map(|module| module.version());
         let built_in = || Node::builder().built_in_modules();
-        assert_eq!(version(built_in()), Some(1));
+        assert_eq!(version(built_in()), Some(2));
         assert_eq!(version(built_in().agent::<OwnBudget>()), Some(7));
         assert_eq!(version(built_in().retire("budget")), None);
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rafted_value::{BoxFuture, LogTime};
 
 use super::messages::{
@@ -31,6 +32,10 @@ pub struct Hold {
     name: Arc<str>,
     /// Whether this handle or a clone has begun to settle or release the hold.
     is_closed: Arc<AtomicBool>,
+    /// The units from [`Hold::record`].
+    recorded: Arc<Mutex<Option<Units>>>,
+    /// Whether the hold was reserved with [`BudgetRequest::release_if_cancelled`].
+    releases_if_cancelled: bool,
 }
 
 /// The result of [`BudgetHandle::take`].
@@ -79,6 +84,8 @@ pub struct BudgetRequest<T> {
     kind: Kind<T>,
     key: Option<IdempotencyKey>,
     timeout: Duration,
+    /// The hold to release if this request is cancelled.
+    released_if_cancelled: Option<Hold>,
 }
 
 /// A command or query, with the function that extracts its result. The function returns `None` for an unexpected reply.
@@ -102,7 +109,7 @@ impl BudgetHandle {
     }
 
     /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, held units stay
-    /// held, and extra units from `add` remain.
+    /// held, and extra units from `add` remain. [`Limit::for_plan`] has other rules for used units.
     pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
         self.command(BudgetCommand::Set(by_name(limits)), left)
     }
@@ -126,7 +133,13 @@ impl BudgetHandle {
 
     /// Returns a handle to a hold that was reserved earlier, perhaps by another process.
     pub fn hold(&self, name: &str) -> Hold {
-        Hold { budget: self.clone(), name: name.into(), is_closed: Arc::default() }
+        Hold {
+            budget: self.clone(),
+            name: name.into(),
+            is_closed: Arc::default(),
+            recorded: Arc::default(),
+            releases_if_cancelled: false,
+        }
     }
 
     /// Counts units as used, without a hold. This succeeds even if a limit has too few units left.
@@ -165,7 +178,7 @@ impl BudgetHandle {
     }
 
     fn request<T>(&self, kind: Kind<T>) -> BudgetRequest<T> {
-        BudgetRequest { budget: self.clone(), kind, key: None, timeout: DEFAULT_TIMEOUT }
+        BudgetRequest { budget: self.clone(), kind, key: None, timeout: DEFAULT_TIMEOUT, released_if_cancelled: None }
     }
 }
 
@@ -184,24 +197,39 @@ impl Hold {
     }
 
     /// Runs `work`, and then ends the hold. If `work` has already settled or released the hold, nothing more is sent.
-    /// Otherwise, the result of `work` decides. If `work` fails, nothing is charged (counted as used). If it succeeds,
-    /// the reserved units are charged. If it panics or is cancelled, the hold stays open until it times out.
+    /// If `work` has called [`Hold::record`], the recorded units are charged (counted as used), however `work` ends.
+    ///
+    /// Otherwise, the result of `work` decides. If `work` fails, nothing is charged. If it succeeds, the reserved units
+    /// are charged. If it panics or is cancelled, the hold stays open until it times out, unless it was reserved with
+    /// [`BudgetRequest::release_if_cancelled`].
     pub async fn run<T, E: From<BudgetError>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        let _guard = CloseOnDrop(self);
         let result = work.await;
         match &result {
             _ if self.is_closed.load(Ordering::Relaxed) => {}
             Ok(_) => drop(self.settle(Units::new()).await?),
-            // Return the error of `work` even if the release fails. The hold then stays open until it times out.
-            Err(_) => drop(self.release().await),
+            // Return the error of `work` even if this request fails. The hold then stays open until it times out.
+            Err(_) => drop(self.close_unfinished().await),
         }
         result
     }
 
+    /// Records the units that were used so far, and sends nothing. Each number replaces the earlier one of its limit.
+    /// [`Hold::run`] then settles the hold even if its work fails or is cancelled, as when a user stops a stream.
+    pub fn record(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) {
+        let units = by_name(units);
+        self.recorded.lock().get_or_insert_default().extend(units);
+    }
+
     /// Charges the units that were really used, and ends the hold. If the hold covers a limit that is missing from
-    /// `units`, all units reserved from that limit are charged. The units are charged even if the hold has timed out,
-    /// and even if they exceed a limit.
+    /// `units`, that limit is charged the [recorded](Hold::record) units, or otherwise all reserved units. The units
+    /// are charged even if the hold has timed out, and even if they exceed a limit.
+    ///
+    /// If you cancel this request after it has begun, it continues in the background until its timeout.
     pub fn settle(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Left> {
         self.is_closed.store(true, Ordering::Relaxed);
+        let recorded = self.recorded.lock().clone().unwrap_or_default();
+        let units = recorded.into_iter().chain(by_name(units));
         self.budget.command(BudgetCommand::Settle(Settle::new(Some(&self.name), units)), left)
     }
 
@@ -220,6 +248,60 @@ impl Hold {
             _ => None,
         })
     }
+
+    /// Returns the request that ends the hold after work that has not succeeded.
+    fn close_unfinished(&self) -> BudgetRequest<Left> {
+        if self.has_recorded() { self.settle(Units::new()) } else { self.release() }
+    }
+
+    fn has_recorded(&self) -> bool {
+        self.recorded.lock().is_some()
+    }
+}
+
+/// Ends a hold in the background if the work of [`Hold::run`] is cancelled or panics.
+struct CloseOnDrop<'a>(&'a Hold);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        let hold = self.0;
+        if !hold.is_closed.load(Ordering::Relaxed) && (hold.releases_if_cancelled || hold.has_recorded()) {
+            let request = hold.close_unfinished();
+            in_background(async { request.run().await.map(drop) });
+        }
+    }
+}
+
+/// A request in flight, which continues in the background if its caller is cancelled.
+struct FinishOnDrop<T: Send + 'static> {
+    /// `None` once the request has ended.
+    request: Option<BoxFuture<Result<T, BudgetError>>>,
+    /// The hold to release after the request. An earlier release could overtake the request that reserves the hold.
+    unwanted: Option<Hold>,
+}
+
+impl<T: Send + 'static> Drop for FinishOnDrop<T> {
+    fn drop(&mut self) {
+        let (Some(request), unwanted) = (self.request.take(), self.unwanted.take()) else { return };
+        in_background(async {
+            let result = request.await.map(drop);
+            match (result, unwanted) {
+                (Err(BudgetError::LimitReached { .. }), _) => Ok(()),
+                (_, Some(hold)) => hold.release().run().await.map(drop),
+                (result, None) => result,
+            }
+        });
+    }
+}
+
+/// Runs the requests of a cancelled caller. Their timeouts end the task.
+fn in_background(requests: impl Future<Output = Result<(), BudgetError>> + Send + 'static) {
+    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+    runtime.spawn(async {
+        if let Err(error) = requests.await {
+            tracing::warn!(%error, "failed to settle or release the units of a cancelled caller in its budget");
+        }
+    });
 }
 
 impl<T> BudgetRequest<T> {
@@ -294,14 +376,37 @@ impl BudgetRequest<Hold> {
         }
         self
     }
+
+    /// Releases the hold in the background if this request or [`Hold::run`] is cancelled, for instance because an HTTP
+    /// client has disconnected. Do not use this for a request that renews a hold, such as the heartbeat of a seat.
+    pub fn release_if_cancelled(mut self) -> Self {
+        if let Kind::Command(BudgetCommand::Reserve(reserve), read) = &mut self.kind {
+            let hold = Hold { releases_if_cancelled: true, ..self.budget.hold(&reserve.hold) };
+            self.released_if_cancelled = Some(hold.clone());
+            *read = Box::new(|reply| left(reply).map(|_| hold));
+        }
+        self
+    }
 }
 
 impl<T: Send + 'static> IntoFuture for BudgetRequest<T> {
     type Output = Result<T, BudgetError>;
     type IntoFuture = BoxFuture<Self::Output>;
 
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+    fn into_future(mut self) -> Self::IntoFuture {
+        let unwanted = self.released_if_cancelled.take();
+        let is_closing =
+            matches!(self.kind, Kind::Command(BudgetCommand::Settle(_) | BudgetCommand::Release { .. }, _));
+        let request: Self::IntoFuture = Box::pin(self.run());
+        if unwanted.is_none() && !is_closing {
+            return request;
+        }
+        Box::pin(async {
+            let mut guard = FinishOnDrop { request: None, unwanted };
+            let result = guard.request.insert(request).await;
+            guard.request = None;
+            result
+        })
     }
 }
 

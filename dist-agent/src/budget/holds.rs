@@ -27,6 +27,10 @@ pub(super) const KEPT_SETTLED: usize = 16;
 /// A budget remembers at least this many timed-out holds, for up to [`KEPT_MILLIS`].
 pub(super) const KEPT_TIMED_OUT: usize = 1_000;
 
+/// At this number of timed-out holds, a budget forgets the oldest. With more, the largest budget would exceed the
+/// maximum size of a state.
+pub(super) const MAX_TIMED_OUT: usize = 1_800;
+
 /// How long an ended hold is remembered. It may be forgotten sooner if many other holds end after it.
 pub(super) const KEPT_MILLIS: u64 = 24 * 60 * 60 * 1_000;
 
@@ -193,7 +197,7 @@ impl Holds {
             }
             has_stale |= record.time.saturating_add(2 * KEPT_MILLIS) < now;
         }
-        if settled < 2 * KEPT_SETTLED + open / 16 && timed_out < 2 * KEPT_TIMED_OUT && !has_stale {
+        if settled < 2 * KEPT_SETTLED + open / 16 && timed_out < MAX_TIMED_OUT && !has_stale {
             return;
         }
         let mut newest_first: Vec<Record<'_>> = self.iter().filter(|record| !record.is_open()).collect();

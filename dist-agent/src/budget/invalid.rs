@@ -1,6 +1,7 @@
 //! The maximum sizes of a budget, and the reasons why a command is not valid. Even a budget that reaches all these
 //! sizes stays below the maximum size of an agent's state.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::messages::{Limit, millis};
@@ -35,6 +36,10 @@ pub const MAX_PERCENTAGES: usize = 10;
 /// The error for an unknown limit lists at most this many of the existing limits.
 pub(super) const MAX_LISTED_NAMES: usize = 10;
 
+/// The allowed values of [`Limit::anchor_ms`], from 1973 to 2286. Today's time in seconds or microseconds is outside
+/// this range, so a wrong unit causes an error, and not a wrong billing day.
+const ANCHORS: Range<u64> = 100_000_000_000..10_000_000_000_000;
+
 /// Why a command is not valid.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Invalid {
@@ -48,6 +53,10 @@ pub(super) enum Invalid {
     TwoRefills { limit: String },
     #[error("the limit {limit:?} has a window without a length: add every_ms")]
     NoLength { limit: String },
+    #[error("the limit {limit:?} has anchor_ms without a calendar period: add resets")]
+    NoPeriod { limit: String },
+    #[error("anchor_ms of {limit:?} is {given}, but must be in {ANCHORS:?}: give the time in milliseconds since 1970")]
+    Anchor { limit: String, given: u64 },
     #[error("the limit {limit:?} cannot notify: {reason}")]
     Notify { limit: String, reason: String },
     #[error("the command names no limit: name at least one, with its units")]
@@ -56,7 +65,10 @@ pub(super) enum Invalid {
     UnknownLimit { limit: String, known: String },
     #[error("{asked} units of {limit:?} were requested, but it never has more than {most}: take fewer, or raise it")]
     NeverEnough { limit: String, asked: u64, most: u64 },
-    #[error("the budget would have more than {MAX_LIMITS} limits: drop some, or use several budgets")]
+    #[error(
+        "the budget would have more than {MAX_LIMITS} limits: drop some, give them forget_after_ms, or use several \
+         budgets"
+    )]
     TooManyLimits,
     #[error("the hold would cover {given} limits, but at most {MAX_LIMITS_PER_HOLD} are allowed")]
     HoldTooWide { given: usize },
@@ -87,6 +99,12 @@ pub(super) fn check_limit(name: &str, limit: &Limit) -> Result<(), Invalid> {
     check_name("limit", name)?;
     check_units(name, limit.units)?;
     check_notify(limit).map_err(|reason| Invalid::Notify { limit: name.to_owned(), reason })?;
+    limit.forget_after_ms.map_or(Ok(()), |idle| check_time("forget_after_ms", idle))?;
+    match limit.anchor_ms {
+        Some(_) if limit.resets.is_none() => return Err(Invalid::NoPeriod { limit: name.to_owned() }),
+        Some(given) if !ANCHORS.contains(&given) => return Err(Invalid::Anchor { limit: name.to_owned(), given }),
+        _ => {}
+    }
     match (limit.every_ms, limit.window, limit.resets) {
         (Some(_), _, Some(_)) => Err(Invalid::TwoRefills { limit: name.to_owned() }),
         (Some(every), ..) => check_time("every_ms", every),

@@ -7,11 +7,12 @@
 
 use std::fmt::Write as _;
 
-use quota::Meter;
-
+use super::balance::Balance;
 use super::messages::Limit;
 
-rafted_value::messages! {
+dist_agent_macros::messages! {
+    (crate) plain,
+
     /// The notices of one limit in its current period.
     #[derive(Default)]
     pub(super) struct Notices {
@@ -25,58 +26,89 @@ rafted_value::messages! {
         used_up: u64,
         /// The notice that the timeout handler will send. A later notice replaces it.
         pub(super) unsent: Option<Notice>,
+        /// Whether a refusal has caused the latest notice. Further refusals then cause none.
+        #[since(2)]
+        has_refused: bool,
     }
 
-    pub(super) struct Notice { percent: u8, used: u64, units: u64, resets_at_ms: Option<u64> }
+    pub(super) struct Notice {
+        percent: u8,
+        used: u64,
+        units: u64,
+        resets_at_ms: Option<u64>,
+        #[since(2)]
+        is_refusal: bool,
+    }
 }
 
 impl Notices {
-    /// Records a notice if the use has reached a new percentage. `meter` counts the limit's used units, and must be up
-    /// to date.
-    pub(super) fn check(&mut self, limit: &Limit, meter: &Meter) {
-        let period_end = meter.resets_at(limit.rule());
+    /// Records a notice if the use has reached a new percentage. `balance` must be up to date.
+    pub(super) fn check(&mut self, limit: &Limit, balance: &Balance) {
+        let period_end = balance.resets_at(limit);
         if period_end != self.period_end {
-            (self.period_end, self.reached, self.used_up) = (period_end, 0, 0);
+            self.begin_period(period_end);
         }
-        let notice = self.current(limit, meter);
+        let notice = self.current(limit, balance);
         if notice.percent > self.reached {
-            (self.reached, self.unsent) = (notice.percent, Some(notice));
+            (self.reached, self.has_refused, self.unsent) = (notice.percent, false, Some(notice));
         }
     }
 
-    /// Call this when units are added. `meter` is the meter before the addition.
-    pub(super) fn before_add(&mut self, limit: &Limit, meter: &Meter) {
+    /// Records the notice for a refused request, unless the sink already gets a notice of this cut-off. Returns whether
+    /// a notice was recorded.
+    ///
+    /// The percentages stay armed, because one very large request may be refused early in a period.
+    pub(super) fn check_refusal(&mut self, limit: &Limit, balance: &Balance) -> bool {
+        let before = self.unsent.clone();
+        self.check(limit, balance);
+        if self.has_refused || self.reached == 100 {
+            return self.unsent != before;
+        }
+        let notice = Notice { percent: 100, is_refusal: true, ..self.current(limit, balance) };
+        (self.has_refused, self.unsent) = (true, Some(notice));
+        true
+    }
+
+    /// Allows each notice again.
+    pub(super) fn begin_period(&mut self, period_end: Option<u64>) {
+        *self = Self { period_end, unsent: self.unsent.take(), ..Self::default() };
+    }
+
+    /// Call this when units are added. `balance` is the balance before the addition.
+    pub(super) fn before_add(&mut self, limit: &Limit, balance: &Balance) {
         if limit.every_ms.is_none() && limit.resets.is_none() {
-            self.used_up = meter.used().min(limit.units.saturating_add(meter.added()));
+            self.used_up = balance.meter.used().min(balance.total(limit));
         }
     }
 
     /// Call this after the limit's number of units has changed. Percentages above the current usage can then cause a
-    /// notice again.
-    pub(super) fn rearm(&mut self, limit: &Limit, meter: &Meter) {
-        self.reached = self.reached.min(self.current(limit, meter).percent);
+    /// notice again, and so can a refusal.
+    pub(super) fn rearm(&mut self, limit: &Limit, balance: &Balance) {
+        self.reached = self.reached.min(self.current(limit, balance).percent);
+        self.has_refused = false;
     }
 
     /// Returns the notice for the highest percentage that the use has reached. Its `percent` is 0 if there is none.
-    fn current(&self, limit: &Limit, meter: &Meter) -> Notice {
-        let used = meter.used().saturating_sub(self.used_up);
-        let units = limit.units.saturating_add(meter.added()).saturating_sub(self.used_up);
+    fn current(&self, limit: &Limit, balance: &Balance) -> Notice {
+        let used = balance.meter.used().saturating_sub(self.used_up);
+        let units = balance.total(limit).saturating_sub(self.used_up);
         let is_reached = |percent: &u8| used > 0 && u128::from(used) * 100 >= u128::from(units) * u128::from(*percent);
         let percentages = limit.notify.iter().flat_map(|notify| &notify.at_percent).copied();
         let percent = percentages.filter(is_reached).max().unwrap_or(0);
-        Notice { percent, used, units, resets_at_ms: meter.resets_at(limit.rule()) }
+        Notice { percent, used, units, resets_at_ms: balance.resets_at(limit), is_refusal: false }
     }
 }
 
 impl Notice {
     /// Returns the payload for the sink. It is written by hand, because budgets also work without the feature `node`.
     pub(super) fn json(&self, budget: &str, limit: &str) -> String {
-        let Self { percent, used, units, resets_at_ms } = self;
+        let Self { percent, used, units, resets_at_ms, is_refusal } = self;
+        let refused = if *is_refusal { r#","refused":true"# } else { "" };
         let (budget, limit) = (json_string(budget), json_string(limit));
         let resets = resets_at_ms.map_or("null".to_owned(), |time| time.to_string());
         format!(
             "{{\"budget\":{budget},\"limit\":{limit},\"percent\":{percent},\"used\":{used},\"units\":{units},\
-             \"resets_at_ms\":{resets}}}"
+             \"resets_at_ms\":{resets}{refused}}}"
         )
     }
 }

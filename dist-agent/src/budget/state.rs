@@ -1,26 +1,30 @@
 //! The state of a budget, and its rules. All times are in *log time*, which is the cluster's own clock.
 //!
-//! A budget uses its timer only to send *notices*, which report that the use of a limit has reached a given percentage
-//! (`notices.rs`). Each command and query first ends the *holds* (reservations of units) that have timed out. It
-//! handles them in the order of their deadlines, as if each had ended exactly at its deadline. So the result does not
-//! depend on when commands arrive. A refused command stores nothing, not even the end of these holds. That is safe,
-//! because the next command ends them with the same result.
+//! Each command and query first ends the *holds* (reservations of units) that have timed out. It handles them in the
+//! order of their deadlines, as if each had ended exactly at its deadline. Then it removes the idle limits that may be
+//! forgotten. So the result does not depend on when commands arrive. A refused command normally stores nothing, not
+//! even these changes. That is safe, because the next command makes them with the same result.
+//!
+//! A budget uses its timer to send *notices* about the use of a limit (`notices.rs`), and to delete itself when its
+//! last limit is forgotten.
+
+mod first_version;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use quota::Meter;
+use rafted_value::LogTime;
 
-use super::holds::{Holds, Share, Stage, StoredHold};
+use super::account::Account;
+use super::holds::{Holds, Record, Share, Stage, StoredHold};
 use super::invalid::{
     Invalid, MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_LISTED_NAMES, check_limit, check_name, check_time,
     check_units,
 };
 use super::messages::{
-    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, OpenHold, Reserve,
-    Settle, Take, Units, Usage,
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limits, OpenHold, Reserve, Settle,
+    Take, Units, Usage,
 };
-use super::notices::Notices;
 use crate::agent::effect::Effect;
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome};
@@ -40,26 +44,15 @@ rafted_value::messages! {
         holds: Holds,
         limits: Vec<Account>,
     }
-
-    /// A limit, and its use.
-    struct Account {
-        name: String,
-        limit: Limit,
-        meter: Meter,
-        /// When the command `set` last changed how this limit refills. Charges from before this time are never
-        /// refunded. A refill under the old rule may already have returned their units, so a refund could return them
-        /// twice.
-        changed_at: u64,
-        /// `None` if the limit names no sink.
-        notices: Option<Box<Notices>>,
-    }
 }
 
 impl Agent for Budget {
+    crate::versions!();
     const MODULE: &'static str = "budget";
     /// The module needs version 3 of the cluster's data formats. Earlier releases of dist-agent do not have this
     /// module, so they could not replay its commands after a rollback.
     const FORMS: u32 = 3;
+    const NEWEST_VERSION_FORMS: u32 = 4;
     type Command = BudgetCommand;
     type Reply = BudgetReply;
     type Query = BudgetQuery;
@@ -82,27 +75,28 @@ impl Agent for Budget {
         command: BudgetCommand,
     ) -> Outcome<Self, BudgetReply> {
         let mut books = Books::at(state.cloned().unwrap_or_default(), moment.log_time().as_millis());
+        let is_sending = state.is_some_and(Self::has_unsent);
         match books.run(command) {
             Err(invalid) => Outcome::refuse(BudgetReply::Invalid(invalid.to_string())),
-            Ok(reply @ (BudgetReply::Refused { .. } | BudgetReply::Ended { .. })) => Outcome::refuse(reply),
-            Ok(reply) if books.budget.limits.is_empty() => Outcome::remove(reply),
-            Ok(reply) => {
-                books.budget.holds.forget_old(books.now);
-                books.budget.limits.iter_mut().for_each(|account| account.check_use(books.now));
-                // If the timer is already running, do not set it again. Otherwise, a steady stream of commands could
-                // postpone the timeout forever.
-                let is_first = books.budget.has_unsent() && !state.is_some_and(Self::has_unsent);
-                Outcome::set(books.budget, reply).on_tick(if is_first { NEXT_TICK } else { OnTick::Keep })
+            Ok(reply @ BudgetReply::Refused { .. }) if books.has_refusal_notice => {
+                books.budget.limits.truncate(books.old_limits);
+                books.budget.into_outcome(moment, is_sending, reply)
             }
+            Ok(reply @ (BudgetReply::Refused { .. } | BudgetReply::Ended { .. })) => Outcome::refuse(reply),
+            Ok(reply) => books.budget.into_outcome(moment, is_sending, reply),
         }
     }
 
+    /// Runs the timeout at log time 0. The runtime calls `handle_timeout_at` instead.
     fn handle_timeout(&self, id: &AgentId) -> Outcome<Self, ()> {
-        let mut budget = self.clone();
+        self.handle_timeout_at(Moment::ZERO, id)
+    }
+
+    fn handle_timeout_at(&self, moment: Moment, id: &AgentId) -> Outcome<Self, ()> {
+        let Books { mut budget, .. } = Books::at(self.clone(), moment.log_time().as_millis());
         let notices = budget.limits.iter_mut().filter_map(|account| account.take_notice(id));
         let effects: Vec<Effect> = notices.take(MAX_NOTICES_PER_TICK).collect();
-        let on_tick = if budget.has_unsent() { NEXT_TICK } else { OnTick::None };
-        effects.into_iter().fold(Outcome::set(budget, ()).on_tick(on_tick), Outcome::effect)
+        effects.into_iter().fold(budget.into_outcome(moment, false, ()), Outcome::effect)
     }
 
     fn handle_query_at(&self, moment: Moment, _: &AgentId, query: BudgetQuery) -> BudgetAnswer {
@@ -135,12 +129,41 @@ impl Agent for Budget {
     }
 }
 
-const NEXT_TICK: OnTick = OnTick::Timeout { ticks: 1 };
-
 impl Budget {
+    /// Returns the outcome that stores this budget, and sets its timer. `is_sending` is `true` if the timer is already
+    /// running for a notice.
+    fn into_outcome<R>(mut self, moment: Moment, is_sending: bool, reply: R) -> Outcome<Self, R> {
+        if self.limits.is_empty() {
+            return Outcome::remove(reply);
+        }
+        let now = moment.log_time().as_millis();
+        self.holds.forget_old(now);
+        self.limits.iter_mut().for_each(|account| account.check_use(now));
+        let timeout_at = |time| OnTick::Timeout { ticks: moment.ticks_until(LogTime::from_millis(time)) };
+        let on_tick = match self.has_unsent() {
+            // If the timer were set again, a steady stream of commands could postpone the notice forever.
+            true if is_sending => OnTick::Keep,
+            true => OnTick::Timeout { ticks: 1 },
+            false => self.may_end_at().map_or(OnTick::Keep, timeout_at),
+        };
+        Outcome::set(self, reply).on_tick(on_tick)
+    }
+
     /// Whether a notice waits to be sent. If so, the timer is running.
     fn has_unsent(&self) -> bool {
-        self.limits.iter().any(|account| account.notices.as_ref().is_some_and(|notices| notices.unsent.is_some()))
+        self.limits.iter().any(Account::has_unsent)
+    }
+
+    /// Returns the earliest time at which all limits may be forgotten, or `None` if one of them must stay.
+    fn may_end_at(&self) -> Option<u64> {
+        let idle = self.limits.iter().try_fold(0, |latest, account| Some(account.forgotten_at()?.max(latest)))?;
+        Some(self.holds.iter().filter(Record::is_open).map(|record| record.time).fold(idle, u64::max))
+    }
+
+    /// Removes the limits at `positions`, which are sorted.
+    fn remove_limits(&mut self, positions: &[usize]) {
+        self.holds.remove_limits(positions);
+        positions.iter().rev().for_each(|&position| drop(self.limits.remove(position)));
     }
 }
 
@@ -153,89 +176,34 @@ impl serde::Serialize for Budget {
     }
 }
 
-/// A budget at one point in time. After an error or a refusal, the caller discards this value with all its changes.
+/// A budget at one point in time. After an error, or a refusal without a notice, the caller discards this value with
+/// all its changes.
 struct Books {
     budget: Budget,
     now: u64,
     /// The units of open holds, for each limit.
     held: Vec<u64>,
     open_holds: usize,
-}
-
-impl Account {
-    fn new(name: String, limit: Limit) -> Self {
-        let notices = limit.notify.as_ref().map(|_| Box::default());
-        Self { name, limit, meter: Meter::default(), changed_at: 0, notices }
-    }
-
-    fn set(&mut self, limit: Limit, now: u64) {
-        self.meter.change_rule(self.limit.rule(), limit.rule(), now);
-        let refill = |limit: &Limit| (limit.every_ms, limit.window, limit.resets);
-        if refill(&self.limit) != refill(&limit) {
-            self.changed_at = now;
-        }
-        self.notices = limit.notify.as_ref().map(|_| self.notices.take().unwrap_or_default());
-        if let Some(notices) = self.notices.as_mut().filter(|_| limit.units != self.limit.units) {
-            notices.rearm(&limit, &self.meter);
-        }
-        self.limit = limit;
-    }
-
-    fn add(&mut self, units: u64, now: u64) {
-        let before = *self.at(now);
-        self.meter.add(self.limit.rule(), units);
-        if let Some(notices) = self.notices.as_mut().filter(|_| units > 0) {
-            notices.before_add(&self.limit, &before);
-            notices.rearm(&self.limit, &self.meter);
-        }
-    }
-
-    /// Records a notice if one is due. Advances only a copy of the meter, so that the stored state changes little.
-    fn check_use(&mut self, now: u64) {
-        let Some(notices) = &mut self.notices else { return };
-        let mut meter = self.meter;
-        meter.advance(self.limit.rule(), now);
-        notices.check(&self.limit, &meter);
-    }
-
-    fn take_notice(&mut self, budget: &AgentId) -> Option<Effect> {
-        let notice = self.notices.as_mut()?.unsent.take()?;
-        Some(Effect::deliver(&self.limit.notify.as_ref()?.sink, notice.json(budget.key(), &self.name)))
-    }
-
-    /// Returns the meter as it is at the time `now`.
-    fn at(&mut self, now: u64) -> &mut Meter {
-        self.meter.advance(self.limit.rule(), now);
-        &mut self.meter
-    }
-
-    fn charge(&mut self, units: u64, now: u64) {
-        let rule = self.limit.rule();
-        self.at(now).charge(rule, units);
-    }
-
-    /// Corrects a charge that was made at the time `charged_at`. The old amount is `before`, and the new amount is
-    /// `units`. Returns the amount that stays charged.
-    ///
-    /// If the new amount is lower, the difference is normally refunded. There is no refund if a refill may already have
-    /// returned the units. The result is then more than `units`.
-    fn correct(&mut self, (before, charged_at): (u64, u64), units: u64, now: u64) -> u64 {
-        self.charge(units.saturating_sub(before), now);
-        let too_many = if charged_at >= self.changed_at { before.saturating_sub(units) } else { 0 };
-        units.max(before) - self.meter.refund(self.limit.rule(), too_many, charged_at)
-    }
+    /// The number of limits before the command. The limits that the command creates come after them.
+    old_limits: usize,
+    /// Whether the command was refused, and has caused a notice.
+    has_refusal_notice: bool,
 }
 
 impl Books {
-    /// Ends the holds that have timed out, and sums the units of the open holds.
+    /// Ends the holds that have timed out, forgets idle limits, and sums the units of the open holds.
     fn at(mut budget: Budget, now: u64) -> Self {
         let (mut held, mut open_holds, mut due) = (vec![0_u64; budget.limits.len()], 0, Vec::new());
+        let is_due = |account: &Account| account.forgotten_at().is_some_and(|time| time <= now);
+        let mut has_hold = vec![false; held.len()];
         for record in budget.holds.iter() {
             match record.stage {
                 Stage::Open(at_end) if record.time <= now => due.push((record.copy(), at_end)),
                 Stage::Open(_) => {
                     open_holds += 1;
-                    record.shares().for_each(|(limit, units)| held[limit] = held[limit].saturating_add(units));
+                    for (limit, units) in record.shares() {
+                        (held[limit], has_hold[limit]) = (held[limit].saturating_add(units), true);
+                    }
                 }
                 Stage::TimedOut(_) | Stage::Settled => {}
             }
@@ -245,10 +213,18 @@ impl Books {
             if at_end == AtEnd::Charge {
                 hold.shares.iter().for_each(|&(limit, units)| budget.limits[limit].charge(units, hold.time));
             }
+            hold.shares.iter().for_each(|&(limit, _)| budget.limits[limit].mark_active(hold.time));
             (hold.stage, hold.charged_at) = (Stage::TimedOut(at_end), hold.time);
             budget.holds.store(&hold);
         }
-        Self { budget, now, held, open_holds }
+        let idle: Vec<_> = (0..held.len()).filter(|&limit| !has_hold[limit] && is_due(&budget.limits[limit])).collect();
+        if !idle.is_empty() {
+            budget.remove_limits(&idle);
+            for &limit in idle.iter().rev() {
+                held.remove(limit);
+            }
+        }
+        Self { old_limits: held.len(), budget, now, held, open_holds, has_refusal_notice: false }
     }
 
     fn run(&mut self, command: BudgetCommand) -> Result<BudgetReply, Invalid> {
@@ -378,8 +354,7 @@ impl Books {
         names.dedup();
         let mut positions = names.iter().map(|name| self.position(name)).collect::<Result<Vec<_>, _>>()?;
         positions.sort_unstable();
-        self.budget.holds.remove_limits(&positions);
-        positions.into_iter().rev().for_each(|position| drop(self.budget.limits.remove(position)));
+        self.budget.remove_limits(&positions);
         Ok(BudgetReply::Changed { left: Left::new() })
     }
 
@@ -393,7 +368,7 @@ impl Books {
             if self.budget.limits.len() >= MAX_LIMITS {
                 return Err(Invalid::TooManyLimits);
             }
-            self.budget.limits.push(Account::new(name.clone(), limit.clone()));
+            self.budget.limits.push(Account::new(name.clone(), limit.clone(), self.now));
             self.held.push(0);
         }
         Ok(())
@@ -435,12 +410,16 @@ impl Books {
             if i128::from(self.left(position)) >= i128::from(asked) {
                 continue;
             }
-            let Account { name, limit, meter, .. } = &self.budget.limits[position];
-            let most = limit.units.saturating_add(meter.added());
-            // A request for more units than the limit can ever have is invalid. The exception is a limit of 0 units,
-            // which serves as a prepaid balance. A later `add` may raise that balance, so the request is only refused.
-            if asked > most && limit.units > 0 {
+            let Account { name, limit, balance, .. } = &self.budget.limits[position];
+            let most = balance.total(limit);
+            // A request for more units than the limit can ever have is invalid. The exceptions are a plan, and a limit
+            // of 0 units, which serves as a prepaid balance. A purchase may raise these, so the request is only
+            // refused.
+            if asked > most && limit.units > 0 && !limit.plan {
                 return Err(Invalid::NeverEnough { limit: name.clone(), asked, most });
+            }
+            if position < self.old_limits {
+                self.has_refusal_notice |= self.budget.limits[position].check_refusal(asked, self.now);
             }
             let wait = self.fits_at(position, asked).map_or(u64::MAX, |time| time.saturating_sub(self.now));
             if longest.is_none_or(|(_, other)| wait > other) {
@@ -466,14 +445,14 @@ impl Books {
                 ends.extend(shares.map(|(_, units)| Reverse((record.time, units, at_end == AtEnd::Charge))));
             }
         }
-        let Account { ref limit, mut meter, .. } = self.budget.limits[position];
-        let (rule, mut held, mut now) = (limit.rule(), self.held[position], self.now);
+        let Account { ref limit, mut balance, .. } = self.budget.limits[position];
+        let (mut held, mut now) = (self.held[position], self.now);
         loop {
-            let fits_at = meter.available_at(rule, asked.saturating_add(held)).map(|time| time.max(now));
+            let fits_at = balance.available_at(limit, asked.saturating_add(held)).map(|time| time.max(now));
             let next_end = ends.pop().filter(|Reverse((end, ..))| fits_at.is_none_or(|time| *end < time));
             let Some(Reverse((end, units, is_charged))) = next_end else { return fits_at };
-            meter.advance(rule, end);
-            meter.charge(rule, if is_charged { units } else { 0 });
+            balance.advance(limit, end);
+            balance.charge(limit, if is_charged { units } else { 0 });
             (held, now) = (held.saturating_sub(units), end);
         }
     }
@@ -487,13 +466,8 @@ impl Books {
         Ok(self.left_of(&hold.shares))
     }
 
-    fn meter(&mut self, position: usize) -> &mut Meter {
-        self.budget.limits[position].at(self.now)
-    }
-
     fn left(&mut self, position: usize) -> i64 {
-        let rule = self.budget.limits[position].limit.rule();
-        let left = self.meter(position).left(rule) - i128::from(self.held[position]);
+        let left = self.budget.limits[position].left(self.now) - i128::from(self.held[position]);
         left.clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
 
@@ -505,9 +479,10 @@ impl Books {
         let count = self.held.len();
         let usage = |position| {
             let (left, held) = (self.left(position), self.held[position]);
-            let Account { ref name, ref limit, meter, .. } = self.budget.limits[position];
-            let (used, added, resets_at_ms) = (meter.used(), meter.added(), meter.resets_at(limit.rule()));
-            (name.clone(), Usage { limit: limit.clone(), used, held, added, left, resets_at_ms })
+            let Account { ref name, ref limit, balance, .. } = self.budget.limits[position];
+            let (used, added, resets_at_ms) = (balance.meter.used(), balance.meter.added(), balance.resets_at(limit));
+            let waived = balance.waived(limit);
+            (name.clone(), Usage { limit: limit.clone(), used, held, added, left, resets_at_ms, waived })
         };
         (0..count).map(usage).collect()
     }
@@ -535,8 +510,9 @@ impl Books {
 mod tests {
     use std::time::Duration;
 
-    use super::super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
+    use super::super::holds::{KEPT_SETTLED, MAX_TIMED_OUT};
     use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
+    use super::super::messages::Limit;
     use super::*;
     use crate::agent::message::MAX_STATE_BYTES;
 
@@ -544,12 +520,13 @@ mod tests {
     fn the_largest_budget_fits_into_a_state_and_refuses_another_hold() {
         let name = |number: usize| format!("{number:0MAX_NAME_BYTES$}");
         let sink = "s".repeat(MAX_SINK_NAME_BYTES);
-        let account = |number| Account::new(name(number), Limit::total(1 << 40).notifying(&sink, [1; MAX_PERCENTAGES]));
+        let account =
+            |number| Account::new(name(number), Limit::total(1 << 40).notifying(&sink, [1; MAX_PERCENTAGES]), 0);
         let mut budget = Budget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
         // These are the numbers of records at which `forget_old` begins to remove some.
         let counts = [
             (Stage::Open(AtEnd::Return), MAX_HOLDS),
-            (Stage::TimedOut(AtEnd::Return), 2 * KEPT_TIMED_OUT),
+            (Stage::TimedOut(AtEnd::Return), MAX_TIMED_OUT),
             (Stage::Settled, 2 * KEPT_SETTLED + MAX_HOLDS / 16),
         ];
         let stages = counts.into_iter().flat_map(|(stage, count)| std::iter::repeat_n(stage, count));

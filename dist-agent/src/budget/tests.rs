@@ -1,14 +1,19 @@
 //! Tests the rules of budgets one by one, in simulated time. `model.rs` compares them with a plain model.
 
+mod forgetting;
 mod model;
 mod notices;
+mod plans;
+mod recipes;
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rafted_value::encode_to_vec;
 
 use super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
 use super::*;
+use crate::agent::versions::{decode_version, encode_version};
 use crate::error::AgentError;
 use crate::testing::{TestAgent, TestAgents};
 
@@ -38,9 +43,22 @@ fn settle(hold: &str, units: u64) -> BudgetCommand {
     BudgetCommand::Settle(Settle::new(Some(hold), [("a", units)]))
 }
 
-fn left(budget: &TestAgent<'_, Budget>) -> Vec<i64> {
+fn add(units: u64) -> BudgetCommand {
+    BudgetCommand::Add([("a".to_owned(), units)].into())
+}
+
+/// Takes from a limit, and creates the limit if it does not exist.
+fn take_from(name: &str, limit: &Limit, units: u64) -> BudgetCommand {
+    BudgetCommand::Take(Take { limits: [(name.to_owned(), limit.clone())].into(), ..Take::new([(name, units)]) })
+}
+
+fn usage(budget: &TestAgent<'_, Budget>) -> BTreeMap<String, Usage> {
     let Ok(BudgetAnswer::Usage(usage)) = budget.query(BudgetQuery::Usage) else { panic!("no usage") };
-    usage.values().map(|usage| usage.left).collect()
+    usage
+}
+
+fn left(budget: &TestAgent<'_, Budget>) -> Vec<i64> {
+    usage(budget).values().map(|usage| usage.left).collect()
 }
 
 fn refused(limit: &str, wait: Option<Duration>) -> Result<BudgetReply, AgentError> {
@@ -140,6 +158,9 @@ fn invalid_commands_are_errors_and_change_nothing() {
         (set(Limit::rate(1, MAX_TIME + SECOND)), "every_ms is 31622401000"),
         (set(Limit { resets: Some(Resets::Daily), ..Limit::rate(1, SECOND) }), "both every_ms and resets"),
         (set(Limit { window: Some(Window::Fixed), ..Limit::total(1) }), "add every_ms"),
+        (set(Limit::total(1).forget_after(Duration::ZERO)), "forget_after_ms is 0"),
+        (set(Limit::total(1).anchored_at(UNIX_EPOCH + 20_000 * DAY)), "add resets"),
+        (set(Limit { anchor_ms: Some(1_798_234_200), ..Limit::resetting(1, Resets::Monthly) }), "in milliseconds"),
         (BudgetCommand::Set(many(MAX_LIMITS - 1)), "more than 1000 limits"),
         (BudgetCommand::Drop(vec!["a".to_owned(), "x".to_owned()]), "there is no limit"),
     ];
@@ -182,7 +203,7 @@ fn ended_holds_are_forgotten_and_open_holds_are_not() {
     assert_eq!(left(&budget), [1_000_000 - 1 - used], "no repeated or late settle was charged twice");
     agents.pass(3 * DAY);
     budget.command(take(&[("a", 0)])).unwrap();
-    assert_eq!((left(&budget), bytes() < 200), (vec![1_000_000 - 1 - used], true));
+    assert_eq!((left(&budget), bytes() < 250), (vec![1_000_000 - 1 - used], true));
 }
 
 #[test]
@@ -214,7 +235,28 @@ fn the_stored_format_stays_as_it_is() {
     let budget = budget_with(&agents, &limits);
     budget.command(reserve("h", 2, MINUTE, AtEnd::Charge)).unwrap();
     budget.command(settle("i", 3)).unwrap();
-    let bytes = encode_to_vec(&budget.state().unwrap()).unwrap();
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    expect_test::expect_file!["tests/stored.txt"].assert_eq(&hex);
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let first = encode_version(1, &budget.state().unwrap()).unwrap();
+    assert_eq!(hex(&first), include_str!("tests/stored.txt"), "the bytes that commit bed0190d has stored");
+    assert_eq!(decode_version::<Budget>(1, &first).ok(), budget.state());
+
+    budget_with(&agents, &[("a", Limit::fixed_window(1, MINUTE))]);
+    assert!(encode_version(1, &budget.state().unwrap()).is_some(), "a lowered limit must allow a rollback");
+    let plan = Limit::resetting(1, Resets::Monthly).anchored_at(UNIX_EPOCH + 20_000 * DAY).for_plan();
+    budget_with(&agents, &[("c", plan.forget_after(DAY).notifying_on_refusal("mail", [80]))]);
+    budget.command(take(&[("c", 2)])).unwrap();
+    let state = budget.state().unwrap();
+    assert_eq!(encode_version(1, &state), None);
+    expect_test::expect_file!["tests/stored_2.txt"].assert_eq(&hex(&encode_to_vec(&state).unwrap()));
+}
+
+/// A command that fits version 1 is sent in that version until the upgrade is released. The others are refused.
+#[test]
+fn only_commands_with_new_options_need_the_second_version() {
+    let plain = || Limit::resetting(1, Resets::Monthly).notifying("mail", [80]);
+    assert!(encode_version(1, &take_from("a", &plain(), 1)).is_some());
+    let refusing = plain().notifying_on_refusal("mail", [80]);
+    for limit in [plain().for_plan(), plain().forget_after(DAY), plain().anchored_at(UNIX_EPOCH), refusing] {
+        assert_eq!(encode_version(1, &take_from("a", &limit, 1)), None, "{limit:?}");
+    }
 }

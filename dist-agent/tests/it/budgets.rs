@@ -6,11 +6,12 @@ use dist_agent::budget::{AtEnd, Budget, BudgetError, BudgetQuery, Limit};
 use dist_agent::requests::IdempotencyKey;
 use dist_agent::testing::TestAgents;
 use dist_agent::{Agent, AgentError, AgentId, Effect, OnTick, Outcome};
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::decided::stop_all;
-use crate::in_process::{Site, cluster, registry};
+use crate::in_process::{Site, cluster, eventually, registry};
 use crate::support::{Cluster, START, until};
 
 const BUDGET: &str = "/v1/agents/default/budget/acme";
@@ -112,6 +113,45 @@ async fn work_under_a_hold_is_charged_unless_it_fails() {
     assert!(matches!(refused, Err(BudgetError::LimitReached { retry_after: None, .. })), "{refused:?}");
     tokio::time::sleep(MINUTE).await;
     assert_eq!(used().await, Ok((230, 0)));
+    stop_all(nodes).await;
+}
+
+/// `now_or_never` polls a future once, and then cancels it.
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_caller_pays_for_its_use_and_leaves_no_hold() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let budget = nodes[0].agents.budget("default", "acme").unwrap();
+    let reserve = |hold| budget.reserve(hold, [("tokens", 100)], 600 * MINUTE).limits([("tokens", Limit::total(250))]);
+    let used = async || budget.usage().await.ok().map(|usage| (usage["tokens"].used, usage["tokens"].held));
+    let endless = std::future::pending::<Result<(), BudgetError>>;
+
+    assert!(reserve("reserving").release_if_cancelled().into_future().now_or_never().is_none());
+    eventually("the hold is reserved and released", Some((0, 0)), used).await;
+    let hold = reserve("working").release_if_cancelled().await.unwrap();
+    assert_eq!(hold.run(endless()).now_or_never(), None);
+    eventually("the hold is released", Some((0, 0)), used).await;
+
+    let hold = reserve("streaming").await.unwrap();
+    (1..=9).for_each(|tokens| hold.record([("tokens", tokens)]));
+    assert_eq!(hold.run(endless()).now_or_never(), None);
+    eventually("the stopped stream is charged", Some((9, 0)), used).await;
+    let hold = reserve("settling").await.unwrap();
+    assert_eq!(hold.settle([("tokens", 20)]).into_future().now_or_never(), None);
+    eventually("the cancelled request is finished", Some((29, 0)), used).await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn budgets_of_users_who_have_left_free_their_slots_in_the_quota() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let agents = &nodes[0].agents;
+    agents.quotas().put("q", Some(5), MINUTE).await.unwrap();
+    let rate = Limit::rate(60, MINUTE).forget_after(Duration::from_secs(2));
+    for user in 0..15 {
+        let budget = agents.budget("q", &user.to_string()).unwrap();
+        let take = async || budget.take([("requests", 1)]).limits([("requests", rate.clone())]).await.map(drop);
+        eventually("the new user is served", Ok(()), take).await;
+    }
     stop_all(nodes).await;
 }
 

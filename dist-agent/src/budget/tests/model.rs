@@ -34,6 +34,8 @@ struct ModelLimit {
     /// spent since the last refill.
     added: i64,
     spent: i64,
+    /// The use that was allowed before the limit was lowered, and has not come back since.
+    allowed: i64,
     /// The start of the window, or the time of the last reset.
     began: u64,
 }
@@ -59,7 +61,7 @@ impl ModelLimit {
     }
 
     fn excess(&self) -> i64 {
-        (self.used() - self.limit.units as i64).max(0)
+        (self.used() - self.allowed.max(self.limit.units as i64)).max(0)
     }
 
     fn spend_added(&mut self, most: u64) {
@@ -73,6 +75,7 @@ impl ModelLimit {
         let to_added = (units - self.excess()).clamp(0, self.spent);
         (self.added, self.spent) = (self.added + to_added, self.spent - to_added);
         self.used_parts -= (units - to_added) * PARTS;
+        self.allowed = self.allowed.min(self.used());
         units as u64
     }
 
@@ -86,6 +89,7 @@ impl ModelLimit {
         {
             (self.used_parts, self.spent, self.began) = (0, 0, now);
         }
+        self.allowed = self.allowed.min(self.used());
     }
 
     fn charge(&mut self, units: u64, now: u64) {
@@ -231,8 +235,9 @@ impl Model {
     }
 
     fn set(&mut self, name: String, limit: Limit) {
-        let new = ModelLimit { limit: limit.clone(), used_parts: 0, added: 0, spent: 0, began: self.now };
-        self.limits.entry(name).or_insert(new).limit = limit;
+        let new = ModelLimit { limit: limit.clone(), used_parts: 0, added: 0, spent: 0, allowed: 0, began: self.now };
+        let known = self.limits.entry(name).or_insert(new);
+        (known.allowed, known.limit) = (known.used() - known.excess(), limit);
     }
 }
 

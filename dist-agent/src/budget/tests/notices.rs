@@ -63,6 +63,46 @@ fn a_raised_limit_notifies_again() {
     }
 }
 
+fn refusal_notice(used: u64, units: u64, resets: &str) -> [Effect; 1] {
+    notice(100, used, units, &format!(r#"{resets},"refused":true"#))
+}
+
+#[test]
+fn the_first_refusal_of_a_period_sends_a_notice_unless_holds_explain_it() {
+    let agents = agents();
+    let limit = Limit::resetting(100, Resets::Daily);
+    let limits = [("a", limit.clone().notifying_on_refusal("mail", [100])), ("b", limit.notifying("mail", [100]))];
+    let budget = budget_with(&agents, &limits);
+    let refuse = || {
+        let take = Take { limits: [("c".to_owned(), Limit::total(1))].into(), ..Take::new([("a", 30), ("b", 30)]) };
+        assert!(matches!(budget.command(BudgetCommand::Take(take)), Ok(BudgetReply::Refused { .. })));
+        sent(&agents)
+    };
+    for _ in 0..2 {
+        budget.command(take(&[("b", 90)])).unwrap();
+        budget.command(reserve("h", 90, MINUTE, AtEnd::Return)).unwrap();
+        assert_eq!(refuse(), [], "the hold may be released, and `b` has not asked for such notices");
+        budget.command(settle("h", 90)).unwrap();
+        assert_eq!(refuse(), refusal_notice(90, 100, &resets_at(&budget)));
+        assert_eq!((refuse(), left(&budget)), (vec![], vec![10, 10]), "a refusal takes and creates nothing");
+        agents.pass(DAY);
+    }
+}
+
+#[test]
+fn an_early_refusal_hides_no_later_notice() {
+    let agents = agents();
+    let budget = budget_with(&agents, &[("a", Limit::total(100).for_plan().notifying_on_refusal("mail", [80, 100]))]);
+    let after_taking = |units| budget.command(take(&[("a", units)])).map(|_| sent(&agents)).unwrap();
+    assert_eq!(after_taking(500), refusal_notice(0, 100, "null"));
+    assert_eq!(after_taking(90), notice(80, 90, 100, "null"));
+    assert_eq!(after_taking(30), refusal_notice(90, 100, "null"));
+    budget.command(add(10)).unwrap();
+    assert_eq!(after_taking(30), refusal_notice(0, 20, "null"));
+    assert_eq!(after_taking(20), notice(100, 20, 20, "null"));
+    assert_eq!(after_taking(1), [], "the sink already has the notice for 100 %");
+}
+
 /// While a sink is down, the agent's outbox fills up. A command with effects would then be refused.
 #[test]
 fn commands_have_no_effects_and_timeouts_send_all_notices() {
