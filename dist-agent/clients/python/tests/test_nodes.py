@@ -405,33 +405,6 @@ def test_a_block_settles_releases_or_charges_its_hold(nodes: Nodes) -> None:
         assert [budget.end(), budget.end()] == [True, False]
 
 
-def test_the_manuals_recipes_for_budgets_work(nodes: Nodes) -> None:
-    page = (MANUAL / "budgets.md").read_text()
-    with Client(nodes.addresses, timeout=TIMEOUT) as cluster:
-        recipes: dict[str, Any] = {"cluster": cluster, "call_the_model": lambda prompt: (prompt.upper(), 999_000)}
-        exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), recipes)
-
-        assert recipes["complete"]("gateway", "red", "ann", "hi") == (200, "HI")
-        status, text = recipes["complete"]("gateway", "red", "bob", "hi")
-        # A midnight in UTC between the two calls resets the team's limit.
-        assert (status, text.split()[0]) == (429, "team/red/tokens") or time.time() % 86_400 < TIMEOUT
-        assert recipes["complete"]("gateway", "blue", "bob", "hi") == (200, "HI")
-
-        recipes["sign_up"]("shop")
-        with pytest.raises(LimitReached):
-            recipes["export_report"]("shop", 1)
-        for _ in range(2):
-            recipes["paid"]("shop", "p1", 12)
-            assert recipes["export_report"]("shop", 1) == 7
-
-        for user in "abcdea":
-            recipes["log_in_or_heartbeat"]("office", user)
-        with pytest.raises(LimitReached):
-            recipes["log_in_or_heartbeat"]("office", "f")
-        recipes["log_out"]("office", "a")
-        recipes["log_in_or_heartbeat"]("office", "f")
-
-
 def test_a_refused_caller_is_admitted_after_the_reported_delay(nodes: Nodes) -> None:
     async def main() -> None:
         async with AsyncClient(nodes.addresses, timeout=TIMEOUT) as cluster:

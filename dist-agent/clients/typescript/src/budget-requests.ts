@@ -29,9 +29,16 @@ export interface Limit {
   readonly resets?: "hourly" | "daily" | "weekly" | "monthly" | "yearly";
   /**
    * A sink that gets a notice, once per period, when the use reaches a percentage from 1 to 100. For example,
-   * `{ sink: "mail", at_percent: [80, 100] }`. A rate can notify only if it has a fixed window.
+   * `{ sink: "mail", at_percent: [80, 100] }`. A rate can notify only if it has a fixed window. With `on_refusal`, the
+   * first refusal in a period also sends a notice for 100 %.
    */
-  readonly notify?: { readonly sink: string; readonly at_percent: readonly number[] };
+  readonly notify?: { readonly sink: string; readonly at_percent: readonly number[]; readonly on_refusal?: boolean };
+  /** Whether the limit is a customer's plan. Setting a plan makes no debt, so purchased units stay usable. */
+  readonly plan?: boolean;
+  /** The start of any one period of `resets`, such as a billing day, in milliseconds since 1970. */
+  readonly anchor_ms?: number;
+  /** The idle time after which the limit is removed, once it has no used, held or purchased units. */
+  readonly forget_after_ms?: number;
 }
 
 /** A definition for each named limit. */
@@ -49,6 +56,8 @@ export interface Usage {
   readonly left: number;
   /** When the limit resets, in milliseconds since 1970, or `null` if no reset is scheduled. */
   readonly resets_at_ms: number | null;
+  /** The used units that do not count, because a larger plan allowed them. Missing if there are none. */
+  readonly waived?: number;
 }
 
 /** A hold (a reservation of units) that has not yet been settled or released, and has not expired. */
@@ -204,7 +213,7 @@ function command(path: string, body: unknown, success: string, own: OwnKey): Req
  * Throws if `units` is a `Map` or has an `undefined` value. JSON would silently drop such units, so that nothing would
  * be charged.
  */
-function checkedUnits(units: Units): Units {
+export function checkedUnits(units: Units): Units {
   const type = requests.typeOf(units);
   if (type !== "Object") throw new TypeError(`the units have type ${type}, but must be an object such as { calls: 1 }`);
   for (const [name, count] of Object.entries(units)) {

@@ -3,7 +3,7 @@
 import * as requests from "./budget-requests.js";
 import type { Limits, OpenHold, ReserveOptions, TakeOptions, Units, Usage } from "./budget-requests.js";
 import type { Client, Sending } from "./client.js";
-import type { CallOptions } from "./errors.js";
+import { DistAgentError, HoldEnded, LimitReached, type CallOptions } from "./errors.js";
 import { end, type OwnKey, type Request } from "./requests.js";
 
 /**
@@ -12,6 +12,9 @@ import { end, type OwnKey, type Request } from "./requests.js";
  * node hangs.
  */
 const CLEANUP_TIMEOUT = 5_000;
+
+/** The timeout, in milliseconds, of each request that cleans up in the background. It outlasts an election. */
+const BACKGROUND_TIMEOUT = 10_000;
 
 /**
  * A handle to one budget: a set of named limits, such as credits, rates and seats.
@@ -61,6 +64,9 @@ export class Budget {
    * more than one attempt, and `duration` has passed since the call began, the hold may already have ended. The call or
    * its `retry` then rejects with `HoldEnded` instead of returning the hold.
    *
+   * If the call is aborted or rejects with `HoldEnded`, the client releases the hold in the background, unless you have
+   * named the hold.
+   *
    * This method accepts no idempotency `key`, because a repeated call with the same key would report success even after
    * the hold has ended.
    */
@@ -68,7 +74,7 @@ export class Budget {
     requests.checkNoKey(options);
     const hold = this.hold(requests.holdName(options));
     const request = requests.reserve(this.#path, hold.name, units, options);
-    return this.#client.run(requests.converted(request, (left) => hold.withLeft(left)), options);
+    return hold.reserve(request, options);
   }
 
   /**
@@ -132,6 +138,7 @@ export class Hold {
   #isClosed = false;
   /** The latest request to settle or release the hold. */
   #closing: Sending<Units> | undefined;
+  #recorded: Units | undefined;
 
   /** @internal */
   constructor(client: Client, path: string, name: string) {
@@ -147,6 +154,15 @@ export class Hold {
   }
 
   /**
+   * Records the units that you have used so far, and sends nothing. Each number replaces the earlier one of its limit.
+   * `use` then settles the hold with these units even if its callback throws, as when a user stops a stream. `settle`
+   * uses them for each limit that its own `units` omit.
+   */
+  record(units: Units): void {
+    this.#recorded = { ...this.#recorded, ...requests.checkedUnits(units) };
+  }
+
+  /**
    * Closes the hold, charges the units that you have really used, and returns the units that are left.
    *
    * If `units` omits a limit of the hold, that limit is charged the reserved amount. The units are charged even if they
@@ -155,7 +171,8 @@ export class Hold {
    */
   settle(units?: Units, options: CallOptions & OwnKey = {}): Promise<Units> {
     this.#isClosed = true;
-    return this.#close(requests.settle(this.#path, this.name, units, options), options);
+    const used = units === undefined ? this.#recorded : { ...this.#recorded, ...requests.checkedUnits(units) };
+    return this.#close(requests.settle(this.#path, this.name, used, options), options);
   }
 
   /**
@@ -187,8 +204,9 @@ export class Hold {
    * - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
    *   failed. If your call was aborted or its outcome is unknown, the client sends that call once more. The client uses
    *   the same idempotency key, so the call still takes effect only once.
-   * - If the callback threw an error, the hold is released.
-   * - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
+   * - If the callback threw an error, the hold is released. But if you have called `record`, the hold is settled with
+   *   the recorded units.
+   * - Otherwise, the recorded or reserved units are charged. If this fails, you get the same errors as from `settle`.
    *
    * In the first two cases, the cleanup takes at most 5 seconds, and throws no error of its own. If the cleanup request
    * fails, the hold stays open until it expires.
@@ -205,18 +223,41 @@ export class Hold {
   }
 
   /** @internal */
-  withLeft(left: Units): this {
+  async reserve(request: Request<Units>, options: CallOptions & ReserveOptions): Promise<Hold> {
+    const reserving = this.#client.prepare(requests.converted(request, (left) => this.#withLeft(left)), options);
+    try {
+      return await this.#client.runAgain(reserving, options);
+    } catch (error) {
+      // After `UnknownOutcome`, the error's `retry` returns the hold.
+      const isOrphaned = reserving.attempts > 0 && (error instanceof HoldEnded || !(error instanceof DistAgentError));
+      if (isOrphaned && options.hold !== this.name) this.#abandon(reserving).catch(() => {});
+      throw error;
+    }
+  }
+
+  /** Finishes a `reserve`, and releases its hold. An earlier release could overtake the `reserve`. */
+  async #abandon(reserving: Sending<unknown>): Promise<void> {
+    const options = { timeout: BACKGROUND_TIMEOUT };
+    try {
+      if (!reserving.isFinished) await this.#client.runAgain(reserving, options);
+    } catch (error) {
+      if (error instanceof LimitReached) return;
+    }
+    await this.release(options);
+  }
+
+  #withLeft(left: Units): this {
     this.#left = left;
     return this;
   }
 
   async #close(request: Request<Units>, options: CallOptions): Promise<Units> {
-    this.#closing = this.#client.prepare(requests.converted(request, (left) => this.withLeft(left).left), options);
+    this.#closing = this.#client.prepare(requests.converted(request, (left) => this.#withLeft(left).left), options);
     return await this.#client.runAgain(this.#closing, options);
   }
 
   /**
-   * Releases the hold if neither `settle` nor `release` has been called.
+   * If neither `settle` nor `release` has been called, settles the recorded units, or otherwise releases the hold.
    *
    * If the outcome of a `settle` or `release` is unknown, sends that request again with the same idempotency key. A
    * different request would be wrong: a release would leave used units uncharged, and a new `settle` could charge
@@ -227,7 +268,7 @@ export class Hold {
    */
   async #cleanUp(): Promise<void> {
     const options = { timeout: Math.min(this.#client.timeoutOf({}), CLEANUP_TIMEOUT) };
-    if (!this.#isClosed) await this.release(options);
+    if (!this.#isClosed) await (this.#recorded ? this.settle(undefined, options) : this.release(options));
     else if (this.#closing?.isFinished === false) await this.#client.runAgain(this.#closing, options);
   }
 }

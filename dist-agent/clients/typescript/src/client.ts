@@ -3,7 +3,7 @@
 import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
 import { Budget } from "./budget.js";
 import { checkedAddress, checkedTimeout, checkedToken } from "./checks.js";
-import { Call, Names } from "./core.js";
+import { Call, FirstNodes, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Serial, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
@@ -101,9 +101,7 @@ export class Client {
   readonly #dispatcher: object | undefined;
   readonly #timeout: number;
   readonly #names = new Names(() => requests.randomName(8));
-  #preferredNode = 0;
-  /** The node of the last read with `maxAge`. Such reads stay there, because another node may have older values. */
-  #nodeForOldReads: number | undefined;
+  readonly #first: FirstNodes;
 
   /**
    * Creates a client. `nodes` is one or more node addresses, such as `https://n1:8101`. In a browser, pass `""` to use
@@ -114,6 +112,7 @@ export class Client {
     if (given.length === 0) throw new TypeError("no nodes given: pass at least one, such as http://127.0.0.1:8101");
     // Shuffle the nodes, so that the clients of a failed node do not all fail over to the same node.
     this.#nodes = shuffled(given.map(checkedAddress));
+    this.#first = new FirstNodes(given.length);
     const { token } = options;
     // Disable compression, because a compressing proxy would change the ETags of values. Browsers drop this header.
     this.#headers = {
@@ -229,8 +228,9 @@ export class Client {
       await sleep(step.send.pause, signal);
       const timer = new AttemptTimer(step.send.timeout, signal);
       let got: NodeAnswer | Lost = { reason: "the stream ended", wasSent: true };
+      let response: Response | undefined;
       try {
-        const response = await this.#fetch({ ...sending, request: events.resume(request) }, step.send, timer);
+        response = await this.#fetch({ ...sending, request: events.resume(request) }, step.send, timer);
         if (response.body !== null && isStream(response)) {
           events.connect();
           const reader = response.body.getReader();
@@ -255,6 +255,7 @@ export class Client {
         got = lost(error, timer.hasBegun);
       } finally {
         timer.abort();
+        if (response === undefined || response.status >= 500) this.#first.after(step.send.node, false, undefined);
       }
       step = call.after(now(), got);
     }
@@ -297,10 +298,7 @@ export class Client {
     let end: "close" | "abandon" = "close";
     try {
       let problem: Problem;
-      const { mayBeOld } = sending.request;
-      if (mayBeOld && ("answer" in step || step.problem.status === 404)) this.#nodeForOldReads = call.node;
       if ("answer" in step) {
-        if (!mayBeOld) this.#preferredNode = call.node;
         try {
           const found = resultOf(sending, step.answer);
           sending.answer = step.answer;
@@ -326,14 +324,17 @@ export class Client {
     await sleep(send.pause, signal);
     sending.attempts += 1;
     const timer = new AttemptTimer(send.timeout, signal);
+    let got: NodeAnswer | Lost | undefined;
     try {
-      return await answerOf(await this.#fetch(sending, send, timer));
+      got = await answerOf(await this.#fetch(sending, send, timer));
     } catch (error) {
       signal?.throwIfAborted();
-      return lost(error, timer.hasBegun);
+      got = lost(error, timer.hasBegun);
     } finally {
       timer.end();
+      this.#first.after(send.node, sending.request.mayBeOld === true, got);
     }
+    return got;
   }
 
   /** @internal */
@@ -349,7 +350,7 @@ export class Client {
     const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - ageOf(sending) : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.timeoutOf(options), left);
-    const first = (request.mayBeOld ? this.#nodeForOldReads : undefined) ?? this.#preferredNode;
+    const first = this.#first.choose(request.mayBeOld === true);
     return new Call({ nodes: this.#nodes.length, first, deadline, changes, mayHaveHappened, endsAgent });
   }
 

@@ -41,6 +41,18 @@ const LONGEST_PAUSE = 1_000;
 const FIRST_ATTEMPT_TIMEOUT = 4_000;
 
 /**
+ * If the first attempt would use all of a call's time, it gets only half, so that another node can be tried. But it
+ * gets at least this time, because a healthy node may need it.
+ */
+const SHORTEST_FIRST_ATTEMPT = 1_000;
+
+/**
+ * Reads that may be old move to another node after this many of them were aborted in a row. One abort is weak evidence,
+ * and the other node may have older values.
+ */
+const ABORTS_BEFORE_MOVE = 2;
+
+/**
  * The maximum margin by which the node's timeout is shorter than the attempt's timeout. The margin lets the node's
  * response arrive in time. It is `min(timeout / 10, LONGEST_RESERVE)`.
  */
@@ -206,7 +218,9 @@ export class Call {
 
   /** Returns the first attempt. */
   begin(now: number): Step {
-    return this.#send(now, 0);
+    const left = this.#deadline - now;
+    if (this.#nodes === 1 || left > FIRST_ATTEMPT_TIMEOUT) return this.#send(now, 0);
+    return this.#send(now, 0, Math.max(left / 2, SHORTEST_FIRST_ATTEMPT));
   }
 
   /** Takes the result of an attempt, and returns the next step. */
@@ -273,8 +287,8 @@ export class Call {
     return end > now ? { ...problem, retryAfter: Math.ceil(end - now) } : last;
   }
 
-  #send(now: number, pause: number): Step {
-    const timeout = Math.min(this.#deadline - now - pause, this.#attemptTimeout);
+  #send(now: number, pause: number, longest = this.#attemptTimeout): Step {
+    const timeout = Math.min(this.#deadline - now - pause, longest);
     const nodeTimeout = Math.max(1, Math.floor(timeout - Math.min(timeout / 10, LONGEST_RESERVE)));
     return { send: { node: this.node, pause, timeout, nodeTimeout, isLastOfConnection: this.#closesConnection } };
   }
@@ -372,5 +386,40 @@ export class Names {
     lane.open.add(lane.next);
     lane.next += 1;
     return serial;
+  }
+}
+
+/**
+ * Chooses the node at which each call begins. Reads that may be old stay with a node of their own, because another node
+ * could return an older value.
+ */
+export class FirstNodes {
+  readonly #nodes: number;
+  #usual = 0;
+  #forOldReads: number | undefined;
+  #aborts = 0;
+
+  constructor(nodes: number) {
+    this.#nodes = nodes;
+  }
+
+  /** Returns the node for the first attempt of a call. */
+  choose(mayBeOld: boolean): number {
+    return (mayBeOld ? this.#forOldReads : undefined) ?? this.#usual;
+  }
+
+  /** Records the result of an attempt. `undefined` stands for an attempt that was aborted. */
+  after(node: number, mayBeOld: boolean, got: Answer | Lost | undefined): void {
+    const status = got !== undefined && "status" in got ? got.status : 0;
+    if ((status >= 200 && status < 300) || (mayBeOld && status === 404)) {
+      if (mayBeOld) [this.#forOldReads, this.#aborts] = [node, 0];
+      else this.#usual = node;
+    } else if (got === undefined || classify(got)[1] === "elsewhere") {
+      const next = (node + 1) % this.#nodes;
+      if (this.#usual === node) this.#usual = next;
+      if (!mayBeOld || this.#forOldReads !== node) return;
+      this.#aborts += 1;
+      if (got !== undefined || this.#aborts >= ABORTS_BEFORE_MOVE) [this.#forOldReads, this.#aborts] = [next, 0];
+    }
   }
 }

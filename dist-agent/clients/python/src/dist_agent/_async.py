@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import closing
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
@@ -19,6 +19,7 @@ from ._batch import Batch, Command
 from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
+from ._hold import BACKGROUND_TIMEOUT, CLEANUP_TIMEOUT
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
 from ._network import AsyncTransport, AttemptTimeouts, no_cookies
@@ -45,6 +46,7 @@ class _Connections:
     def __init__(self, loop: object, http: httpx2.AsyncClient) -> None:
         self.http = http
         self._loop = loop
+        self._cleanups: set[asyncio.Future[None]] = set()
         self._end = self._close_at_end()
 
     async def open(self) -> None:
@@ -56,13 +58,35 @@ class _Connections:
         loop without finalizing its async generators."""
         return self.http.is_closed or (isinstance(self._loop, asyncio.AbstractEventLoop) and self._loop.is_closed())
 
+    async def clean_up(self, cleanup: Callable[[float], Awaitable[None]]) -> None:
+        """Runs the cleanup of a cancelled call, and passes it the timeout for each request. With asyncio, the cleanup
+        runs in the background. With trio, no task may outlive its parent, so the caller waits."""
+        if isinstance(self._loop, asyncio.AbstractEventLoop):
+            task = asyncio.ensure_future(cleanup(BACKGROUND_TIMEOUT))
+            self._cleanups.add(task)
+            task.add_done_callback(self._cleanups.discard)
+        else:
+            with anyio.CancelScope(shield=True):
+                await cleanup(CLEANUP_TIMEOUT / 2)
+
+    async def close(self) -> None:
+        """Waits up to `CLEANUP_TIMEOUT` for the cleanups in the background, and closes the connections."""
+        try:
+            if self._cleanups:
+                with anyio.CancelScope(shield=True):
+                    await asyncio.wait(self._cleanups, timeout=CLEANUP_TIMEOUT)
+        finally:
+            for task in self._cleanups:
+                task.cancel()
+            await self.http.aclose()
+
     async def _close_at_end(self) -> AsyncGenerator[None]:
         # An event loop finalizes its remaining async generators when it shuts down, which runs this `finally`.
         # Otherwise, a program that starts a new loop for each task would soon have too many open sockets.
         try:
             yield
         finally:
-            await self.http.aclose()
+            await self.close()
 
 
 class AsyncClient(Cluster[dict[object, _Connections]]):
@@ -145,8 +169,9 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
 
     async def aclose(self) -> None:
         """Closes the connections of the current event loop. Calls in flight in this loop fail with an error that shows
-        whether their request may have taken effect."""
-        await (await self._open()).aclose()
+        whether their request may have taken effect. If the holds of cancelled calls are still being released, waits
+        up to 5 seconds for that."""
+        await (await self._connections()).close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -160,7 +185,11 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         return {}
 
     async def _open(self) -> httpx2.AsyncClient:
-        """Returns the HTTP client of the current event loop, and creates it on first use."""
+        """Returns the HTTP client of the current event loop."""
+        return (await self._connections()).http
+
+    async def _connections(self) -> _Connections:
+        """Returns the connections of the current event loop, and creates them on first use."""
         token: Any = current_token()
         # In anyio 4.10 and older, the token is the loop itself.
         loop = getattr(token, "native_token", token)
@@ -174,12 +203,15 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
             )
             found = loops[loop] = _Connections(loop, http)
             await found.open()
-        return found.http
+        return found
 
     async def _run(self, request: Request[T], timeout: float | None) -> T:
+        return await self._run_again(await self._begin(request, timeout), timeout)
+
+    async def _begin(self, request: Request[T], timeout: float | None) -> Sending[T]:
         if (await self._open()).is_closed:
             raise RuntimeError("the client is closed: create a new client")
-        return await self._run_again(self._prepare(request, timeout), timeout)
+        return self._prepare(request, timeout)
 
     async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
@@ -202,10 +234,14 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         if http.is_closed:
             return CLOSED
         request = self._build(http, sending, step, AttemptTimeouts(step.timeout))
+        got: Answer | Lost | None = None
         try:
-            return answer_of(await http.send(request))
+            got = answer_of(await http.send(request))
         except Exception as error:
-            return lost(error)
+            got = lost(error)
+        finally:
+            self._first.after(step.node, sending.request.may_be_old, got)
+        return got
 
     async def _stream(self, request: Request[None], events: Events[T], timeout: float | None) -> AsyncGenerator[T]:
         sending, http = self._prepare(request, timeout), await self._open()
@@ -235,6 +271,8 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
             except InvalidEvent as error:
                 got = self._not_from_node(sending, call, 200, str(error))
             finally:
+                if response is None or response.is_server_error:
+                    self._first.after(step.node, may_be_old=False, got=None)
                 if response is not None:
                     await response.aclose()
             step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)

@@ -11,8 +11,10 @@ import anyio
 
 from . import _budget_requests as requests
 from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage, then
-from ._hold import BaseHold
-from ._requests import end
+from ._cluster import Sending
+from ._errors import LimitReached
+from ._hold import BaseHold, is_orphaned
+from ._requests import Request, end
 
 if TYPE_CHECKING:
     from ._async import AsyncClient
@@ -103,12 +105,15 @@ class AsyncBudget:
         than one attempt, and `seconds` have passed since the call began, the hold may already have ended. The call or
         its `retry` then raises `HoldEnded` instead of returning the hold.
 
+        If the call is cancelled or raises `HoldEnded`, the client releases the hold, unless you have named it. With
+        asyncio, this happens in the background. With trio, it takes up to 5 seconds.
+
         This method accepts no idempotency `key`, because a repeated call with the same key would report success even
         after the hold has ended.
         """
         handle = self.hold(requests.hold_name(hold))
         request = requests.reserve(self._path, handle.name, units, seconds, at_end, limits)
-        return Reserving(self._client._run(then(request, handle._reserved), timeout))
+        return Reserving(handle._reserve(request, timeout, is_named=hold is not None))
 
     def hold(self, name: str) -> AsyncHold:
         """Returns a handle to a hold, such as one that another process has reserved. Sends no request."""
@@ -141,8 +146,9 @@ class AsyncHold(BaseHold["AsyncClient"]):
     - If you have called `settle` or `release`, the hold is not charged or released automatically, even if your call
       failed. If your call was cancelled or its outcome is unknown, the client sends that call once more. The client
       uses the same idempotency key, so the call still takes effect only once.
-    - If the block raised an exception or was cancelled, the hold is released.
-    - Otherwise, the reserved units are charged. If this fails, you get the same errors as from `settle`.
+    - If the block raised an exception or was cancelled, the hold is released. But if you have called `record`, the
+      hold is settled with the recorded units.
+    - Otherwise, the recorded or reserved units are charged. If this fails, you get the same errors as from `settle`.
 
     In the first two cases, the cleanup takes at most 5 seconds, and raises no error of its own. If the cleanup request
     fails, the hold stays open until it expires.
@@ -180,6 +186,27 @@ class AsyncHold(BaseHold["AsyncClient"]):
         `UnknownOutcome.retry`.
         """
         return await self._client._run(requests.extend(self._path, self.name, seconds), timeout)
+
+    async def _reserve(self, request: Request[dict[str, int]], timeout: float | None, *, is_named: bool) -> Self:
+        reserving = await self._client._begin(then(request, self._reserved), timeout)
+        try:
+            return await self._client._run_again(reserving, timeout)
+        except BaseException as error:
+            if not is_named and is_orphaned(reserving, error):
+                connections = await self._client._connections()
+                await connections.clean_up(lambda seconds: self._abandon(reserving, seconds))
+            raise
+
+    async def _abandon(self, reserving: Sending[Self], timeout: float) -> None:
+        """Finishes a `reserve`, and releases its hold. An earlier release could overtake the `reserve`."""
+        with contextlib.suppress(Exception):
+            try:
+                if not reserving.is_finished:
+                    await self._client._run_again(reserving, timeout)
+            except LimitReached:
+                return
+        with contextlib.suppress(Exception):
+            await self.release(timeout=timeout)
 
     async def __aenter__(self) -> Self:
         return self

@@ -28,6 +28,8 @@ class Notify(TypedDict):
     sink: str
     at_percent: Sequence[int]
     """Up to 10 percentages, each from 1 to 100."""
+    on_refusal: NotRequired[bool]
+    """Whether the first refusal in a period also sends a notice for 100 %."""
 
 
 class Limit(TypedDict):
@@ -45,6 +47,12 @@ class Limit(TypedDict):
     resets: NotRequired[Literal["hourly", "daily", "weekly", "monthly", "yearly"]]
     notify: NotRequired[Notify]
     """For example, `{"sink": "mail", "at_percent": [80, 100]}`. A rate can notify only if it has a fixed window."""
+    plan: NotRequired[bool]
+    """Whether the limit is a customer's plan. Setting a plan makes no debt, so purchased units stay usable."""
+    anchor_ms: NotRequired[int]
+    """The start of any one period of `resets`, such as a billing day, in milliseconds since 1970."""
+    forget_after_ms: NotRequired[int]
+    """The idle time after which the limit is removed, once it has no used, held or purchased units."""
 
 
 class Usage(TypedDict):
@@ -60,6 +68,8 @@ class Usage(TypedDict):
     """The units that are available. The number is negative if more units were charged than the limit had."""
     resets_at_ms: int | None
     """When the limit resets, in milliseconds since 1970, or `None` if no reset is scheduled."""
+    waived: NotRequired[int]
+    """The used units that do not count, because a larger plan allowed them. Missing if there are none."""
 
 
 class OpenHold(TypedDict):

@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 import httpx2
 
-from ._core import MAX_TIMEOUT, Answer, Call, Kind, Lost, Names, Problem, Send, Serial
+from ._core import MAX_TIMEOUT, Answer, Call, FirstNodes, Kind, Lost, Names, Problem, Send, Serial
 from ._errors import DistAgentError, HoldEnded, error_of
 from ._network import AttemptTimeouts
 from ._requests import Request
@@ -176,10 +176,7 @@ class Cluster(Generic[H]):
         if certificate is not None:
             self._tls.load_cert_chain(*certificate)
         self._timeout = _checked(timeout)
-        self._preferred_node = 0
-        # The node that answered the last read with `max_age`. The next such read goes there too, because another node
-        # could return an older value.
-        self._node_for_old_reads: int | None = None
+        self._first = FirstNodes(len(self._nodes))
         self._latest = ProcessState(self._connect())
 
     def _connect(self) -> H:
@@ -215,10 +212,9 @@ class Cluster(Generic[H]):
             seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - sending.age())
             if seconds <= 0:
                 raise ValueError("too late to retry: the request could run twice; check whether it took effect")
-        first = self._node_for_old_reads if sending.request.may_be_old else None
         return Call(
             nodes=len(self._nodes),
-            first=self._preferred_node if first is None else first,
+            first=self._first.choose(sending.request.may_be_old),
             deadline=time.monotonic() + seconds,
             changes=sending.request.changes,
             may_have_happened=sending.may_have_happened,
@@ -254,10 +250,6 @@ class Cluster(Generic[H]):
         self, sending: Sending[T], call: Call, end: Answer | Problem, retry: Callable[[float | None], Any]
     ) -> T:
         """Finishes a call: closes or abandons its serial, and then returns the result or raises the error."""
-        if sending.request.may_be_old and (isinstance(end, Answer) or end.status == 404):
-            self._node_for_old_reads = call.node
-        elif isinstance(end, Answer):
-            self._preferred_node = call.node
         if isinstance(end, Answer):
             try:
                 found = sending.read(end)

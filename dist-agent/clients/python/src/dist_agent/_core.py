@@ -43,6 +43,14 @@ FIRST_ATTEMPT_TIMEOUT = 4.0
 """The timeout of the first attempt, in seconds. A short first timeout lets the call move on from a node that hangs. The
 timeout doubles after each attempt with an unknown outcome, so that retries do not pile up on slow nodes."""
 
+SHORTEST_FIRST_ATTEMPT = 1.0
+"""If the first attempt would use all of a call's time, it gets only half, so that another node can be tried. But it
+gets at least this many seconds, because a healthy node may need them."""
+
+CANCELS_BEFORE_MOVE = 2
+"""Reads that may be old move to another node after this many of them were cancelled in a row. One cancellation is weak
+evidence, and the other node may have older values."""
+
 LONGEST_RESERVE = 0.2
 """The maximum margin, in seconds, by which the node's timeout is shorter than the attempt's timeout. The margin lets
 the node's response arrive in time. It is `min(timeout / 10, LONGEST_RESERVE)`."""
@@ -222,7 +230,10 @@ class Call:
 
     def begin(self, now: float) -> Send:
         """Returns the first attempt."""
-        return self._send(now, 0.0)
+        send, left = self._send(now, 0.0), self._deadline - now
+        if self._nodes == 1 or left > FIRST_ATTEMPT_TIMEOUT:
+            return send
+        return replace(send, timeout=min(left, max(left / 2, SHORTEST_FIRST_ATTEMPT)))
 
     def after(self, now: float, got: Answer | Lost) -> Step:
         """Takes the result of an attempt, and returns the next step."""
@@ -297,6 +308,35 @@ class Call:
         if problem.kind is Kind.UNKNOWN:
             return Problem(Kind.NOT_HAPPENED, problem.code, problem.message, problem.status, problem.retry_after)
         return problem
+
+
+class FirstNodes:
+    """Chooses the node at which each call begins. Reads that may be old stay with a node of their own, because another
+    node could return an older value. Threads need no lock, because a lost update costs at most one attempt."""
+
+    def __init__(self, nodes: int) -> None:
+        self._nodes, self._usual, self._cancels = nodes, 0, 0
+        self._for_old_reads: int | None = None
+
+    def choose(self, may_be_old: bool) -> int:
+        """Returns the node for the first attempt of a call."""
+        return self._for_old_reads if may_be_old and self._for_old_reads is not None else self._usual
+
+    def after(self, node: int, may_be_old: bool, got: Answer | Lost | None) -> None:
+        """Records the result of an attempt. `None` stands for an attempt that was cancelled."""
+        if isinstance(got, Answer) and (200 <= got.status < 300 or (may_be_old and got.status == 404)):
+            if may_be_old:
+                self._for_old_reads, self._cancels = node, 0
+            else:
+                self._usual = node
+        elif got is None or classify(got)[1] is Next.ELSEWHERE:
+            following = (node + 1) % self._nodes
+            if self._usual == node:
+                self._usual = following
+            if may_be_old and self._for_old_reads == node:
+                self._cancels += 1
+                if got is not None or self._cancels >= CANCELS_BEFORE_MOVE:
+                    self._for_old_reads, self._cancels = following, 0
 
 
 class Serial:

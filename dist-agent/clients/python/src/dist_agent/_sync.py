@@ -128,9 +128,12 @@ class Client(Cluster[httpx2.Client]):
         )
 
     def _run(self, request: Request[T], timeout: float | None) -> T:
+        return self._run_again(self._begin(request, timeout), timeout)
+
+    def _begin(self, request: Request[T], timeout: float | None) -> Sending[T]:
         if self._own.connections.is_closed:
             raise RuntimeError("the client is closed: create a new client")
-        return self._run_again(self._prepare(request, timeout), timeout)
+        return self._prepare(request, timeout)
 
     def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
@@ -153,10 +156,14 @@ class Client(Cluster[httpx2.Client]):
         if http.is_closed:
             return CLOSED
         request = self._build(http, sending, step, AttemptTimeouts(step.timeout))
+        got: Answer | Lost | None = None
         try:
-            return answer_of(http.send(request))
+            got = answer_of(http.send(request))
         except Exception as error:
-            return lost(error)
+            got = lost(error)
+        finally:
+            self._first.after(step.node, sending.request.may_be_old, got)
+        return got
 
     def _stream(self, request: Request[None], events: Events[T], timeout: float | None, stop: Stop) -> Generator[T]:
         sending, http = self._prepare(request, timeout), self._own.connections
@@ -188,6 +195,8 @@ class Client(Cluster[httpx2.Client]):
                 got = self._not_from_node(sending, call, 200, str(error))
             finally:
                 stop.connection = None
+                if response is None or response.is_server_error:
+                    self._first.after(step.node, may_be_old=False, got=None)
                 if response is not None:
                     response.close()
             step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
