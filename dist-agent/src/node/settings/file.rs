@@ -123,6 +123,7 @@ fn arguments(arg: &Arg, flag: &str, value: &DeValue<'_>) -> Result<Vec<OsString>
         (_, value) => match text(arg, value) {
             Some(text) => Ok(vec![format!("{flag}={text}").into()]),
             None if takes_number(arg) => Err("a whole number, without quotes"),
+            None if takes_size(arg) => Err("a size in quotes, such as \"4GiB\""),
             None => Err("text in quotes"),
         },
     }
@@ -141,9 +142,15 @@ fn text(arg: &Arg, value: &DeValue<'_>) -> Option<String> {
     }
 }
 
+/// Whether the flag's value is written as a plain number. A size is parsed into a number, too, but has a unit.
 fn takes_number(arg: &Arg) -> bool {
     let taken = arg.get_value_parser().type_id();
-    [TypeId::of::<u32>(), TypeId::of::<u64>(), TypeId::of::<usize>()].iter().any(|number| taken == *number)
+    !takes_size(arg)
+        && [TypeId::of::<u32>(), TypeId::of::<u64>(), TypeId::of::<usize>()].iter().any(|number| taken == *number)
+}
+
+fn takes_size(arg: &Arg) -> bool {
+    arg.get_value_names().is_some_and(|names| names == ["SIZE"])
 }
 
 /// If `error` mentions flags that came from the settings file, adds the line numbers of those settings to the error.
@@ -229,6 +236,54 @@ mod tests {
         }
     }
 
+    /// Returns a flag's default from the manual, or otherwise a value of the form that the manual gives.
+    fn documented_value(name: &str) -> Option<String> {
+        let page = include_str!("../../../../docs/settings.md");
+        let row = page.lines().find_map(|line| line.strip_prefix(&format!("| `--{name} ")))?;
+        let (form, default) = row.split_once("` | ").unwrap();
+        let default = default.split(' ').next().unwrap();
+        if default.starts_with(|first: char| first == '`' || first.is_ascii_digit()) {
+            return Some(default.replace(['`', ','], ""));
+        }
+        let value = match form {
+            _ if name == "seed-srv" => "_db._udp.test",
+            "HOST:PORT" => "127.0.0.1:9",
+            "NAME=URL" => "a=http://127.0.0.1:9/",
+            "N" => "3",
+            "SIZE" => "4GiB",
+            "TIME" => "5s",
+            _ => "word",
+        };
+        Some(value.to_owned())
+    }
+
+    #[test]
+    fn each_documented_value_means_the_same_in_the_file_as_in_its_flag() {
+        let command = CommandLine::command();
+        for arg in settable(command.find_subcommand(NODE).unwrap()) {
+            let name = arg.get_long().unwrap();
+            let value = documented_value(name);
+            let in_file = match &value {
+                None => "true".to_owned(),
+                Some(value) if matches!(arg.get_action(), ArgAction::Append) => format!("[{value:?}]"),
+                Some(value) if value.parse::<u64>().is_ok() => value.clone(),
+                Some(value) => format!("{value:?}"),
+            };
+            let required = match name {
+                "name" => "--memory",
+                "memory" | "data-dir" => "--name n1",
+                "bootstrap-expect" => "--name n1 --memory --seed 127.0.0.1:1",
+                "bootstrap-node" => "--name n1 --memory --seed 127.0.0.1:1 --bootstrap-expect 1",
+                _ => "--name n1 --memory",
+            };
+            let by_file = read(&format!("{name} = {in_file}"), required);
+            let by_flag = read("", &format!("{required} --{name} {}", value.unwrap_or_default()));
+            let [by_file, by_flag] = [by_file, by_flag].map(|args| NodeArgs { config: None, ..args.expect(name) });
+            assert_eq!(format!("{by_file:?}"), format!("{by_flag:?}"), "{name}");
+        }
+        assert_eq!(read("max-data = '4GiB'", "--name n1 --memory").unwrap().max_data, Some(4 << 30));
+    }
+
     #[test]
     fn settings_in_a_file_exclude_and_require_each_other_like_flags() {
         let name = "name = \"n1\"\n";
@@ -253,6 +308,7 @@ mod tests {
             ("[node]\nname = \"n1\"", "allowed are name"),
             ("listen = \"nowhere\"", "there is no port"),
             ("listen = 7101", "text in quotes"),
+            ("max-data = 4294967296", "such as \"4GiB\""),
             ("memory = \"yes\"", "true or false"),
             ("seed = \"127.0.0.1:1\"", "a list of texts"),
             ("seed = [1]", "a list of texts"),
