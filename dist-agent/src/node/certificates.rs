@@ -33,6 +33,14 @@ pub(crate) enum CertificateError {
     Https(IdentityError),
 }
 
+impl CertificateError {
+    /// Whether a later start may succeed with the same files. A certificate is also refused while the machine's clock
+    /// is wrong, which is common just after a boot.
+    pub(super) fn may_be_temporary(&self) -> bool {
+        matches!(self, Self::Node(IdentityError::NotIssued { .. }))
+    }
+}
+
 /// The certificate that this node presents to other nodes.
 pub(super) fn identity(args: &NodeArgs) -> Result<watch::Receiver<Identity>, CertificateError> {
     match (&args.tls_dir, &args.dev_tls) {
@@ -49,15 +57,25 @@ pub(super) fn identity(args: &NodeArgs) -> Result<watch::Receiver<Identity>, Cer
 
 fn follow_identity(directory: &Path, name: &str) -> Result<watch::Receiver<Identity>, CertificateError> {
     let (files, directory, name) = (files(directory, name), directory.to_owned(), name.to_owned());
-    Ok(follow("the node's certificates", files, move || Identity::load(&directory, &name))?)
+    Ok(follow("the node's certificates", files, move || Identity::load(&directory, &name).map_err(with_commands))?)
 }
 
 /// The certificate for HTTPS; `None` without `--http-tls`.
 pub(super) fn https(args: &NodeArgs) -> Result<Option<watch::Receiver<TlsAcceptor>>, CertificateError> {
     let Some(directory) = &args.http.tls_dir else { return Ok(None) };
     let (files, directory, name) = (files(directory, &args.name), directory.clone(), args.name.clone());
-    let load = move || tls::server_over_tcp(&directory, &name, &[b"http/1.1"]).map(TlsAcceptor::from);
+    let load =
+        move || tls::server_over_tcp(&directory, &name, &[b"http/1.1"]).map(TlsAcceptor::from).map_err(with_commands);
     follow("the HTTPS certificates", files, load).map(Some).map_err(CertificateError::Https)
+}
+
+/// Replaces the library's advice for a missing file, which names Rust functions, with the commands of this program.
+fn with_commands(mut error: IdentityError) -> IdentityError {
+    if let IdentityError::Missing { hint, .. } = &mut error {
+        *hint = "copy the file there, or create the files with the commands `tls init-ca DIR` and \
+                 `tls issue DIR --name NAME`";
+    }
+    error
 }
 
 fn files(directory: &Path, name: &str) -> Vec<PathBuf> {

@@ -24,13 +24,17 @@ use super::cli::wal;
 use super::http::meanings;
 use super::http_sink;
 use super::own_name::own_name;
-use super::server::{Server, ServerParts};
+use super::server::{Server, ServerError, ServerParts};
 use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
 use super::threads;
 use super::traces::Traces;
 
 /// The timeout for stopping a node. It starts only after the program's tasks and workers have stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The exit code for a wrong flag, variable or file, which is the same as clap's. A supervisor should not restart the
+/// node after this code.
+const EXIT_USAGE: u8 = 2;
 
 /// The default log filter. Third-party libraries log only problems. The library openraft warns about every late
 /// heartbeat, and about messages to a stopped replica. These warnings are turned off, because this project's crates log
@@ -81,7 +85,10 @@ async fn run(args: &NodeArgs, parts: ServerParts) -> Result<ExitCode, Box<dyn Er
     // Listen for signals before anything is started, so that no signal is lost.
     let mut signals = Signals::listen()?;
     let mut running = tokio::select! {
-        started = Server::start(args, parts) => started?,
+        started = Server::start(args, parts) => match started {
+            Ok(running) => running,
+            Err(error) => return Ok(fail_to_start(&error)),
+        },
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
     let mut ended = tokio::select! {
@@ -261,6 +268,16 @@ async fn gather_samples(metrics: PrometheusHandle) {
         tokio::time::sleep(GATHER_SAMPLES_EVERY).await;
         metrics.run_upkeep();
     }
+}
+
+fn fail_to_start(error: &ServerError) -> ExitCode {
+    let is_usage = match error {
+        ServerError::Setting(_) | ServerError::FleetSetting(_) | ServerError::Clients(_) => true,
+        ServerError::Certificate(error) => !error.may_be_temporary(),
+        _ => false,
+    };
+    let failure = fail(error);
+    if is_usage { ExitCode::from(EXIT_USAGE) } else { failure }
 }
 
 fn fail(error: &impl std::fmt::Display) -> ExitCode {

@@ -58,20 +58,22 @@ fn a_certificate_for_another_name_or_none_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let tls = directory.path().to_str().unwrap();
     let (listen, http) = (free_udp().to_string(), free_tcp().to_string());
-    let (code, text) = run(&node(&listen, &http, &["--memory", "--tls-dir", tls]));
-    assert_eq!(code, 1, "{text}");
-    assert!(text.contains("ca.pem"), "{text}");
+    for (flag, missing) in [("--tls-dir", "ca.pem"), ("--http-tls", "n1.pem")] {
+        let (code, text) = run(&node(&listen, &http, &["--memory", flag, tls]));
+        assert_eq!(code, 2, "{text}");
+        assert!(text.contains(missing) && text.contains("`tls issue DIR"), "{text}");
+    }
     assert_eq!(run(&["tls", "init-ca", tls]).0, 0);
     assert_eq!(run(&["tls", "issue", tls, "--name", "n2"]).0, 0);
     for (from, to) in [("n2.pem", "n1.pem"), ("n2.key", "n1.key")] {
         std::fs::rename(directory.path().join(from), directory.path().join(to)).unwrap();
     }
     let (code, text) = run(&node(&listen, &http, &["--memory", "--tls-dir", tls]));
-    assert_eq!(code, 1, "{text}");
+    assert_eq!(code, 2, "{text}");
     assert!(text.contains("n1") && text.contains("n2"), "{text}");
     let seeds = &["--memory", "--seed", &listen, "--bootstrap-expect", "1"];
     let (code, text) = run(&node(&listen, &http, seeds));
-    assert_eq!(code, 1, "{text}");
+    assert_eq!(code, 2, "{text}");
     assert!(text.contains("--dev-tls"), "{text}");
 }
 

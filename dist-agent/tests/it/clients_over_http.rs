@@ -110,7 +110,7 @@ fn an_invalid_client_file_fails_the_start_without_printing_secrets() {
     let (listen, http) = (free_udp().to_string(), free_tcp().to_string());
     let own = ["node", "--name", "n1", "--memory", "--listen", &listen, "--http", &http, "--tokens"];
     let (code, text) = run(&[&own[..], &[clients.to_str().unwrap()]].concat());
-    assert_eq!(code, 1, "{text}");
+    assert_eq!(code, 2, "{text}");
     assert!(text.contains("clients.toml, line 4") && !text.contains("the-token"), "{text}");
     // `--tokens` cannot be combined with `--insecure-http`.
     let (code, text) = run(&[&own[..], &[clients.to_str().unwrap(), "--insecure-http"]].concat());

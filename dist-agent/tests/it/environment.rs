@@ -48,7 +48,7 @@ fn settings_are_taken_as_people_write_them() {
         ("DIST_AGENT_TLS_DIR", "nowhere"),
     ];
     let (code, text) = run_command(program().arg("node").envs(settings));
-    assert!(code == 1 && text.contains("nowhere"), "{text}");
+    assert!(code == 2 && text.contains("ca.pem is missing"), "{text}");
 }
 
 /// Returns the environment variables that are listed in a command's `--help`.
@@ -65,17 +65,17 @@ fn a_variable_without_a_value_is_as_one_that_is_not_set() {
     let node = ["node", "--name", "n1", "--memory", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
     let address = format!("http://{}", free_tcp());
     let rows = [
-        ("node", [&node[..], &["--tls-dir", "nowhere"]].concat(), "nowhere"),
-        ("ctl", vec!["ctl", "--http", &address, "nodes"], address.as_str()),
+        ("node", [&node[..], &["--tls-dir", "nowhere"]].concat(), 2, "ca.pem is missing"),
+        ("ctl", vec!["ctl", "--http", &address, "nodes"], 1, address.as_str()),
     ];
-    for (command, arguments, expected) in rows {
+    for (command, arguments, expected_code, expected) in rows {
         let variables = variables(command);
         assert!(variables.len() >= 4, "{variables:?}");
         for value in ["", " "] {
             let environment =
                 variables.iter().map(|name| (name.as_str(), value)).chain([("DIST_AGENT_CTL_TOKEN", value)]);
             let (code, text) = run_command(program().args(&arguments).envs(environment));
-            assert!(code == 1 && text.contains(expected), "{command} {value:?}: {text}");
+            assert!(code == expected_code && text.contains(expected), "{command} {value:?}: {text}");
         }
     }
 }
