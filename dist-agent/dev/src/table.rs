@@ -27,6 +27,21 @@ pub fn columns(rows: &[Vec<String>], is_right: impl Fn(usize) -> bool) -> String
     lines.iter().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
+/// Escapes the characters that could control a terminal, and keeps line ends and tabs. The escapes are those of JSON,
+/// so a JSON text keeps its value.
+pub fn for_terminal(text: &str) -> String {
+    let mut printed = String::with_capacity(text.len());
+    for (at, character) in text.char_indices() {
+        let is_layout = || matches!(character, '\n' | '\t') || text[at..].starts_with("\r\n");
+        if (character.is_control() && !is_layout()) || is_bidi_control(character) {
+            printed.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            printed.push(character);
+        }
+    }
+    printed
+}
+
 /// Escapes control characters. Keys and error messages may contain them, and a line break would break the table.
 fn escape_controls(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
@@ -97,5 +112,14 @@ mod tests {
         for (seconds, text) in rows {
             assert_eq!(uptime(Duration::from_secs(seconds)), text);
         }
+    }
+
+    #[test]
+    fn json_for_a_terminal_has_no_control_characters_and_keeps_its_value() {
+        let value = "ü\\\u{7f}\u{85}\u{9b}\u{202e}";
+        let printed = for_terminal(&serde_json::to_string(value).unwrap());
+        assert_eq!(printed, r#""ü\\\u007f\u0085\u009b\u202e""#);
+        assert_eq!(serde_json::from_str::<String>(&printed).unwrap(), value);
+        assert_eq!(for_terminal("a\u{1b}[2J\r\tb\r\n"), "a\\u001b[2J\\u000d\tb\r\n");
     }
 }

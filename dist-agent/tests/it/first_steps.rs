@@ -90,6 +90,9 @@ fn agents_and_keys_are_used_by_ctl_whatever_way_things_are_given() {
     assert_eq!(ctl(client, &["get", "demo", "a/b"], b"").1, bytes);
     answered(client, &["put", "demo", "a/b", "--file", path], b"");
     assert_eq!(ctl(client, &["get", "demo", "a/b"], b"").1, utf_16, "bytes are stored unchanged");
+    let controls = r#""a\u007f\u0085\u009b""#;
+    answered(client, &["command", "default", "register", "r", &format!("{{\"set\": {controls}}}")], b"");
+    assert_eq!(answered(client, &["query", "default", "register", "r", "get"], b"").trim_end(), controls);
     let large = vec![b'1'; 24 << 20];
     for arguments in [&["put", "demo", "a/b"][..], &of("command", &[]), &of("query", &[])] {
         let (code, _, error) = ctl(client, arguments, &large);

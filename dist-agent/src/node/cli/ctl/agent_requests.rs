@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use dist_agent_dev::client::Request;
+use dist_agent_dev::table::for_terminal;
 use serde_json::value::RawValue;
 use ureq::http::Method;
 
@@ -61,7 +62,7 @@ fn path(agent: &AgentArgs, verb: &str) -> String {
 
 fn print(answered: &Answered, member: &str, output: Output) -> Result<(), CtlError> {
     let text = shown(&answered.body, member, output)?;
-    write_out(std::io::stdout().lock(), format!("{text}\n").as_bytes())
+    write_out(std::io::stdout().lock(), for_terminal(&format!("{text}\n")).as_bytes())
 }
 
 /// Returns the text to print: the whole `body` for JSON output, or only the value of `member` for human-readable

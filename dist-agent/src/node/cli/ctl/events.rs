@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::thread;
 
 use dist_agent_dev::client::{Event, Seen};
+use dist_agent_dev::table::for_terminal;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -66,7 +67,7 @@ fn follow(client: &Client, path: &str, line: impl Fn(&Event) -> Option<String>) 
             }
         };
         let Some(line) = line(event) else { return ControlFlow::Continue(()) };
-        match write_out(std::io::stdout().lock(), format!("{line}\n").as_bytes()) {
+        match write_out(std::io::stdout().lock(), for_terminal(&format!("{line}\n")).as_bytes()) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => ControlFlow::Break(error),
         }

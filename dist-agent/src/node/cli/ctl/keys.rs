@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use dist_agent_dev::client::Request;
+use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
@@ -14,15 +15,17 @@ use crate::node::cli::table::Table;
 use crate::node::key_headers::EXPIRES_HEADER;
 use crate::node::settings::{JsonArgs, KeyspaceCommand, MaxAgeArgs, OnceArgs, ValueArgs};
 
-/// Prints a value as raw bytes. This ignores `--output`, because a value need not be text.
+/// Prints a value as raw bytes. This ignores `--output`, because a value need not be text. A terminal gets the
+/// value as text, with its control characters escaped.
 pub(super) fn print(client: &Client, keyspace: &str, key: &str, age: MaxAgeArgs) -> Result<(), CtlError> {
-    let mut value = client.read(with_max_age(Request::get(path(keyspace, key)), age))?.body;
+    let value = client.read(with_max_age(Request::get(path(keyspace, key)), age))?.body;
     let output = std::io::stdout().lock();
-    // Add a newline, so that the shell's prompt begins on its own line.
-    if output.is_terminal() && !value.ends_with(b"\n") {
-        value.push(b'\n');
+    if !output.is_terminal() {
+        return write_out(output, &value);
     }
-    write_out(output, &value)
+    let text = for_terminal(&String::from_utf8_lossy(&value));
+    // End with a newline, so that the shell's prompt begins on its own line.
+    write_out(output, format!("{}\n", text.strip_suffix('\n').unwrap_or(&text)).as_bytes())
 }
 
 pub(super) fn put(

@@ -7,6 +7,7 @@ use std::collections::BinaryHeap;
 use std::time::Instant;
 
 use dist_agent_dev::client::Request;
+use dist_agent_dev::table::for_terminal;
 use raft_kv::with_pauses;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -63,11 +64,11 @@ pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Resul
                 Some(top) => top.add(&row, |number| line(json, &row, Some(number), output)),
             }
         }
-        write_out(std::io::stdout().lock(), lines.as_bytes())?;
+        write_out(std::io::stdout().lock(), for_terminal(&lines).as_bytes())?;
         next = page.next.map(|cursor| format!("{path}?cursor={}", encode(&cursor)));
     }
     if let Some(top) = top {
-        write_out(std::io::stdout().lock(), top.finish()?.as_bytes())?;
+        write_out(std::io::stdout().lock(), for_terminal(&top.finish()?).as_bytes())?;
     }
     first_failure.map_or(Ok(()), |first| Err(CtlError::NotAllAnswered { failures, first }))
 }

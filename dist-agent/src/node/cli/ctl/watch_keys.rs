@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::ops::ControlFlow;
 
 use dist_agent_dev::client::Seen;
+use dist_agent_dev::table::for_terminal;
 use serde::{Deserialize, Serialize};
 
 use super::query_all::printable;
@@ -44,7 +45,10 @@ pub(super) fn run(client: &Client, keyspace: &str, prefix: &str, output: Output)
         match seen {
             Seen::Event(event) => {
                 for change in printed.news(Change { event: event.name.clone(), ..serde_json::from_str(&event.data)? }) {
-                    write_out(std::io::stdout().lock(), format!("{}\n", change.line(output)?).as_bytes())?;
+                    write_out(
+                        std::io::stdout().lock(),
+                        for_terminal(&format!("{}\n", change.line(output)?)).as_bytes(),
+                    )?;
                 }
             }
             Seen::Lost(node) => {
