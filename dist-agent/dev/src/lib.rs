@@ -120,6 +120,9 @@ pub struct Options {
     /// A PEM file with certificate authorities that HTTPS sinks may use, in addition to the public ones
     #[arg(long, value_name = "FILE")]
     sink_ca: Option<String>,
+    /// A TOML file with the options of HTTP sinks, such as headers and signing secrets
+    #[arg(long, value_name = "FILE")]
+    sink_options: Option<String>,
 }
 
 impl Options {
@@ -131,6 +134,7 @@ impl Options {
             ("DIST_AGENT_SINK_PATIENCE", &self.sink_patience),
             ("DIST_AGENT_SINK_CONCURRENCY", &self.sink_concurrency),
             ("DIST_AGENT_SINK_CA", self.sink_ca.as_slice()),
+            ("DIST_AGENT_SINK_OPTIONS", self.sink_options.as_slice()),
         ];
         let given = lists.into_iter().filter(|(_, values)| !values.is_empty());
         given.map(|(name, values)| (name.to_owned(), values.join(","))).collect()

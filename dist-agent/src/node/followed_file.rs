@@ -1,4 +1,4 @@
-//! Files that are reloaded while the node runs: its certificates, and the list of its HTTP clients.
+//! Files that are reloaded while the node runs: its certificates, its HTTP clients, and the options of its sinks.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -64,8 +64,8 @@ async fn read_again<T, E>(
         let Ok(result) = spawn_blocking(make).await else { return };
         match result {
             Ok(found) => {
-                tracing::info!("reloaded {what}");
                 made.send_replace(found);
+                tracing::info!("reloaded {what}");
                 logged_error = None;
             }
             Err(error) => {

@@ -6,21 +6,27 @@
 //! | 2xx | The effect is done. A body `{"command": …}` is run as a command of the sending agent. |
 //! | 400, 410, 413, 422 | The effect becomes a dead letter. |
 //! | any other status, or no answer | The effect is sent again. |
+//!
+//! The options of a sink can change this table: see `options.rs`.
 
 mod connections;
+mod options;
+mod signature;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use dist_agent_dev::client::escaped;
+use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
-use hyper::{Request, StatusCode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
+use tokio::sync::watch;
 
-use self::connections::{Answer, Connections};
+use self::connections::{Answer, BodyEnd, Connections};
+use self::options::{OptionsByName, SinkOptions};
 use super::json::codec::{Codecs, Integers};
 use super::settings::{MAX_BODY_BYTES, SinkArgs, SinkUrl};
 use crate::agent::effect::{Delivery, NotDelivered, SinkAnswer};
@@ -35,19 +41,24 @@ const MAX_ANSWER_BYTES: usize = MAX_BODY_BYTES;
 /// The maximum number of characters of a sink's answer that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 200;
 
-/// The statuses with which a sink rejects an effect permanently. Statuses such as 401 and 404 are not listed, because
-/// they usually mean that the sink is misconfigured. A retry can succeed once the configuration is corrected.
-const REJECTIONS: [StatusCode; 4] =
-    [StatusCode::BAD_REQUEST, StatusCode::GONE, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
-
-/// Checks the flags for sinks, and registers each `--sink`. `codecs` must contain all modules of the node.
+/// Checks the flags for sinks, and registers each `--sink`. `codecs` must contain all modules of the node. Call this
+/// inside the runtime, in which a task then reloads the options.
 pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &Codecs) -> Result<(), String> {
     args.check(&modules.sink_names())?;
     let tls = connections::tls(args.sink_ca.as_deref()).map_err(|error| format!("--sink-ca: {error}"))?;
+    let names = args.urls().map(|(name, _)| name.clone()).collect();
+    let options =
+        options::follow(args.sink_options.as_deref(), names).map_err(|error| format!("--sink-options: {error}"))?;
     for (name, url) in args.urls() {
         let connections = Connections::new(url.clone(), tls.clone());
-        let sink = Arc::new(HttpSink { url: url.clone(), connections, codecs: codecs.clone() });
-        let call = move |_, delivery| sink.clone().call(delivery);
+        let sink = Arc::new(HttpSink {
+            name: name.clone(),
+            url: url.clone(),
+            options: options.clone(),
+            connections,
+            codecs: codecs.clone(),
+        });
+        let call = move |_, delivery| Call::new(sink.clone()).run(delivery);
         modules.add(|registry| {
             registry.public_sinks.insert(name.to_owned());
             registry.sink_fn(name, DEFAULT_PATIENCE, call)
@@ -57,69 +68,110 @@ pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &
 }
 
 struct HttpSink {
+    name: String,
     url: SinkUrl,
+    options: watch::Receiver<OptionsByName>,
     connections: Connections,
     codecs: Codecs,
 }
 
-impl HttpSink {
-    async fn call(self: Arc<Self>, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
+/// One call of a sink. It keeps the options with which it began, so that it hides the secrets that it has sent, even if
+/// they are rotated meanwhile.
+struct Call {
+    sink: Arc<HttpSink>,
+    options: Arc<SinkOptions>,
+}
+
+impl Call {
+    fn new(sink: Arc<HttpSink>) -> Self {
+        let options = sink.options.borrow().get(&sink.name).cloned().unwrap_or_default();
+        Self { sink, options }
+    }
+
+    async fn run(self, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
         let module = delivery.sender.module().to_owned();
         let request = self.request(delivery).map_err(|error| NotDelivered::Never(error.to_string()))?;
-        let answer = self.connections.send(request, MAX_ANSWER_BYTES).await.map_err(NotDelivered::Later)?;
+        let answer = self.sink.connections.send(request, MAX_ANSWER_BYTES).await.map_err(NotDelivered::Later)?;
         let status = answer.status;
-        if status.is_success() {
-            return self.command_in(&answer, &module).map_err(|fault| {
-                NotDelivered::Never(format!("the sink answered {status}, but {fault}{}", self.quote(&answer.body)))
-            });
+        if status.is_success() && !self.options.ignores_answers {
+            return self.command_in(&answer, &module);
+        }
+        if status.is_success() || self.options.done_statuses.contains(&status) {
+            return Ok(SinkAnswer::done());
         }
         let hint =
             if status.is_redirection() { " (redirects are not followed: give --sink the final URL)" } else { "" };
         let reason = format!("the sink answered {status}{hint}{}", self.quote(&answer.body));
-        Err(if REJECTIONS.contains(&status) { NotDelivered::Never(reason) } else { NotDelivered::Later(reason) })
+        if self.options.is_final(status) {
+            return Err(NotDelivered::Never(reason));
+        }
+        Err(NotDelivered::Later(reason))
     }
 
     fn request(&self, Delivery { id, sender, payload }: Delivery) -> Result<Request<Body>, hyper::http::Error> {
-        let mut request = Request::post(self.url.path_and_query.clone())
-            .header(HOST, &self.url.authority)
+        let mut request = Request::post(self.sink.url.path_and_query.clone())
+            .header(HOST, &self.sink.url.authority)
             .header(USER_AGENT, concat!("dist-agent/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, content_type(&payload))
             // Some servers refuse a POST without this header, and hyper omits it for an empty body.
             .header(hyper::header::CONTENT_LENGTH, payload.len())
             .header(hyper::header::ACCEPT_ENCODING, "identity")
-            .header("idempotency-key", id)
+            .header("idempotency-key", &id)
             .header("x-agent", format!("{}/{}/{}", sender.quota(), sender.module(), escaped(sender.key())));
-        if let Some(authorization) = &self.url.authorization {
+        if let Some(authorization) = &self.sink.url.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        request.body(payload.into())
+        if !self.options.signing_keys.is_empty() {
+            let values = signature::sign(&self.options.signing_keys, &id, SystemTime::now(), &payload);
+            for (name, value) in signature::HEADERS.into_iter().zip(values) {
+                request = request.header(name, value);
+            }
+        }
+        let mut request = request.body(Body::from(payload))?;
+        // This replaces the node's own headers of the same names.
+        request.headers_mut().extend(self.options.headers.clone());
+        Ok(request)
     }
 
     /// Reads the command in a successful answer. Only a JSON object can contain a command, so any other body is
     /// ignored. An object that cannot be read is an error, because ignoring it could lose a command.
-    fn command_in(&self, answer: &Answer, module: &str) -> Result<SinkAnswer, String> {
+    fn command_in(&self, answer: &Answer, module: &str) -> Result<SinkAnswer, NotDelivered> {
         #[derive(Deserialize)]
         struct Object<'a> {
             #[serde(borrow)]
             command: Option<&'a RawValue>,
         }
-        if answer.is_compressed && !answer.body.is_empty() {
-            return Err("its body is compressed: answer without Content-Encoding".to_owned());
+        let unusable = |fault: &str| {
+            let (status, quote) = (answer.status, self.quote(&answer.body));
+            let hint = "if this sink sends no commands, set ignore-answers in --sink-options";
+            NotDelivered::Never(format!("the sink answered {status}, but {fault}{quote}; {hint}"))
+        };
+        if let BodyEnd::Broken(error) = &answer.end {
+            return Err(NotDelivered::Later(error.clone()));
+        }
+        if answer.is_compressed() && !answer.body.is_empty() {
+            return Err(unusable("its body is compressed: answer without Content-Encoding"));
         }
         let text = batched_comm::text::decode(&answer.body);
         let body = text.as_deref().map_or(&answer.body[..], str::as_bytes);
         if !body.trim_ascii_start().starts_with(b"{") {
             return Ok(SinkAnswer::done());
         }
-        if answer.is_cut {
-            return Err(format!("its body has more than the {MAX_ANSWER_BYTES} bytes that are allowed"));
+        if answer.end == BodyEnd::TooLarge {
+            return Err(unusable(&format!("its body has more than the {MAX_ANSWER_BYTES} bytes that are allowed")));
         }
-        let object: Object<'_> =
-            serde_json::from_slice(body).map_err(|error| format!("its body is not valid JSON ({error})"))?;
+        let object: Object<'_> = serde_json::from_slice(body).map_err(|error| match answer.end {
+            BodyEnd::Unconfirmed if error.is_eof() => {
+                NotDelivered::Later("the sink closed the connection in the middle of its answer".to_owned())
+            }
+            _ => unusable(&format!("its body is not valid JSON ({error})")),
+        })?;
         let Some(json) = object.command else { return Ok(SinkAnswer::done()) };
-        let codec = self.codecs.get(module).ok_or_else(|| format!("this node has no module {module:?}"))?;
+        let codec =
+            self.sink.codecs.get(module).ok_or_else(|| unusable(&format!("this node has no module {module:?}")))?;
         let command = codec.command(json.get().as_bytes(), Integers::OrDoubles).map_err(|error| {
-            format!("its command is not valid for the module {module:?} ({})", self.excerpt(&error.to_string()))
+            let error = self.excerpt(&error.to_string());
+            unusable(&format!("its command is not valid for the module {module:?} ({error})"))
         })?;
         Ok(SinkAnswer::encoded(module, codec.version(), command))
     }
@@ -135,7 +187,7 @@ impl HttpSink {
 
     /// Makes a text from the sink safe for logs: removes secrets, shortens it, and escapes control characters.
     fn excerpt(&self, text: &str) -> String {
-        let text = self.url.without_secrets(text);
+        let text = self.sink.url.without_secrets(text, &self.options.secrets);
         let (mut characters, mut excerpt) = (text.chars(), String::new());
         for character in characters.by_ref().take(MAX_QUOTED_CHARS) {
             match character {

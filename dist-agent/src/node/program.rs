@@ -61,16 +61,20 @@ fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error
     if let Err(missing) = args.check() {
         CommandLine::command().error(ErrorKind::MissingRequiredArgument, missing).exit();
     }
-    let mut builder = builder.completed();
-    if let Err(wrong) = http_sink::register(&args.sinks, &mut builder.modules, &builder.codecs) {
-        CommandLine::command().error(ErrorKind::InvalidValue, wrong).exit();
-    }
     let traces = Traces::start(&args.name);
     start_logging(args.log_format, &traces);
     traces.log_status();
-    let (registry, codecs, own) = builder.parts()?;
     let metrics = start_metrics()?;
     let runtime = threads::runtime(args.threads)?;
+    let mut builder = builder.completed();
+    let registered = {
+        let _in_runtime = runtime.enter();
+        http_sink::register(&args.sinks, &mut builder.modules, &builder.codecs)
+    };
+    if let Err(wrong) = registered {
+        CommandLine::command().error(ErrorKind::InvalidValue, wrong).exit();
+    }
+    let (registry, codecs, own) = builder.parts()?;
     let mut gathering = JoinSet::new();
     gathering.spawn_on(gather_samples(metrics.clone()), runtime.handle());
     let parts = ServerParts { registry, codecs, own, metrics: Some(metrics) };
@@ -167,7 +171,8 @@ impl Signals {
                 return;
             }
             tracing::info!(
-                "SIGHUP ignored: certificates and tokens are reloaded when they change; other changes need a restart"
+                "SIGHUP ignored: certificates, tokens and sink options are reloaded when they change; other changes \
+                 need a restart"
             );
         }
     }

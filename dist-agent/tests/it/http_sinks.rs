@@ -1,6 +1,8 @@
 //! Tests HTTP sinks with a real node: requests, statuses, answers, HTTPS, dead letters and flags. The tests of the
 //! client libraries cover more: they use sinks written with Flask and Express, and kill sinks and nodes.
 
+mod services;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -29,7 +31,7 @@ struct Call {
 /// A sink whose answers are scripted. The tests call it through timer agents, and each timer sends a JSON *note* as the
 /// request's body. The note lists the answers, one for each attempt: `[STATUS, BODY]`, `"close"` or `"hang"`. If the
 /// note has no answer for an attempt, the sink answers 204. If `BODY` is a number N, the sink sends the character `{` N
-/// times.
+/// times. An answer that begins with `HTTP/` is sent unchanged, and the sink then drops the connection.
 struct Sink {
     address: SocketAddr,
     calls: Arc<Mutex<Vec<Call>>>,
@@ -85,6 +87,7 @@ fn serve(stream: impl Read + Write, connection: usize, calls: &Mutex<Vec<Call>>)
         calls.lock().push(call);
         match answer.as_str() {
             Some("hang") => return stream.read_to_end(&mut body).ok().map(drop),
+            Some(raw) if raw.starts_with("HTTP/") => return stream.get_mut().write_all(raw.as_bytes()).ok(),
             Some(_) => return None,
             None => {}
         }
@@ -291,6 +294,7 @@ fn wrong_flags_are_explained_without_secrets() {
         ("--sink-patience 2h", "100 ms to 1 hour"),
         ("--sink-patience 60", "ms, s, m, h or d"),
         ("--sink-concurrency 0", "1 to 4096"),
+        ("--sink-options Cargo.toml", "--sink-options: Cargo.toml, line"),
         ("--sink-ca Cargo.toml", "has no certificate"),
     ];
     let node = ["node", "--name", "n1", "--memory"];

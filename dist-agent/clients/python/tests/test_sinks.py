@@ -1,4 +1,4 @@
-"""Runs the manual's Flask and Express sinks, and a slow sink, against real nodes.
+"""Runs the manual's Flask and Express sinks, a slow sink and a sink that verifies signatures against real nodes.
 
     SINK_EFFECTS=10000 SINK_SECONDS=60 DIST_AGENT_PROGRAM=... python -m pytest -s tests/test_sinks.py
 
@@ -8,6 +8,7 @@ slow sink takes. `-s` shows the figures. Run `npm ci` in the TypeScript client's
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import http.server
 import json
@@ -27,6 +28,7 @@ from typing import Any
 
 import pytest
 from nodes import POLL, Node, cluster, end_with_parent, free_port
+from standardwebhooks import Webhook, WebhookVerificationError
 from test_nodes import MANUAL, PROGRAM
 
 from dist_agent import Client
@@ -63,6 +65,19 @@ def running(folder: Path, flags: Callable[[str], list[str]]) -> Iterator[dict[st
     finally:
         for node in nodes.values():
             node.kill()
+
+
+@contextlib.contextmanager
+def running_alone(folder: Path, flags: list[str]) -> Iterator[Node]:
+    """Runs a cluster of one node, with these extra flags."""
+    arguments = ["--name=n1", "--memory", "--listen=127.0.0.1:0", "--tick-interval=100ms", *flags]
+    node = Node(str(PROGRAM), arguments, free_port(), folder / "n1.log", None)
+    try:
+        node.start()
+        node.ask_until({200}, "GET", "/readyz")
+        yield node
+    finally:
+        node.kill()
 
 
 def get(node: Node, path: str) -> Any:
@@ -150,6 +165,36 @@ def test_each_effect_arrives_under_one_key_while_the_sinks_are_killed(tmp_path: 
             assert sorted((agent, note) for _, agent, note in calls) == sorted(expected), "one key for each effect"
             print(f"\n{sink.name}: {EFFECTS} effects, {len(calls)} keys, {len(sink.calls())} calls, {KILLS} kills")
         print(f"{time.monotonic() - began:.0f} s")
+
+
+@needs_nodes
+def test_standardwebhooks_verifies_each_attempt_with_each_secret(tmp_path: Path) -> None:
+    calls: list[tuple[bytes, dict[str, str]]] = []
+
+    class FailsOnce(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            calls.append((self.rfile.read(int(self.headers["Content-Length"])), dict(self.headers)))
+            self.send_response_only(500 if len(calls) == 1 else 204)
+            self.end_headers()
+
+    old, new, other = (f"whsec_{base64.b64encode(bytes(range(size))).decode()}" for size in (24, 32, 64))
+    options, note = tmp_path / "sinks.toml", {"name": "Zoë"}
+    options.touch(0o600)
+    options.write_text(f'[s]\nsigning-secrets = ["{old}", "{new}"]\n')
+    with http.server.HTTPServer(("127.0.0.1", 0), FailsOnce) as sink:
+        sink.timeout = DEADLINE
+        flags = [f"--sink=s=http://127.0.0.1:{sink.server_port}", f"--sink-options={options}"]
+        with running_alone(tmp_path, flags) as node, Client([node.address]) as client:
+            client.agent("default", "timer", "t").command({"after": {"ticks": 1, "note": note, "sink": "s"}})
+            sink.handle_request()
+            sink.handle_request()
+
+    assert [headers["Webhook-Id"] for _, headers in calls] == [calls[0][1]["Idempotency-Key"]] * 2
+    for body, headers in calls:
+        assert [Webhook(secret).verify(body, headers) for secret in (old, new)] == [note, note]
+        for secret, received in ((other, body), (new, body + b" ")):
+            with pytest.raises(WebhookVerificationError):
+                Webhook(secret).verify(received, headers)
 
 
 class SlowSink(http.server.ThreadingHTTPServer):

@@ -11,7 +11,8 @@ use std::time::Duration;
 use axum::body::Body;
 use futures_util::StreamExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::{Request, StatusCode};
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
+use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
@@ -46,13 +47,37 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent DNS lookups. Each lookup blocks a thread, even after its call has timed out.
 const MAX_LOOKUPS: usize = 4;
 
+/// The values of `Content-Encoding` that mean a compressed body.
+const COMPRESSIONS: [&str; 7] = ["br", "compress", "deflate", "gzip", "x-compress", "x-gzip", "zstd"];
+
 /// The answer of a sink.
 pub(super) struct Answer {
     pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
     pub(super) body: Vec<u8>,
-    /// Whether the body was too large, so that `body` is only its start.
-    pub(super) is_cut: bool,
-    pub(super) is_compressed: bool,
+    pub(super) end: BodyEnd,
+}
+
+/// How the body of an answer has ended.
+#[derive(PartialEq, Eq)]
+pub(super) enum BodyEnd {
+    Complete,
+    /// The answer gave no length, and the sink closed the connection without the `close_notify` of TLS. Simple servers
+    /// end each answer in this way, but so does a server that crashes.
+    Unconfirmed,
+    /// The body was too large, so that only its start was read.
+    TooLarge,
+    /// The connection failed with this error.
+    Broken(String),
+}
+
+impl Answer {
+    /// Whether `Content-Encoding` names a compression. Some servers put a character set into this header.
+    pub(super) fn is_compressed(&self) -> bool {
+        let values = self.headers.get_all(CONTENT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+        let mut codings = values.flat_map(|value| value.split(','));
+        codings.any(|coding| COMPRESSIONS.iter().any(|known| known.eq_ignore_ascii_case(coding.trim())))
+    }
 }
 
 pub(super) struct Connections {
@@ -91,20 +116,26 @@ impl Connections {
             Some(connection) => connection,
             None => self.open().await.map_err(|error| format!("cannot connect to {}: {error}", self.url))?,
         };
-        let lost = |error: &dyn Error| format!("no complete answer from {}: {}", self.url, first_cause(error));
-        let response = connection.send_request(request).await.map_err(|error| lost(&error))?;
-        let encoding = response.headers().get(hyper::header::CONTENT_ENCODING);
-        let is_compressed = encoding.is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"));
-        let mut answer = Answer { status: response.status(), body: Vec::new(), is_cut: false, is_compressed };
-        let mut chunks = Body::new(response.into_body()).into_data_stream();
-        while let Some(chunk) = chunks.next().await {
-            answer.body.extend_from_slice(&chunk.map_err(|error| lost(&error))?);
-            if answer.body.len() > max_body_bytes {
-                return Ok(Answer { is_cut: true, ..answer });
+        let lost = |cause: &dyn Error| format!("no complete answer from {}: {cause}", self.url);
+        let response = connection.send_request(request).await.map_err(|error| lost(first_cause(&error)))?;
+        let (head, body) = response.into_parts();
+        let has_length = head.headers.contains_key(CONTENT_LENGTH) || head.headers.contains_key(TRANSFER_ENCODING);
+        let (mut chunks, mut body) = (Body::new(body).into_data_stream(), Vec::new());
+        let end = loop {
+            match chunks.next().await {
+                Some(Ok(chunk)) => body.extend_from_slice(&chunk),
+                Some(Err(error)) if !has_length && is_end_of_stream(&error) => break BodyEnd::Unconfirmed,
+                Some(Err(error)) => break BodyEnd::Broken(lost(first_cause(&error))),
+                None => break BodyEnd::Complete,
             }
+            if body.len() > max_body_bytes {
+                break BodyEnd::TooLarge;
+            }
+        };
+        if end == BodyEnd::Complete {
+            self.idle.lock().push((Instant::now(), connection));
         }
-        self.idle.lock().push((Instant::now(), connection));
-        Ok(answer)
+        Ok(Answer { status: head.status, headers: head.headers, body, end })
     }
 
     fn take_idle(&self) -> Option<SendRequest<Body>> {
@@ -155,8 +186,14 @@ async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> io::Result<SendRequest<Body>> {
-    // Header names ignore case, but simple servers often look for the usual spelling.
-    let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
+    let handshake = http1::Builder::new()
+        // Header names ignore case, but simple servers often look for the usual spelling.
+        .title_case_headers(true)
+        // If the node refused an answer because of an odd header, it would repeat a successful call without end.
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .handshake(TokioIo::new(stream));
     let (sender, connection) = handshake.await.map_err(io::Error::other)?;
     // The task ends when `sender` is dropped, or when the sink closes the connection. Its result can be ignored,
     // because a connection error also makes the request fail.
@@ -170,11 +207,25 @@ fn with_tls_hint(error: io::Error) -> io::Error {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             io::Error::other("an unknown authority has issued the sink's certificate: name it with --sink-ca FILE")
         }
+        // rustls has no variant of its own for this error.
+        Some(Error::InvalidCertificate(other)) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
+            io::Error::other(
+                "the sink presents the certificate of an authority as its own: create the certificate again, and give \
+             `openssl req` the option `-addext basicConstraints=CA:FALSE`",
+            )
+        }
+        Some(Error::InvalidMessage(_)) => {
+            io::Error::other(format!("{error}; if the sink does not use TLS, begin its URL with http://"))
+        }
         _ => error,
     }
 }
 
 /// Returns the innermost source of an error. The outer messages of hyper only say "connection error".
-fn first_cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), first_cause)
+fn first_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    error.source().map_or(error, first_cause)
+}
+
+fn is_end_of_stream(error: &(dyn Error + 'static)) -> bool {
+    first_cause(error).downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof)
 }

@@ -26,7 +26,7 @@ pub(crate) struct SinkUrl {
     pub(crate) authority: HeaderValue,
     pub(crate) path_and_query: PathAndQuery,
     pub(crate) authorization: Option<HeaderValue>,
-    /// The parts of the URL to hide, longest first.
+    /// The parts of the URL to hide.
     secrets: Vec<String>,
 }
 
@@ -61,11 +61,17 @@ impl SinkUrl {
     }
 
     /// Removes the secrets of this URL from a text. A server's answer may repeat them, as in "Cannot POST /hook/3f9a".
-    pub(crate) fn without_secrets(&self, text: &str) -> String {
+    /// Also removes each of `others` that has at least [`MIN_SECRET_BYTES`].
+    pub(crate) fn without_secrets(&self, text: &str, others: &[String]) -> String {
+        let secrets = self.secrets.iter().chain(others.iter().filter(|other| other.len() >= MIN_SECRET_BYTES));
+        // Some JSON libraries escape slashes.
+        let mut secrets: Vec<_> = secrets.flat_map(|secret| [secret.clone(), secret.replace('/', "\\/")]).collect();
+        // A secret may contain a shorter one.
+        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         // First replace each secret with a single marker character. If `HIDDEN` were inserted directly, the search for
         // the next secret could find a match inside `HIDDEN`.
         const MARK: &str = "\u{fffc}";
-        self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, MARK)).replace(MARK, HIDDEN)
+        secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, MARK)).replace(MARK, HIDDEN)
     }
 }
 
@@ -95,10 +101,7 @@ fn secrets(target: &PathAndQuery, credentials: [&str; 2]) -> Vec<String> {
     let whole = [target.path(), target.query().unwrap_or_default()].into_iter().chain(credentials);
     let written = whole.chain(parts).filter(|secret| !["", "/"].contains(secret));
     let both_forms = |secret: &str| [secret.to_owned(), String::from_utf8_lossy(&decoded(secret)).into_owned()];
-    let mut secrets: Vec<String> = written.flat_map(both_forms).collect();
-    secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-    secrets.dedup();
-    secrets
+    written.flat_map(both_forms).collect()
 }
 
 /// Decodes percent-encoding. A `%` without two hexadecimal digits stands for itself.
@@ -148,8 +151,11 @@ mod tests {
     #[test]
     fn secrets_are_removed_from_a_text() {
         let url = SinkUrl::parse("http://ann:dd@h/v1/T0KEN%21x?key=s3cr3t").unwrap();
-        let text = url.without_secrets("POST /v1/T0KEN%21x?key=s3cr3t: v1 knows no T0KEN!x, s3cr3t, dd or YW5uOmRk");
+        let text =
+            url.without_secrets("POST /v1/T0KEN%21x?key=s3cr3t: v1 knows no T0KEN!x, s3cr3t, dd or YW5uOmRk", &[]);
         assert_eq!(text.replace(HIDDEN, "*"), "POST *?*: v1 knows no *, *, * or *");
-        assert_eq!(SinkUrl::parse("http://h/").unwrap().without_secrets("a/b"), "a/b");
+        assert_eq!(SinkUrl::parse("http://h/").unwrap().without_secrets("a/b", &[]), "a/b");
+        let others = ["2".to_owned(), "odd/key".to_owned()];
+        assert_eq!(url.without_secrets(r"2 odd/key odd\/key", &others).replace(HIDDEN, "*"), "2 * *");
     }
 }

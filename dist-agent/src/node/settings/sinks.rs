@@ -33,6 +33,10 @@ pub(crate) struct SinkArgs {
     /// A PEM file with certificate authorities that HTTPS sinks may use, in addition to the public ones
     #[arg(long, env = "DIST_AGENT_SINK_CA", value_name = "FILE")]
     pub(crate) sink_ca: Option<PathBuf>,
+    /// A TOML file with a section for each HTTP sink that needs options: headers, signing-secrets,
+    /// final-statuses, done-statuses or ignore-answers. The file is reloaded when it changes
+    #[arg(long, env = "DIST_AGENT_SINK_OPTIONS", value_name = "FILE")]
+    pub(crate) sink_options: Option<PathBuf>,
 }
 
 /// Pairs of a sink's name and the setting's value for that sink. A value without a name is the default for all other
@@ -180,7 +184,8 @@ mod tests {
     fn a_sink_of_the_program_can_be_configured_but_not_replaced() {
         let check = |sinks: &str| {
             let (urls, sink_patience) = (vec![urls(sinks).unwrap()], vec![patiences("mail=1m").unwrap()]);
-            SinkArgs { urls, sink_patience, sink_concurrency: Vec::new(), sink_ca: None }.check(&["mail"])
+            SinkArgs { urls, sink_patience, sink_concurrency: Vec::new(), sink_ca: None, sink_options: None }
+                .check(&["mail"])
         };
         assert_eq!(check("billing=http://h"), Ok(()));
         assert!(check("mail=http://h").unwrap_err().contains(r#"has its own sink "mail""#));

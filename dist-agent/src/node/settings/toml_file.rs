@@ -36,7 +36,15 @@ impl FileError {
     /// line.
     pub(crate) fn wrong_toml(path: &Path, text: &str, error: &toml::de::Error) -> Self {
         let Range { start, .. } = error.span().unwrap_or_default();
-        Self::at(path, text, start, error.message())
+        let line = text.lines().nth(line_of(text, start) - 1).unwrap_or_default();
+        let hint = match line {
+            _ if line.contains(['“', '”', '„', '‘', '’']) => {
+                "; replace the typographic quotes with straight ones (\")"
+            }
+            _ if line.contains(['\u{a0}', '\u{200b}']) => "; the line has a no-break or zero-width space: retype it",
+            _ => "",
+        };
+        Self::at(path, text, start, format!("{}{hint}", error.message()))
     }
 }
 
@@ -48,6 +56,21 @@ pub(crate) fn line_of(text: &str, byte: usize) -> usize {
 /// Reads a whole file in UTF-8, or in UTF-16, which some Windows programs write.
 pub(crate) fn read(path: &Path) -> Result<String, FileError> {
     text::read(path).map_err(|error| FileError::new(path, error))
+}
+
+/// Whether only the file's owner can read it, as a file with secrets requires. If root owns the file, the file's group
+/// is allowed to read it, too. The same rule applies to the private keys of certificates.
+#[cfg(unix)]
+pub(crate) fn is_private(path: &Path) -> Result<bool, FileError> {
+    use std::os::unix::fs::MetadataExt as _;
+    let metadata = std::fs::metadata(path).map_err(|error| FileError::new(path, error))?;
+    let others = if metadata.uid() == 0 { 0o037 } else { 0o077 };
+    Ok(metadata.mode() & others == 0)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn is_private(_: &Path) -> Result<bool, FileError> {
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -16,28 +16,11 @@ pub(crate) fn follow(path: PathBuf) -> Result<watch::Receiver<Arc<Clients>>, Fil
 
 fn clients(path: &Path) -> Result<Clients, FileError> {
     let clients = Clients::read(path, &toml_file::read(path)?)?;
-    if clients.has_secrets {
-        check_permissions(path)?;
+    if clients.has_secrets && !toml_file::is_private(path)? {
+        let reason = "other users can read the tokens in it: chmod 600, or replace each `token` with `sha256`";
+        return Err(FileError::new(path, reason));
     }
     Ok(clients)
-}
-
-/// Checks that only the file's owner can read it, because it contains tokens. If root owns the file, the file's group
-/// is allowed to read it, too. The same rule applies to the private keys of certificates.
-#[cfg(unix)]
-fn check_permissions(path: &Path) -> Result<(), FileError> {
-    use std::os::unix::fs::MetadataExt as _;
-    let metadata = std::fs::metadata(path).map_err(|error| FileError::new(path, error))?;
-    let others = if metadata.uid() == 0 { 0o037 } else { 0o077 };
-    if metadata.mode() & others == 0 {
-        return Ok(());
-    }
-    Err(FileError::new(path, "other users can read the tokens in it: chmod 600, or replace each `token` with `sha256`"))
-}
-
-#[cfg(not(unix))]
-fn check_permissions(_: &Path) -> Result<(), FileError> {
-    Ok(())
 }
 
 #[cfg(test)]
