@@ -1,10 +1,10 @@
 import express from "express";
 
 const app = express();
-app.use(express.json({ strict: false, limit: "1mb" }));
+app.use(express.text({ type: "*/*", limit: "1mb" }));
 app.post("/hook", (request, response) => {
   const [key, agent] = [request.get("Idempotency-Key"), request.get("X-Agent")];
-  console.log(`${key} from ${agent}: ${JSON.stringify(request.body)}`);
+  console.log(`${key} from ${agent}: ${request.body}`);
   response.sendStatus(204);
 });
 app.listen(process.env.PORT ?? 9000, "127.0.0.1");

@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import http.client
 import http.server
 import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -85,6 +87,11 @@ def get(node: Node, path: str) -> Any:
         return json.load(answer)
 
 
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def all_delivered(node: Node) -> bool:
     """Returns whether all timers have ended. A timer is listed as long as it has undelivered notes or dead letters."""
     return not get(node, "/v1/agents/default")["agents"]
@@ -132,6 +139,26 @@ def test_the_manual_shows_the_examples() -> None:
         code = (EXAMPLES / name).read_text()
         assert f"\n{code}```" in (MANUAL / "sinks.md").read_text()
         assert len(code.splitlines()) <= 10
+
+
+@pytest.mark.parametrize("name", ["flask", "express"])
+def test_the_examples_receive_each_content_type(name: str, tmp_path: Path) -> None:
+    # The built-in agents send only JSON, so this test makes the requests itself.
+    payloads = {
+        "text/plain; charset=utf-8": "grün".encode(),
+        "application/json": b'{"order":7}',
+        "application/octet-stream": b"a\xff",
+    }
+    sink = Example(name, tmp_path)
+    try:
+        until("the sink listens", lambda: is_listening(sink.port))
+        for kind, payload in payloads.items():
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", sink.port, timeout=DEADLINE)) as node:
+                node.request("POST", "/hook", payload, {"Content-Type": kind, "Idempotency-Key": "k", "X-Agent": "a"})
+                assert node.getresponse().status == 204
+    finally:
+        sink.kill()
+    assert re.findall("k from a: (.*)", sink.output.read_text()) == ["grün", '{"order":7}', "a\ufffd"]
 
 
 @needs_nodes
