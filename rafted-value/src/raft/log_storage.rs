@@ -137,8 +137,12 @@ impl RaftLogReader<Types> for LogStore {
         Ok(record.map(|record| vote(record.term, record.voted_for, record.committed)))
     }
 
+    /// Reads entries for replication. A closed replication task may still read while the log is purged, and must not
+    /// send the entries after the gap. It gets no entries instead, which openraft sends as a heartbeat.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, MAX_READ_BYTES).await
+        let entries = self.read(start, end, MAX_READ_BYTES).await?;
+        let has_gap = entries.first().is_some_and(|first| first.log_id.index != start);
+        Ok(if has_gap { Vec::new() } else { entries })
     }
 }
 

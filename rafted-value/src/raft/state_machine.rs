@@ -486,6 +486,13 @@ impl RaftStateMachine<Types> for Machine {
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, body: SnapshotBody) -> Result<(), io::Error> {
         let bytes = body.length();
         let content = self.snapshots.install(body, &self.shared.factory).await?;
+        // openraft may apply later entries while the snapshot waits in its queue. The snapshot must not undo them.
+        let (entries, applied) = (content.meta.last_log_id.map_or(0, |id| id.index + 1), *self.shared.applied.borrow());
+        if entries < applied {
+            self.threads.run(move || discard(content.value)).await?;
+            let reason = format!("got a snapshot of {entries} entries, but {applied} entries are already applied");
+            return Err(self.shared.out_of_order(reason));
+        }
         let shared = self.shared.clone();
         self.threads.run(move || shared.restore(content, bytes)).await
     }

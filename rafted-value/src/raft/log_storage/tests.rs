@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::StorageError;
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
@@ -14,10 +15,11 @@ use crate::clock::SystemClock;
 use crate::config::GroupConfig;
 use crate::disk::faulty::FaultyDisk;
 use crate::disk::{Disk, RealDisk};
-use crate::raft::state_machine::{Machine, Shared};
+use crate::raft::state_machine::{Builder, Machine, Shared, Snapshot};
+use crate::raft_types::{SnapshotMeta, StoredMembership};
 use crate::runtime::threads::Threads;
 use crate::status::Member;
-use crate::storage::snapshot::SnapshotStore;
+use crate::storage::snapshot::{SnapshotBody, SnapshotStore};
 use crate::storage::wal::{MIN_SEGMENT_BYTES, ReplicaRecord, WalConfig};
 use crate::value::Value;
 use crate::value::erased_value::ValueFactory;
@@ -94,9 +96,52 @@ async fn create(wal: &Wal) -> io::Result<()> {
     until_written(|done| wal.create(record, done)).await
 }
 
-impl StoreBuilder<Types, LogStore, Machine, Option<TempDir>> for Mode {
-    async fn build(&self) -> Result<(Option<TempDir>, LogStore, Machine), StorageError<Types>> {
-        Ok(self.open().await.expect("a log in a new directory"))
+fn blank_entries(
+    indexes: impl Iterator<Item = u64> + Send,
+) -> impl Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send {
+    stream::iter(indexes.map(|index| Ok((entry(1, index, openraft::EntryPayload::Blank), None))))
+}
+
+/// openraft's tests skip indexes, which the state machine refuses. This wrapper fills the gaps with blank entries.
+struct FillsGaps(Machine);
+
+impl RaftStateMachine<Types> for FillsGaps {
+    type SnapshotData = SnapshotBody;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        self.0.applied_state().await
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let next = self.0.applied_state().await?.0.map_or(0, |last| last.index + 1);
+            self.0.apply(blank_entries(next..entry.log_id.index)).await?;
+            self.0.apply(stream::iter([Ok((entry, responder))])).await?;
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        self.0.get_snapshot_builder().await
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, body: SnapshotBody) -> io::Result<()> {
+        self.0.install_snapshot(meta, body).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        self.0.get_current_snapshot().await
+    }
+}
+
+impl StoreBuilder<Types, LogStore, FillsGaps, Option<TempDir>> for Mode {
+    async fn build(&self) -> Result<(Option<TempDir>, LogStore, FillsGaps), StorageError<Types>> {
+        let (dir, log, machine) = self.open().await.expect("a log in a new directory");
+        Ok((dir, log, FillsGaps(machine)))
     }
 }
 
@@ -148,4 +193,30 @@ async fn only_uncached_entries_are_read_from_disk_and_on_a_blocking_thread() {
         let readers = disk.readers();
         assert_eq!((!readers.is_empty(), readers.contains(&here)), (reads, false), "{cache_bytes} bytes of cache");
     }
+}
+
+#[tokio::test]
+async fn replication_gets_no_entries_that_follow_a_purged_gap() {
+    let (_, mut log, _) = Mode::Memory.open().await.unwrap();
+    let payload = encode_payload(&openraft::EntryPayload::Blank);
+    let entries = (0..10).map(|index| LogEntry { term: 1, index, payload: payload.clone() }).collect();
+    until_written(|done| log.wal.append(REPLICA, entries, done)).await.unwrap();
+    log.purge(log_id(1, 4)).await.unwrap();
+    assert_eq!(log.limited_get_log_entries(4, 10).await.unwrap().len(), 0);
+    assert_eq!(log.limited_get_log_entries(5, 10).await.unwrap().len(), 5);
+}
+
+#[tokio::test]
+async fn the_state_machine_neither_skips_nor_repeats_nor_undoes_an_entry() {
+    let (_, _, mut machine) = Mode::Memory.open().await.unwrap();
+    machine.apply(blank_entries(0..3)).await.unwrap();
+    let older = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    machine.apply(blank_entries(3..4)).await.unwrap();
+    for wrong in [3, 5] {
+        let error = machine.apply(blank_entries(wrong..9)).await.unwrap_err();
+        assert_eq!(error.to_string(), format!("got entry {wrong} to apply, but the next entry is 4"));
+    }
+    let error = machine.install_snapshot(&older.meta, older.snapshot).await.unwrap_err();
+    assert_eq!(error.to_string(), "got a snapshot of 3 entries, but 4 entries are already applied");
+    assert_eq!(machine.applied_state().await.unwrap().0, Some(log_id(1, 3)));
 }
