@@ -195,12 +195,33 @@ impl Quotas {
         let cached = if max_age.is_zero() { None } else { self.inner.cache.get_with_age(quota, Instant::now()) };
         let allowed = max_age.max(CACHE_LEASE);
         let Some((terms, age)) = cached.filter(|(_, age)| *age < allowed) else {
+            if max_age > CACHE_LEASE {
+                return Box::pin(self.terms_from_any_replica(quota, max_age, timeout)).await;
+            }
             return self.terms(quota, timeout).await;
         };
         if age >= (allowed / 2).min(CACHE_LEASE) {
             self.renew_terms(quota);
         }
         Ok(terms)
+    }
+
+    /// Reads terms that are up to `max_age` old, which also works without a majority. They are not cached, because
+    /// their exact age is unknown.
+    async fn terms_from_any_replica(
+        &self,
+        quota: &str,
+        max_age: Duration,
+        timeout: Duration,
+    ) -> Result<Terms, AgentError> {
+        let began = Instant::now();
+        let query = self.inner.group.query(QuotaGroupQuery::Get { quota: quota.to_owned() });
+        let QuotaGroupAnswer::Quota(Some(entry)) = query.max_age(max_age).timeout(timeout).await? else {
+            // The quota may have been created a moment ago.
+            return self.terms(quota, timeout.saturating_sub(began.elapsed())).await;
+        };
+        self.renew_terms(quota);
+        Ok(terms_of(&entry))
     }
 
     /// Fetches the terms of a quota in the background, unless another task is fetching them.
@@ -379,6 +400,10 @@ impl Quotas {
     }
 }
 
+fn terms_of(entry: &QuotaEntry) -> Terms {
+    Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate) }
+}
+
 impl QuotasInner {
     /// Updates the cache with the quota group's answer to a request that was sent at the time `asked`.
     fn cache_terms(&self, quota: &str, entry: Option<QuotaEntry>, asked: Instant) -> Result<Terms, AgentError> {
@@ -386,7 +411,7 @@ impl QuotasInner {
             self.cache.forget(quota);
             return Err(AgentError::QuotaNotFound { quota: quota.to_owned() });
         };
-        let terms = Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate) };
+        let terms = terms_of(&entry);
         self.cache.put(quota, terms, asked);
         Ok(terms)
     }

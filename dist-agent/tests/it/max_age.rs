@@ -76,6 +76,28 @@ async fn without_a_majority_queries_continue_for_half_of_the_age_and_then_fail()
 }
 
 #[tokio::test(start_paused = true)]
+async fn nodes_that_got_no_reads_before_answer_without_a_majority() {
+    let site = Site::new(3, 1);
+    let nodes = site.start_all(|_| registry::<Number>()).await;
+    let read_within = async |node: &Node, seconds| {
+        node.agents.agent::<Number>("default", "n").unwrap().query(()).max_age(Duration::from_secs(seconds)).await
+    };
+    set(&nodes[0].agents, 7).await;
+    // The sleeps advance virtual time. The shard hibernates, and then only the first node gets a read.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(read_within(&nodes[0], 15).await, Ok(7));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.kv.fleet().endpoint().local_address()).collect();
+    (0..3).for_each(|at| site.net().cut(addresses[at], addresses[(at + 1) % 3]));
+    assert_eq!(join_all(nodes.iter().map(|node| read_within(node, 15))).await, vec![Ok(7); 3]);
+    for too_old in join_all(nodes.iter().map(|node| read_within(node, 1))).await {
+        assert!(matches!(too_old, Err(AgentError::NotHappened { .. })), "{too_old:?}");
+    }
+    site.net().heal_all();
+    join_all(nodes.into_iter().map(Node::stop)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_query_notices_in_time_that_its_quota_was_replaced_or_deleted() {
     let nodes = cluster::<Number>(2, 1).await;
     let (writer, reader) = (&nodes[0].agents, &nodes[1].agents);

@@ -44,7 +44,7 @@ impl<V: Value> Group<V> {
 
     /// Sends a linearizable query. You can await the returned value directly, or first set a timeout on it.
     pub fn query(&self, query: V::Query) -> GroupQuery<V> {
-        GroupQuery { group: self.clone(), query, timeout: self.access.request_timeout }
+        GroupQuery { group: self.clone(), query, timeout: self.access.request_timeout, max_age: Duration::ZERO }
     }
 }
 
@@ -107,6 +107,7 @@ pub struct GroupQuery<V: Value> {
     group: Group<V>,
     query: V::Query,
     timeout: Duration,
+    max_age: Duration,
 }
 
 impl<V: Value> GroupQuery<V> {
@@ -115,12 +116,22 @@ impl<V: Value> GroupQuery<V> {
         Self { timeout, ..self }
     }
 
+    /// Lets any replica answer whose value is at most `max_age` old. Zero, the default, means a linearizable query.
+    pub fn max_age(self, max_age: Duration) -> Self {
+        Self { max_age, ..self }
+    }
+
     async fn run(self) -> Result<V::Answer, QueryError> {
         let access = &self.group.access;
         let deadline = rafted_value::deadline_in(self.timeout);
         access.find(&self.group.name, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
-        send_query::<V, _>(&self.query, |query| access.client.query(&self.group.name, query, left)).await
+        let (client, name, max_age) = (&access.client, &self.group.name, self.max_age);
+        if max_age.is_zero() {
+            send_query::<V, _>(&self.query, |query| client.query(name, query, left)).await
+        } else {
+            send_query::<V, _>(&self.query, |query| client.query_with_staleness(name, query, max_age, left)).await
+        }
     }
 }
 

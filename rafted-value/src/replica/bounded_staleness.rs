@@ -17,6 +17,11 @@
 //! If the latest proof is older than `max / 2`, a query renews it: the query starts a round in the background. So
 //! queries that arrive frequently never wait for the leader. The early renewal also helps if the leader is lost just
 //! after a query. The member's proof then stays recent enough for at least `max / 2`.
+//!
+//! A member that gets no such queries may still be the last one left. So while messages from the leader arrive, each
+//! member keeps a *spare* proof, which it renews every [`SPARE_INTERVAL`]. A hibernating group renews nothing. But any
+//! read that reaches its leader causes heartbeats, and so renews the spare proofs. A spare proof is used only after a
+//! round has failed, because a new proof gives a more recent answer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,6 +43,8 @@ pub(crate) const MAX_WAITING: usize = 16_384;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed round: about a third of the time that an election takes.
 const PAUSE: Duration = Duration::from_millis(40);
+/// The age at which a spare proof is renewed. The rounds add a few percent to the heartbeats of a group that is awake.
+const SPARE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A proof of freshness: the first `entries` entries of the log contain everything that was committed at the time
 /// `asked_at`.
@@ -65,6 +72,9 @@ pub(crate) struct Freshness {
     usable: Mutex<Option<Proof>>,
     /// Whether a query has asked for a new proof without waiting for it.
     is_renewal_wanted: AtomicBool,
+    /// The latest spare proof, followed by an earlier one whose entries are applied.
+    spares: Mutex<[Option<Proof>; 2]>,
+    is_spare_wanted: AtomicBool,
     /// The latest time for which any query has needed a proof. A proof whose `asked_at` is this time or later satisfies
     /// all waiting queries.
     demand: watch::Sender<Duration>,
@@ -81,6 +91,8 @@ impl Default for Freshness {
             proof: watch::Sender::new(None),
             usable: Mutex::new(None),
             is_renewal_wanted: AtomicBool::new(false),
+            spares: Mutex::new([None; 2]),
+            is_spare_wanted: AtomicBool::new(false),
             demand: watch::Sender::new(Duration::ZERO),
             room: Semaphore::new(MAX_WAITING),
         }
@@ -136,6 +148,37 @@ impl Freshness {
         }
     }
 
+    /// Starts one round in the background if the spare proof is missing or old. Call this when a message from the
+    /// leader has arrived.
+    pub(crate) fn renew_spare(&self, now: Duration) {
+        let is_recent = self.spares.lock()[0].is_some_and(|spare| spare.covers(now.saturating_sub(SPARE_INTERVAL)));
+        if !is_recent && !self.is_spare_wanted.swap(true, Ordering::Relaxed) {
+            self.demand.send_modify(|_| {});
+        }
+    }
+
+    /// Keeps the result of a round that began at `asked_at` as the spare proof. `applied` counts the applied entries.
+    pub(crate) fn keep_spare(&self, asked_at: Duration, entries: u64, applied: u64) {
+        let usable = self.spare_with(applied);
+        *self.spares.lock() = [Some(Proof { asked_at, entries }), usable];
+    }
+
+    /// Returns the latest spare proof whose entries are among the first `applied` entries of the log.
+    fn spare_with(&self, applied: u64) -> Option<Proof> {
+        self.spares.lock().iter().flatten().copied().find(|spare| applied >= spare.entries)
+    }
+
+    /// Lets queries use the spare proof, unless they have a later proof.
+    fn publish_spare(&self, applied: &watch::Receiver<u64>) {
+        let count = *applied.borrow();
+        let latest = *self.proof.borrow();
+        if let Some(spare) = self.spare_with(count)
+            && !latest.is_some_and(|latest| latest.covers(spare.asked_at))
+        {
+            self.publish(spare, applied);
+        }
+    }
+
     /// Whether a query waits for a proof that does not exist yet.
     fn is_demanded(&self) -> bool {
         let waits = self.room.available_permits() < MAX_WAITING;
@@ -146,15 +189,27 @@ impl Freshness {
 /// Gets proofs when queries need them. Runs until it is dropped.
 pub(crate) async fn run(peers: Peers, reads: mpsc::Sender<Read>, shared: Arc<Shared>, freshness: Arc<Freshness>) {
     let mut demand = freshness.demand.subscribe();
+    let is_for_queries = || freshness.is_demanded() || freshness.is_renewal_wanted.load(Ordering::Relaxed);
     while demand.changed().await.is_ok() {
-        while freshness.is_demanded() || freshness.is_renewal_wanted.load(Ordering::Relaxed) {
-            let asked_at = shared.monotonic();
+        while is_for_queries() || freshness.is_spare_wanted.load(Ordering::Relaxed) {
+            let (asked_at, publishes) = (shared.monotonic(), is_for_queries());
             stats::count(stats::STALENESS_ROUNDS, shared.factory().type_name());
-            match read_index(&peers, &reads).await {
-                Some(entries) => freshness.publish(Proof { asked_at, entries }, &shared.applied_count()),
-                None => tokio::time::sleep(PAUSE).await,
+            if let Some(entries) = read_index(&peers, &reads).await {
+                let applied = *shared.applied_count().borrow();
+                freshness.keep_spare(asked_at, entries, applied);
+                if publishes {
+                    freshness.publish(Proof { asked_at, entries }, &shared.applied_count());
+                }
+            } else {
+                if is_for_queries() {
+                    freshness.publish_spare(&shared.applied_count());
+                }
+                tokio::time::sleep(PAUSE).await;
             }
-            freshness.is_renewal_wanted.store(false, Ordering::Relaxed);
+            freshness.is_spare_wanted.store(false, Ordering::Relaxed);
+            if publishes {
+                freshness.is_renewal_wanted.store(false, Ordering::Relaxed);
+            }
         }
     }
 }

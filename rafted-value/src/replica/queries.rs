@@ -61,7 +61,7 @@ pub(super) struct Queries {
     long: Arc<Semaphore>,
     /// Limits the number of long queries that wait for a permit of `long`.
     waiting: Semaphore,
-    freshness: Arc<Freshness>,
+    pub(super) freshness: Arc<Freshness>,
 }
 
 impl Queries {

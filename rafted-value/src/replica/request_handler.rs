@@ -111,12 +111,7 @@ impl UntypedReplica {
                 self.take_over(TransferLeaderRequest::new(from, to, last)).await
             }
             RequestBody::VersionAndTime if exact => self.version_and_time(),
-            RequestBody::ReadIndex if exact => {
-                match bounded_staleness::index_of(&self.inner.queries.reads, timeout).await {
-                    Ok(entries) => Answer::ReadIndex { entries },
-                    Err(error) => from_read(Err(error)),
-                }
-            }
+            RequestBody::ReadIndex if exact => self.answer_read_index(timeout).await,
             RequestBody::Hello { founder } => self.hello(envelope.from.filter(|_| founder)).await,
             RequestBody::Change { change, within } if self.inner.spec.is_alone => {
                 self.change(change, within.min(timeout)).await.into()
@@ -131,6 +126,19 @@ impl UntypedReplica {
                 self.inner.installer.offered(vote, &meta, id, form).await
             }
             _ => Answer::WrongReplica,
+        }
+    }
+
+    /// Answers a member's request for the read index. The same round proves how recent this replica's value is.
+    async fn answer_read_index(&self, timeout: Duration) -> Answer {
+        let (queries, asked_at) = (&self.inner.queries, self.inner.shared.monotonic());
+        match bounded_staleness::index_of(&queries.reads, timeout).await {
+            Ok(entries) => {
+                let applied = *self.applied().borrow();
+                queries.freshness.keep_spare(asked_at, entries, applied);
+                Answer::ReadIndex { entries }
+            }
+            Err(error) => from_read(Err(error)),
         }
     }
 
@@ -195,6 +203,7 @@ impl UntypedReplica {
         if matches!(answer, Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))) {
             self.note_leader_message();
             self.set_leader_gone(false);
+            self.inner.queries.freshness.renew_spare(self.inner.shared.monotonic());
         }
         match answer {
             Ok(AppendEntriesResponse::Success) => Answer::AppendSuccess,

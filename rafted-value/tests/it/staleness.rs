@@ -42,7 +42,7 @@ async fn a_member_that_was_cut_off_answers_up_to_its_bound_and_not_beyond() {
     let (leader, cut_off) = a_follower(&cluster).await;
     let error = {
         cluster.hub.isolate(&cut_off, &THREE);
-        read(&cluster, &cut_off, HOUR, Duration::from_millis(100)).await.unwrap_err()
+        read(&cluster, &cut_off, Duration::ZERO, Duration::from_millis(100)).await.unwrap_err()
     };
     let is_stale = |error: &QueryError| matches!(error, QueryError::NotHappened(NotHappened::Stale { .. }));
     assert!(is_stale(&error) && error.is_retryable(), "expected `Stale` without a confirmation: {error}");
