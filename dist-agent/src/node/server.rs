@@ -226,7 +226,14 @@ const OPEN_REQUESTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Logs a warning if the node would run out of memory before it reaches `--max-data`. The node starts anyway, because
 /// its cluster may need it, and its data may be far below the limit.
 fn warn_of_useless_limit(max_data: Option<u64>) {
-    if let Some((max_data, memory)) = max_data.zip(memory_limit()).filter(|(max_data, memory)| max_data >= memory) {
+    let memory = memory_limit();
+    if cfg!(target_os = "linux") && memory.is_none() {
+        tracing::warn!(
+            "this node cannot read /proc/meminfo, so it will not warn before it runs out of memory: under systemd, \
+             remove ProcSubset=pid from the unit, or set MemoryMax="
+        );
+    }
+    if let Some((max_data, memory)) = max_data.zip(memory).filter(|(max_data, memory)| max_data >= memory) {
         tracing::warn!(
             "--max-data is {}, but this node may use only {} of memory, so the limit does not protect it: set \
              --max-data to about a third of the memory",

@@ -140,6 +140,12 @@ mod tests {
     }
 
     #[test]
+    fn the_systemd_unit_does_not_hide_the_memory_of_the_machine() {
+        let unit = include_str!("../../../deploy/dist-agent.service");
+        assert_eq!(unit.lines().find(|line| line.starts_with("ProcSubset=")), None);
+    }
+
+    #[test]
     fn the_smallest_limit_of_nested_cgroups_counts() {
         let two = ["/ /cg rw shared:4 - cgroup2 cgroup2 rw"];
         let nested = |outer, inner| {
