@@ -39,6 +39,7 @@
 
 mod groups;
 mod nodes;
+pub(crate) mod min_replicas;
 pub(crate) mod replica_report;
 pub(crate) mod placement;
 
@@ -492,10 +493,14 @@ impl Cluster {
     }
 
     /// Returns the nodes to which a group's replicas are assigned, the preferred leader first. Unreachable nodes stay
-    /// assigned until they are dead.
+    /// assigned until they are dead. The cluster's minimum may raise `replicas`.
     pub(crate) fn places(&self, group: &str, replicas: u32) -> Vec<&str> {
+        self.first_places(group, self.effective_replicas(replicas))
+    }
+
+    fn first_places(&self, group: &str, count: u32) -> Vec<&str> {
         let active = self.active().map(|(name, node)| (name.as_str(), node.zone.as_str()));
-        placement::place(group, active, replicas as usize)
+        placement::place(group, active, count as usize)
     }
 
     /// Returns the assigned nodes that cannot hold a replica of the group, because their programs lack the group's
@@ -538,8 +543,9 @@ impl Cluster {
     /// Returns the nodes that vote in the cluster group: at most `most` (3, 5 or 7), spread over zones. Their number is
     /// odd, because an even number of voters does not help: four voters tolerate one failure, just like three. A
     /// cluster of two nodes is the exception: both vote, so that each has all data.
+    /// The cluster's minimum number of replicas may raise `most`.
     pub(crate) fn voters(&self, most: u32) -> Vec<&str> {
-        self.places(CLUSTER_GROUP, voter_count(self.active().count(), most))
+        self.first_places(CLUSTER_GROUP, voter_count(self.active().count(), most.max(self.min_replicas())))
     }
 
     /// Returns the changes since a log index; `None` if nothing has changed. If `forgotten` no longer reaches back to

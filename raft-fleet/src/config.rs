@@ -21,6 +21,7 @@ use rafted_value::GroupConfig;
 pub struct FleetConfig {
     group: GroupConfig,
     cluster_voters: u32,
+    min_replicas: u32,
     purge_after: Duration,
     reconcile_interval: Duration,
     request_timeout: Duration,
@@ -50,6 +51,11 @@ pub struct ConfigError {
     pub allowed: &'static str,
 }
 
+/// The lowest number of replicas with which a group survives the loss of a node.
+pub(crate) const USUAL_REPLICAS: u32 = 3;
+/// Only odd numbers are allowed, because four replicas tolerate one failure, just like three.
+pub(crate) const ALLOWED_MIN_REPLICAS: [u32; 3] = [3, 5, 7];
+
 impl Default for FleetConfig {
     fn default() -> Self {
         Self {
@@ -57,6 +63,7 @@ impl Default for FleetConfig {
             // With five voters, the cluster group tolerates two failures at the same time, and a commit waits for only
             // three disk syncs.
             cluster_voters: 5,
+            min_replicas: USUAL_REPLICAS,
             // Longer than it takes to restart a node or repair a cable, so that no replicas are moved because of such
             // an outage.
             purge_after: Duration::from_secs(600),
@@ -160,6 +167,11 @@ impl FleetConfig {
         self.cluster_voters
     }
 
+    /// The minimum number of replicas that this node requests: see [`FleetConfigBuilder::min_replicas`].
+    pub fn min_replicas(&self) -> u32 {
+        self.min_replicas
+    }
+
     /// How long a node may be unreachable before the cluster replaces its replicas.
     pub fn purge_after(&self) -> Duration {
         self.purge_after
@@ -206,6 +218,24 @@ impl FleetConfigBuilder {
     /// Sets the maximum number of nodes that vote in the cluster group: 3, 5 or 7 (default 5).
     pub fn cluster_voters(self, voters: u32) -> Self {
         self.set(|config| config.with_cluster_voters(voters))
+    }
+
+    /// Sets the minimum number of replicas of all groups, including the cluster group: 3, 5 or 7 (default 3). The
+    /// cluster then survives the loss of 1, 2 or 3 nodes. Groups with one or two replicas keep their number.
+    ///
+    /// The highest setting of all registered nodes counts. When it changes, existing groups gain or lose replicas while
+    /// they serve. After an upgrade from a version without this setting, it applies once the upgrade is released.
+    pub fn min_replicas(self, min_replicas: u32) -> Self {
+        self.set(|config| {
+            if !ALLOWED_MIN_REPLICAS.contains(&min_replicas) {
+                return Err(ConfigError {
+                    setting: "min_replicas",
+                    given: min_replicas.to_string(),
+                    allowed: "3, 5 or 7",
+                });
+            }
+            Ok(FleetConfig { min_replicas, ..config })
+        })
     }
 
     /// Sets how long a node may be unreachable before the cluster replaces its replicas: at least 1 s (default 10
@@ -283,6 +313,7 @@ mod tests {
     fn settings_outside_their_range_are_refused() {
         let config = FleetConfig::default;
         assert!(config().with_cluster_voters(4).is_err());
+        assert!(FleetConfig::builder().min_replicas(4).build().is_err());
         assert!(config().with_purge_after(Duration::ZERO).is_err());
         assert!(config().with_reconcile_interval(Duration::ZERO).is_err());
         assert!(config().with_request_timeout(Duration::ZERO).is_err());
@@ -298,6 +329,7 @@ mod tests {
         let built = FleetConfig::builder()
             .group(GroupConfig::default())
             .cluster_voters(3)
+            .min_replicas(5)
             .purge_after(second)
             .reconcile_interval(ms(100))
             .request_timeout(ms(10))
@@ -308,6 +340,7 @@ mod tests {
         let expected = FleetConfig {
             group: GroupConfig::default(),
             cluster_voters: 3,
+            min_replicas: 5,
             purge_after: second,
             reconcile_interval: ms(100),
             request_timeout: ms(10),

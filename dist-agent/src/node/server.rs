@@ -304,7 +304,9 @@ fn admission(args: &HttpArgs) -> Result<Admission, ServerError> {
 }
 
 async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
-    let config = FleetConfig::default()
+    let config = FleetConfig::builder()
+        .min_replicas(args.replicas)
+        .build()?
         .with_sleep_after(args.sleep_after.0)?
         .with_release_after(args.release_after)
         .with_max_kept_log_bytes(args.max_kept_log);

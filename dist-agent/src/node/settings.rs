@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use raft_fleet::FleetConfig;
 use rafted_value::ReplicaId;
 
 use crate::config::{AgentsConfig, ConfigError};
@@ -108,6 +109,10 @@ pub(crate) struct NodeArgs {
     pub(crate) replace: bool,
     #[command(flatten)]
     pub(crate) others: SeedArgs,
+    /// The number of replicas of every Raft group: 3, 5 or 7, to survive the loss of 1, 2 or 3 nodes. Use the same
+    /// value on all nodes. While they differ, the highest value counts
+    #[arg(long, env = "DIST_AGENT_REPLICAS", value_name = "N", default_value = "3", value_parser = replicas)]
+    pub(crate) replicas: u32,
     /// The directory with the certificates for connections between nodes: ca.pem, NAME.pem and NAME.key, as created by
     /// `tls`
     #[arg(long, env = "DIST_AGENT_TLS_DIR", value_name = "DIR", conflicts_with = "dev_tls")]
@@ -523,6 +528,11 @@ impl NodeArgs {
     pub(crate) fn is_alone(&self) -> bool {
         self.others.is_empty()
     }
+}
+
+fn replicas(given: &str) -> Result<u32, &'static str> {
+    let allowed = given.parse().ok().filter(|&count| FleetConfig::builder().min_replicas(count).build().is_ok());
+    allowed.ok_or("give 3, 5 or 7; a cluster with fewer nodes has one replica on each node")
 }
 
 fn replica_id(given: &str) -> Result<ReplicaId, String> {

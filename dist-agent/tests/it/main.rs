@@ -53,6 +53,7 @@ mod metrics_over_http;
 mod numbers_over_http;
 mod public_types;
 mod recovery_over_http;
+mod redundancy;
 #[cfg(unix)]
 mod rehearsing;
 mod replacing;

@@ -225,7 +225,7 @@ impl Cluster {
         Ok(Arc::make_mut(group))
     }
 
-    /// Returns up to `replicas` nodes that can create the first replicas of the group. They are active and reachable,
+    /// Returns the nodes that can create the first replicas of the group. They are active and reachable,
     /// have registered the group's type, and are not in `without`.
     pub(super) fn eligible_founders(
         &self,
@@ -237,7 +237,8 @@ impl Cluster {
         let able = self.active().filter(|(_, node)| node.unreachable_since.is_none());
         let able = able.filter(|(name, node)| node.types.contains(type_name) && !without.contains(name));
         let able = able.map(|(name, node)| (name.as_str(), node.zone.as_str()));
-        placement::place(group, able, replicas as usize).into_iter().map(str::to_owned).collect()
+        let count = self.effective_replicas(replicas) as usize;
+        placement::place(group, able, count).into_iter().map(str::to_owned).collect()
     }
 
     fn check_founder_count(&self, group: &str, replicas: u32, able: usize) -> Result<(), Refusal> {

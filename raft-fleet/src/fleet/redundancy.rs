@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::Fleet;
 use crate::cluster::CLUSTER_GROUP;
+use crate::config::FleetConfig;
 use crate::info::StoppedReplica;
 use crate::recovery::redundancy::{GroupReplicas, all_replicas};
 use crate::recovery::survey::ask_members;
@@ -16,6 +17,16 @@ use crate::recovery::survey::ask_members;
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Fleet {
+    /// The settings with which this node was started.
+    pub fn config(&self) -> &FleetConfig {
+        &self.node().config
+    }
+
+    /// The [minimum number of replicas](crate::FleetConfigBuilder::min_replicas) that is in effect in the cluster.
+    pub fn min_replicas(&self) -> u32 {
+        self.node().view.get().min_replicas()
+    }
+
     /// Returns the replicas of all groups, as the groups' leaders see them now. The cluster group comes first. Returns
     /// `None` if there is no result within `timeout`. That happens if this node is not registered, if it is cut off, or
     /// if the cluster group has no majority.

@@ -14,7 +14,8 @@ use futures_util::future::join_all;
 use rafted_value::{CommandError, NotHappened, QueryError};
 use tokio::time::Instant;
 
-use crate::cluster::{CLUSTER_GROUP, Cluster, Command, NodePhase, Refusal, Registration, Reply};
+use crate::cluster::{CLUSTER_GROUP, Cluster, Command, NodePhase, Refusal, Registration, Reply, min_replicas};
+use crate::config::USUAL_REPLICAS;
 use crate::error::NodeFailure;
 use crate::hibernation::{queue_after_start, start_asleep};
 use crate::messages::LastStart;
@@ -201,6 +202,10 @@ pub(crate) fn attributes(node: &Node) -> BTreeMap<String, String> {
     let mut attributes = node.profile.attributes.lock().clone();
     if let Some(upgrade_state) = node.profile.upgrade_state.get() {
         attributes.insert(upgrade::ATTRIBUTE.to_owned(), upgrade_state.to_string());
+        let min = node.config.min_replicas();
+        if min > USUAL_REPLICAS && upgrade_state.agreed.released >= min_replicas::FIRST_FORMS {
+            attributes.insert(min_replicas::ATTRIBUTE.to_owned(), min.to_string());
+        }
     }
     attributes
 }

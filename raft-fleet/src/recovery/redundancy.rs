@@ -96,6 +96,16 @@ impl GroupReplicas {
         self.places.iter().filter_map(|place| Some((place.as_str(), self.lack_on(place)?)))
     }
 
+    /// Returns how many more nodes may fail now, whichever they are, while the group keeps a majority of voters that
+    /// answer and have caught up.
+    pub fn tolerated_failures(&self) -> usize {
+        let voters = || self.replicas.iter().filter(|replica| replica.votes);
+        let healthy = voters().filter(|voter| voter.runs && voter.answers && voter.has_caught_up && !voter.is_lost);
+        // During a change of members, the group also needs a majority among its voters without the newest one.
+        let majority = (voters().count() + usize::from(!self.is_settled)) / 2 + 1;
+        healthy.count().saturating_sub(majority)
+    }
+
     /// Whether the group may need the data on `node` to regain its majority. This is true if `node` holds a voting
     /// replica, and at most half of all voters answer. If the group's members are unknown, this is true for every node
     /// that is assigned a replica.
@@ -262,6 +272,24 @@ mod tests {
         assert_eq!(changing.lack_on("n1"), Some(ReplicaProblem::NoVote));
         let all = group("n1 n2 n3", "n1:vac n2:vac");
         assert_eq!(all.lacking().collect::<Vec<_>>(), [("n3", ReplicaProblem::NoReplica)]);
+    }
+
+    #[test]
+    fn only_healthy_voters_beyond_the_majority_may_fail() {
+        let table = [
+            ("", 0),
+            ("a:vac b:vac", 0),
+            ("a:vac b:vac c:vac", 1),
+            ("a:vac b:vac c:vac d:vac e:ac", 1),
+            ("a:vac b:vac c:vac d:vac e:vac", 2),
+            ("a:vac b:vac c:vac d:vac e:vc", 1),
+            ("a:vac b:vac c:vac d:va e:vacl", 0),
+        ];
+        for (replicas, tolerated) in table {
+            assert_eq!(group("a b c d e", replicas).tolerated_failures(), tolerated, "{replicas}");
+        }
+        let growing = GroupReplicas { is_settled: false, ..group("a b c d e", "a:vac b:vac c:vac d:vac e:vac") };
+        assert_eq!(growing.tolerated_failures(), 1);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_fleet::{Fleet, GroupReplicas, NodeError, ReplicaProblem};
+use raft_fleet::{Fleet, FleetConfig, GroupReplicas, NodeError, ReplicaProblem};
 use tokio::time::Instant;
 
 use crate::harness::{
@@ -57,6 +57,34 @@ async fn all_is_there(fleets: &[Fleet]) {
     for group in 0..GROUPS {
         assert_eq!(value(&fleets[group % fleets.len()], &format!("g{group}")).await, group as i64 + 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_minimum_of_replicas_applies_after_the_release_and_can_be_lowered_again() {
+    let world = World::new(5, 5).on_disk();
+    let config = |node| FleetConfig::builder().min_replicas(if node == 4 { 5 } else { 3 }).build().unwrap();
+    let mut fleets = Vec::new();
+    for node in 0..5 {
+        fleets.push(start(|| world.builder(node).config(config(node)).as_if_upgraded()).await);
+    }
+    for fleet in &fleets {
+        within("ready", fleet.ready()).await.unwrap();
+    }
+    fleets[0].add_group::<Int>("g", 3).await.unwrap();
+    assert_eq!(increment(&fleets[0], "g").await, 0);
+    assert_eq!(places(&fleets[4], "g", 3).len(), 3, "older programs must compute the same places");
+
+    fleets[0].release_upgrade(DEADLINE).await.unwrap();
+    assert_eq!(increment(&fleets[0], "g").await, 1);
+    all_groups(&fleets[0], "two nodes may fail", |group| group.tolerated_failures() == 2).await;
+
+    within("shutdown", fleets.remove(4).shutdown()).await;
+    all_groups(&fleets[0], "one more node may fail", |group| group.tolerated_failures() == 1).await;
+    assert_eq!(fleets[0].min_replicas(), 5, "the setting of a stopped node still counts");
+    fleets.push(world.start(4).await);
+    all_groups(&fleets[0], "three replicas are left", |group| group.name != "g" || group.replicas.len() == 3).await;
+    assert_eq!(increment(&fleets[0], "g").await, 2);
+    shutdown_all(fleets).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -299,10 +299,11 @@ fn whole_status(client: &Client) -> Result<Answer, CtlError> {
     let tables = [Table::status(&nodes, &groups, &keyspaces), Table::nodes(&nodes)];
     let stale = nodes["stale"] == true || groups["stale"] == true;
     let (nodes, groups, keyspaces) = (&nodes["nodes"], &groups["groups"], &keyspaces["keyspaces"]);
-    let (safe, line) = redundancy::check(client);
+    let (redundancy, line) = redundancy::check(client);
     let (problems, problems_text) = top::problems(client);
     let json = json!({
-        "nodes": nodes, "groups": groups, "keyspaces": keyspaces, "stale": stale, "safe": safe, "problems": problems
+        "nodes": nodes, "groups": groups, "keyspaces": keyspaces, "stale": stale, "safe": redundancy["safe"],
+        "may_fail": redundancy["may_fail"], "problems": problems
     });
     let answer = Answer::new(&tables, json);
     Ok(Answer { text: format!("{}\n{line}\n{problems_text}", answer.text), ..answer }.with_stale_note())

@@ -52,7 +52,7 @@ pub(super) async fn groups(
     Ok(paged(json!({"groups": groups, "stale": stale}), next))
 }
 
-/// Returns whether one node can safely be stopped now.
+/// Returns whether one node can safely be stopped now, and how many nodes may fail.
 pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
     let serving = shared.serving()?;
     let Some(groups) = serving.fleet().group_replicas(REPLICAS_READ_TIMEOUT.min(options.timeout())).await else {
@@ -65,8 +65,11 @@ pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -
         groups.iter().flat_map(|group| group.lacking().map(move |(node, lack)| (group.name.as_str(), node, lack)));
     let (count, rows) = (lacking.count(), rows.take(MAX_NAMED).map(row).collect::<Vec<_>>());
     let fewest = groups.iter().map(|group| group.places.len()).min();
-    let redundancy =
-        json!({"safe": count == 0, "groups": groups.len(), "lacking": count, "first": rows, "fewest": fewest});
+    let (may_fail, weakest) = groups.iter().map(|group| (group.tolerated_failures(), &group.name)).min().unzip();
+    let redundancy = json!({
+        "safe": count == 0, "groups": groups.len(), "lacking": count, "first": rows, "fewest": fewest,
+        "may_fail": may_fail, "weakest": weakest, "replicas": serving.fleet().min_replicas(),
+    });
     Ok(Json(redundancy))
 }
 

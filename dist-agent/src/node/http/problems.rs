@@ -2,11 +2,12 @@
 //! the cluster-wide problems. Some problems are known only to the node that has them: those with its disk, its
 //! memory, its certificates and its agents' effects (outgoing messages).
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raft_fleet::{DrainProgress, Fleet, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo};
+use raft_fleet::{DrainProgress, Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo};
 use rafted_value::LogTime;
 use rafted_value::stats::TimeCounts;
 use serde::{Deserialize, Serialize};
@@ -129,6 +130,8 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
     problems.extend(old_programs(&nodes.nodes, &groups));
     problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full)));
+    let holds_replicas = |node: &&ListedNode| matches!(node.info.state, NodeState::Active | NodeState::Unreachable);
+    problems.extend(too_few_nodes(nodes.nodes.iter().filter(holds_replicas).count(), fleet.min_replicas()));
     problems
 }
 
@@ -145,7 +148,8 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Ve
     let certificates = certificates.iter().filter_map(|certificate| expiring_certificate(node, certificate, now));
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
-    let single = [disk, memory, slow, effects, timeouts, forms].into_iter().flatten();
+    let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
+    let single = [disk, memory, slow, effects, timeouts, forms, replicas].into_iter().flatten();
     single.chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
@@ -163,6 +167,26 @@ fn stopped_replicas(node: &str, stopped: &[StoppedReplica]) -> Option<Problem> {
         named(&names)
     );
     Some(Problem::new(Severity::Warning, "replicas_stopped", node, message))
+}
+
+/// Returns a problem if a node's own `--replicas` differs from the number that is in effect.
+fn replicas_setting(node: &str, own: u32, in_effect: u32) -> Option<Problem> {
+    let problem = |remedy: &str| {
+        let message = format!("{node} has --replicas {own}, but the cluster uses {in_effect}{remedy}");
+        Problem::new(Severity::Warning, "replicas_setting", node, message)
+    };
+    match own.cmp(&in_effect) {
+        Ordering::Equal => None,
+        Ordering::Less => Some(problem(", the highest value of its nodes: give all nodes the same value")),
+        Ordering::Greater => Some(problem(" until its upgrade is released").command("ctl upgrade status".to_owned())),
+    }
+}
+
+/// Returns a problem if `--replicas` was raised above the number of nodes. The default also suits one or two nodes.
+fn too_few_nodes(nodes: usize, replicas: u32) -> Option<Problem> {
+    let is_unmet = replicas > FleetConfig::default().min_replicas() && nodes < replicas as usize;
+    let message = format!("--replicas is {replicas}, but only {nodes} nodes can hold replicas: add nodes, or lower it");
+    is_unmet.then(|| Problem::new(Severity::Warning, "replicas_setting", "cluster", message))
 }
 
 fn cut_off(node: &str) -> Problem {
@@ -404,6 +428,14 @@ mod tests {
         assert_eq!(ends(now + 15 * day), None);
         assert!(ends(now + 2 * day).is_some_and(|problem| problem.message.contains("expires in 2 days")));
         assert!(ends(now - day).is_some_and(|problem| problem.severity == Severity::Critical));
+    }
+
+    #[test]
+    fn a_number_of_replicas_that_is_not_in_effect_is_reported() {
+        assert_eq!((replicas_setting("n1", 5, 5), too_few_nodes(5, 5), too_few_nodes(1, 3)), (None, None, None));
+        assert!(replicas_setting("n1", 5, 3).unwrap().message.ends_with("uses 3 until its upgrade is released"));
+        assert!(replicas_setting("n1", 3, 5).unwrap().message.ends_with("give all nodes the same value"));
+        assert!(too_few_nodes(4, 5).unwrap().message.contains("only 4 nodes"));
     }
 
     #[test]

@@ -16,10 +16,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A Raft group needs at least this many replicas to keep its majority when one replica stops.
 const MIN_REPLICAS: u64 = 3;
 
-/// Returns whether one node can safely be stopped, both as JSON (null if unknown) and as a line of text.
+/// Returns whether one node can safely be stopped, and how many may fail, both as JSON (null if unknown) and as text.
 pub(super) fn check(client: &Client) -> (Value, String) {
     match client.get(PATH) {
-        Ok(json) => (json["safe"].clone(), line(&json)),
+        Ok(json) => {
+            let text = tolerance(&json).unwrap_or_default() + &line(&json);
+            (json, text)
+        }
         Err(error) => (Value::Null, format!("It is not known whether a node may be taken away now: {error}")),
     }
 }
@@ -43,6 +46,17 @@ pub(super) fn wait(client: &Client) -> Result<Answer, CtlError> {
         }
         std::thread::sleep(CHECK_INTERVAL);
     }
+}
+
+/// Returns a line that says how many nodes may fail; `None` if the node's program is too old to report that.
+fn tolerance(json: &Value) -> Option<String> {
+    let (may_fail, replicas) = (json["may_fail"].as_u64()?, json["replicas"].as_u64()?);
+    let limit = if may_fail < replicas / 2 {
+        format!(", but the group {} has fewer healthy replicas", json["weakest"].as_str()?.escape_debug())
+    } else {
+        String::new()
+    };
+    Some(format!("Nodes that may fail now: {may_fail} (--replicas is {replicas}{limit}).\n"))
 }
 
 fn line(json: &Value) -> String {
