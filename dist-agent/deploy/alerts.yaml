@@ -89,13 +89,32 @@ groups:
           summary: "{{ $value }} agents on {{ $labels.instance }} have effects that cannot be delivered"
           description: "`dist-agent ctl status` shows one of these agents, and why its effect is stuck."
 
-      # The node exits soon after a log failure, and its metrics disappear. So the rule looks back ten minutes.
+      # A node exits within moments of a disk failure, so Prometheus rarely scrapes its counter. The other nodes report
+      # the failure for ten minutes.
       - alert: DistAgentDiskFailed
-        expr: max_over_time(rafted_value_log_failures_total[10m]) > 0
+        expr: |
+          max by (job, node) (raft_fleet_disk_faults{state="failed"}) > 0
+            or on (job) max_over_time(rafted_value_log_failures_total[10m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} could not write its Raft log, and is shutting down"
+          summary: "{{ or $labels.node $labels.instance }} could not write its Raft log, and has stopped"
           description: "Replace the disk, and start the node with an empty data directory."
+
+      - alert: DistAgentDiskHung
+        expr: max by (job, node) (raft_fleet_disk_faults{state="hung"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.node }} hangs"
+          description: "The node stores nothing. Repair or replace its disk before you stop another node."
+
+      # A supervisor may restart a failing node so quickly that the node never counts as down.
+      - alert: DistAgentNodeRestarts
+        expr: changes(process_start_time_seconds{job="dist-agent"}[15m]) > 3
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in 15 minutes"
+          description: "The node's log has the reason, such as a failed disk."
 
       - alert: DistAgentDiskSlow
         expr: |

@@ -133,3 +133,20 @@ tests:
           - { value: 1, labels: '{alertname="DistAgentConnectionsDrop", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentProgramTooOld", instance="n1:8101", severity="critical"}' }
           - { value: 1, labels: '{alertname="DistAgentCommandPanics", severity="warning"}' }
+
+  - name: disk faults fire alerts although the faulty nodes report nothing
+    interval: 1m
+    input_series:
+      - series: 'raft_fleet_disk_faults{job="dist-agent", instance="n1:8101", node="n2", state="failed"}'
+        values: 1x9
+      - series: 'raft_fleet_disk_faults{job="dist-agent", instance="n1:8101", node="n3", state="hung"}'
+        values: 1x9
+      - series: 'process_start_time_seconds{job="dist-agent", instance="n2:8101"}'
+        values: 0+60x9
+    promql_expr_test:
+      - expr: sum by (alertname, instance, node) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { value: 1, labels: '{alertname="DistAgentDiskFailed", node="n2"}' }
+          - { value: 1, labels: '{alertname="DistAgentDiskHung", node="n3"}' }
+          - { value: 1, labels: '{alertname="DistAgentNodeRestarts", instance="n2:8101"}' }

@@ -221,7 +221,7 @@ fn elects_first(node: &Node, hosted: &Hosted, failed: Option<&str>) -> bool {
 /// Handles the return of the node `name`. For each group that this node leads, contacts the group's member on `name`.
 /// If `name` has not restarted, it may still be the leader of other groups. In that case, cancels the elections that
 /// were queued to replace it.
-async fn on_node_back(node: &Node, name: &str, restarted: bool) {
+pub(crate) async fn on_node_back(node: &Node, name: &str, restarted: bool) {
     for hosted in node.replicas.all().into_iter().filter(|hosted| !hosted.is_cluster()) {
         if hosted.replica.leads() {
             contact_returned_member(node, &hosted, name, restarted).await;

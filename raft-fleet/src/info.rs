@@ -2,6 +2,7 @@
 //! node's copy of the cluster's state, which may be a few milliseconds old.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use batched_comm::NodeName;
 use rafted_value::LogTime;
@@ -203,4 +204,16 @@ pub struct StoppedReplica {
     pub group: String,
     /// Why the replica does not run, and what to do about it.
     pub reason: String,
+}
+
+/// A disk that hangs or has failed, as its node has reported.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskFault {
+    /// The name of the node.
+    pub node: String,
+    /// The error with which the node has stopped; `None` if the disk hangs.
+    pub failure: Option<String>,
+    /// How long the node's write had been waiting at the time of the last report; zero for a failure.
+    pub waited: Duration,
 }

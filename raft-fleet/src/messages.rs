@@ -308,6 +308,12 @@ messages! {
         pub(crate) not_leading: Vec<u32>,
     }
 
+    /// Reports that the sender's disk hangs or has failed. The fields are those of `DiskFault`.
+    pub(crate) struct DiskReport {
+        pub(crate) failure: Option<String>,
+        pub(crate) waited_ms: u64,
+    }
+
     /// The sender gets no answer from `node`, and asks whether the receiver has the same problem.
     pub(crate) struct IsSilent {
         pub(crate) node: String,
@@ -362,5 +368,6 @@ message_types! {
     20 Sleep => Slept,
     21 LeaderCheck => LeaderCheckReply,
     22 IsSilent => Silence,
+    23 DiskReport => (),
     30 PollState => PollStateReply,
 }

@@ -17,6 +17,7 @@ use crate::cluster::{Answer, Cluster, Query};
 use crate::config::FleetConfig;
 use crate::discovery::log_backoff::LogBackoff;
 use crate::discovery::seeds::Seeds;
+use crate::disk_faults::DiskFaults;
 use crate::error::NodeFailure;
 use crate::event::FleetEvent;
 use crate::leave_work::LeaveWork;
@@ -207,6 +208,7 @@ pub(crate) struct Node {
     pub(crate) state_file: Arc<NodeStateFile>,
     pub(crate) endpoint: Endpoint,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) disk_faults: DiskFaults,
     pub(crate) view: Arc<View>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) leaderless: Leaderless,

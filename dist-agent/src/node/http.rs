@@ -311,6 +311,10 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
     if *shared.is_stopping.borrow() {
         return Err(ApiError::new(Code::NOT_READY, "this node is about to stop: ask another node"));
     }
+    let fleet = serving.fleet();
+    if let Some(fault) = fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str()) {
+        return Err(ApiError::new(Code::NOT_READY, problems::describe_disk_fault(fault)));
+    }
     // `/readyz` has no authentication or rate limit, so check the leaders at most once a second.
     let mut probed = shared.probed.lock().await;
     let reached = match &*probed {

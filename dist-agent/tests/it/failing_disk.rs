@@ -1,5 +1,8 @@
 //! Tests a node whose disk fails while it runs.
 
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod in_cluster;
+
 use std::process::Stdio;
 use std::time::Duration;
 

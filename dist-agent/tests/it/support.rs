@@ -100,6 +100,10 @@ impl Process {
         Self(child)
     }
 
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     pub fn kill(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -114,7 +118,7 @@ impl Process {
 
     /// Sends a signal by its name.
     pub fn signal(&self, name: &str) {
-        let sent = Command::new("kill").args(["-s", name, &self.0.id().to_string()]).status().unwrap();
+        let sent = Command::new("kill").args(["-s", name, &self.id().to_string()]).status().unwrap();
         assert!(sent.success());
     }
 
@@ -155,7 +159,7 @@ pub struct NodeProcess {
     name: String,
     program: PathBuf,
     arguments: Vec<String>,
-    environment: Vec<(&'static str, &'static str)>,
+    environment: Vec<(&'static str, String)>,
     log: std::path::PathBuf,
     process: Option<Process>,
     pub client: Client,
@@ -165,13 +169,13 @@ impl NodeProcess {
     pub fn start(&mut self) {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let mut command = command_of(&self.program);
-        command.args(&self.arguments).envs(self.environment.iter().copied()).stderr(log);
+        command.args(&self.arguments).envs(self.environment.iter().cloned()).stderr(log);
         self.process = Some(Process::spawn(&mut command));
     }
 
     /// Sets an environment variable for the next start.
-    pub fn set(&mut self, variable: &'static str, value: &'static str) {
-        self.environment.push((variable, value));
+    pub fn set(&mut self, variable: &'static str, value: &str) {
+        self.environment.push((variable, value.to_owned()));
     }
 
     /// Kills the process with SIGKILL.
@@ -238,7 +242,7 @@ impl Cluster {
     /// Like [`Self::of`], but also sets environment variables for the nodes.
     pub fn with(
         program: &Path,
-        environment: &[(&'static str, &'static str)],
+        environment: &[(&'static str, &str)],
         count: usize,
         in_memory: bool,
         more: &[&str],
@@ -249,7 +253,7 @@ impl Cluster {
     /// Like [`Self::with`], but starts one node for each list of extra arguments in `more`.
     pub fn with_flags_for_each(
         program: &Path,
-        environment: &[(&'static str, &'static str)],
+        environment: &[(&'static str, &str)],
         in_memory: bool,
         more: &[&[&str]],
     ) -> Self {
@@ -259,7 +263,7 @@ impl Cluster {
         let mut cluster = Self { nodes, directory };
         for node in &mut cluster.nodes {
             node.program = program.to_owned();
-            node.environment = environment.to_vec();
+            environment.iter().for_each(|(variable, value)| node.set(variable, value));
             node.start();
         }
         // Check that every process is alive before waiting for readiness. If one node has exited immediately, the

@@ -31,11 +31,12 @@ fn electors(members: &Members, places: &[&str], can_elect: impl Fn(&str) -> bool
 }
 
 /// Whether the node `name` is unreachable. Normally, this node judges by its own connection to `name`. If that
-/// connection has neither succeeded nor failed yet, this node relies on the cluster's state instead.
+/// connection has neither succeeded nor failed yet, this node relies on the cluster's state instead. A node whose
+/// disk hangs also counts as unreachable, because it can neither vote nor store entries.
 pub(crate) fn is_unreachable(node: &Node, name: &str) -> bool {
     let is_marked = |record: &cluster::NodeRecord| record.unreachable_since.is_some();
     let is_missing = || !node.peers.was_met(name) && node.view.get().node(name).is_some_and(is_marked);
-    node.peers.is_silent(name) || is_missing()
+    node.peers.is_silent(name) || is_missing() || node.disk_faults.is_hung(name)
 }
 
 #[cfg(test)]

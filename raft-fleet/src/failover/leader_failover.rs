@@ -117,7 +117,7 @@ pub(crate) async fn fail_over_restarted_node(node: &Node, restarted: String) {
     run_elections(electing).await;
 }
 
-async fn run_elections(electing: Vec<Hosted>) {
+pub(crate) async fn run_elections(electing: impl IntoIterator<Item = Hosted>) {
     let elect = |hosted: Hosted| async move { hosted.await_election(TIMEOUT, hosted.replica.succeed()).await };
     stream::iter(electing).for_each_concurrent(MAX_CONCURRENT_ELECTIONS, elect).await;
 }

@@ -23,6 +23,7 @@ use crate::cluster::Cluster;
 use crate::config::FleetConfig;
 use crate::discovery::Discovery;
 use crate::discovery::seeds::Seeds;
+use crate::disk_faults::DiskFaults;
 use crate::error::FleetError;
 use crate::fleet::lifecycle;
 use crate::fleet::{Fleet, Types};
@@ -489,6 +490,7 @@ impl FleetBuilder {
             view,
             leaders,
             leaderless: Leaderless::default(),
+            disk_faults: DiskFaults::default(),
             preferred_leaders: PreferredLeaders::default(),
             replicas,
             waking,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
+use crate::disk_monitor::{avoid_hung_disks, report_failure, watch_own_disk};
 use crate::error::NodeFailure;
 use crate::failover::leader_failover::fail_over_silent_nodes;
 use crate::failover::leaderless_monitor::report_leaderless_groups;
@@ -43,6 +44,8 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "replica restart", node, restart_stopped_replicas);
     supervise(tasks, &name, "seeds", node, |node| async move { node.joining.seeds.run().await });
     supervise(tasks, &name, "failover", node, fail_over_silent_nodes);
+    supervise(tasks, &name, "own disk", node, watch_own_disk);
+    supervise(tasks, &name, "hung disks", node, avoid_hung_disks);
     supervise(tasks, &name, "upgrade", node, manage_upgrade);
     supervise(tasks, &name, "waking", node, wake_groups);
     supervise(tasks, &name, "sleep", node, put_to_sleep);
@@ -79,7 +82,10 @@ async fn stop_on_failure(node: Arc<Node>) {
     let storage_failed = async { storage.wait_for(Option::is_some).await.ok()?.clone() };
     let failure = tokio::select! {
         failure = node.failed() => failure,
-        Some(reason) = storage_failed => NodeFailure::Storage(reason),
+        Some(reason) = storage_failed => {
+            report_failure(&node, &reason).await;
+            NodeFailure::Storage(reason)
+        }
     };
     node.fail(failure.clone());
     node.replicas.shutdown().await;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Fleet;
 use crate::cluster::CLUSTER_GROUP;
 use crate::config::FleetConfig;
-use crate::info::StoppedReplica;
+use crate::info::{DiskFault, StoppedReplica};
 use crate::recovery::redundancy::{GroupReplicas, all_replicas};
 use crate::recovery::survey::ask_members;
 
@@ -55,6 +55,12 @@ impl Fleet {
             failures.map(|failure| StoppedReplica { group: failure.group, reason: failure.reason }).collect();
         stopped.sort();
         stopped
+    }
+
+    /// Returns the disks in the cluster that hang, or have failed in the last ten minutes, sorted by node. A disk hangs
+    /// if a write to the log has waited for 5 s. Other nodes then take over the groups that its node leads.
+    pub fn disk_faults(&self) -> Vec<DiskFault> {
+        self.node().disk_faults.all()
     }
 
     async fn survey_replicas(&self, timeout: Duration) -> Option<Vec<GroupReplicas>> {

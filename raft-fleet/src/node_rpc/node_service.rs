@@ -14,9 +14,9 @@ use crate::groups::replica_gc;
 use crate::hibernation::{follow_to_sleep, lost_leader, not_leading};
 use crate::messages::{
     AskBootstrapStatus, AskHeld, AskMembers, AskReports, AskStopped, BootstrapPlan, BootstrapStatusReply,
-    CreateReplica, Created, Follow, GivePromise, GroupMembers, Held, IsSilent, KnownStart, LastStart, LeaderCheck,
-    LeaderCheckReply, Leading, Lost, Membership, Namesake, NodeStart, PromiseTaken, Released, Silence, Sleep, Slept,
-    Stray,
+    CreateReplica, Created, DiskReport, Follow, GivePromise, GroupMembers, Held, IsSilent, KnownStart, LastStart,
+    LeaderCheck, LeaderCheckReply, Leading, Lost, Membership, Namesake, NodeStart, PromiseTaken, Released, Silence,
+    Sleep, Slept, Stray,
 };
 use crate::node_context::Node;
 use crate::node_membership::{state_sync, waiting};
@@ -74,6 +74,7 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
         IsSilent::TYPE => {
             on_sync(incoming, |request: IsSilent| Silence { is_silent: node.peers.is_silent(&request.node) })
         }
+        DiskReport::TYPE => on_sync(incoming, |report| node.disk_faults.record(from.as_str(), report)),
         AskHeld::TYPE => on_sync(incoming, |request: AskHeld| held(&node, request.replicas)),
         AskReports::TYPE => on(incoming, |request: AskReports| own_reports(&node, request.groups)).await,
         AskMembers::TYPE => on_sync(incoming, |request: AskMembers| led_members(&node, &request.after)),

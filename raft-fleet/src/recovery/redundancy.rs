@@ -40,6 +40,8 @@ pub struct ReplicaInfo {
     pub entries: u64,
     /// Whether the replica has all entries that the leader had a moment ago.
     pub has_caught_up: bool,
+    /// Whether the disk of its node hangs.
+    pub is_disk_hung: bool,
 }
 
 /// Why one of a group's assigned replicas is missing or unreliable.
@@ -65,6 +67,8 @@ pub enum ReplicaProblem {
     /// The node has the replica's data but does not run the replica, for instance because the node's program is too
     /// old.
     Stopped,
+    /// The node's disk hangs, so the replica cannot store entries.
+    DiskHung,
 }
 
 impl GroupReplicas {
@@ -81,6 +85,7 @@ impl GroupReplicas {
         match here.max_by_key(|replica| replica.votes) {
             None => Some(ReplicaProblem::NoReplica),
             Some(replica) if !replica.runs => Some(ReplicaProblem::Stopped),
+            Some(replica) if replica.is_disk_hung => Some(ReplicaProblem::DiskHung),
             Some(replica) if !replica.answers => Some(ReplicaProblem::Silent),
             Some(replica) if !replica.has_caught_up => Some(ReplicaProblem::Copying { entries: replica.entries }),
             Some(replica) if !replica.votes || !self.is_settled => Some(ReplicaProblem::NoVote),
@@ -103,7 +108,7 @@ impl GroupReplicas {
         let healthy = voters().filter(|voter| voter.runs && voter.answers && voter.has_caught_up && !voter.is_lost);
         // During a change of members, the group also needs a majority among its voters without the newest one.
         let majority = (voters().count() + usize::from(!self.is_settled)) / 2 + 1;
-        healthy.count().saturating_sub(majority)
+        healthy.filter(|voter| !voter.is_disk_hung).count().saturating_sub(majority)
     }
 
     /// Whether the group may need the data on `node` to regain its majority. This is true if `node` holds a voting
@@ -125,6 +130,7 @@ impl fmt::Display for ReplicaProblem {
             Self::NoLeader => f.write_str("has no leader"),
             Self::NoReplica => f.write_str("has no replica there yet"),
             Self::Stopped => f.write_str("its replica is not running; see that node's log for the reason"),
+            Self::DiskHung => f.write_str("waits for a disk that hangs"),
             Self::Silent => f.write_str("its replica does not answer"),
             Self::Copying { entries } => write!(f, "its replica is catching up, and has {entries} entries"),
             Self::NoVote => f.write_str("its replica does not vote yet"),
@@ -143,6 +149,8 @@ pub(crate) struct MemberSurvey {
     pub(crate) answering: BTreeSet<String>,
     /// The stopped replicas, each with the name of its node. Each node reports its own stopped replicas.
     pub(crate) stopped: BTreeSet<(String, StoppedAt)>,
+    /// The nodes whose disks hang.
+    pub(crate) hung: Vec<String>,
 }
 
 impl MemberSurvey {
@@ -199,6 +207,7 @@ pub(crate) fn all_replicas(
             answers: member.answers && now.answering.contains(&member.node),
             entries: member.entries,
             has_caught_up: member.entries >= wanted,
+            is_disk_hung: now.hung.contains(&member.node),
         });
         GroupReplicas {
             name: name.to_owned(),
@@ -223,7 +232,7 @@ mod tests {
     use super::*;
 
     /// Builds a group from text. Each replica is written as `node:flags`, with the flags `v` (votes), `a` (answers),
-    /// `c` (caught up), `l` (lost) and `s` (stopped).
+    /// `c` (caught up), `l` (lost), `h` (hung) and `s` (stopped).
     fn group(places: &str, replicas: &str) -> GroupReplicas {
         let replica = |word: &str| {
             let (node, is) = word.split_once(':').unwrap();
@@ -235,6 +244,7 @@ mod tests {
                 answers: is.contains('a'),
                 entries: 7,
                 has_caught_up: is.contains('c'),
+                is_disk_hung: is.contains('h'),
             }
         };
         GroupReplicas {
@@ -262,6 +272,7 @@ mod tests {
                 Some(ReplicaProblem::Copying { entries: 7 }),
             ),
             ("n1's replica does not answer", "n1:vc n2:vac n3:vac", Some(ReplicaProblem::Silent)),
+            ("n1's disk hangs", "n1:vach n2:vac n3:vac", Some(ReplicaProblem::DiskHung)),
             ("n1's replica is not running", "n1:vcs n2:vac n3:vac", Some(ReplicaProblem::Stopped)),
         ];
         for (what, replicas, lack) in table {
@@ -280,6 +291,7 @@ mod tests {
             ("", 0),
             ("a:vac b:vac", 0),
             ("a:vac b:vac c:vac", 1),
+            ("a:vac b:vac c:vach", 0),
             ("a:vac b:vac c:vac d:vac e:ac", 1),
             ("a:vac b:vac c:vac d:vac e:vac", 2),
             ("a:vac b:vac c:vac d:vac e:vc", 1),

@@ -118,6 +118,7 @@ pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey 
             Err(error) => tracing::debug!(node = %name, %error, "node did not report the members of its groups"),
         }
     }
+    seen.hung = node.disk_faults.hung();
     seen.silence_stopped();
     seen
 }
@@ -187,7 +188,8 @@ fn members_seen(hosted: &Hosted, status: &Status) -> MembersSeen {
     let (all, leads) = (entries(status.last_log_index), status.role == Role::Leader);
     let seen = |(&id, member): (&ReplicaId, &Member)| {
         let votes = status.members.is_voter(id);
-        let has_all = id == status.replica || (!leads && votes);
+        // A leader's own entries also count only once they are synced, because its disk may hang.
+        let has_all = !leads && (votes || id == status.replica);
         MemberSeen {
             node: member.name.clone(),
             node_id: member.node,

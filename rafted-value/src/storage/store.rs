@@ -416,6 +416,19 @@ impl Store {
         self.inner.wal.sync_times()
     }
 
+    /// How long the log's current write and sync have been running; zero if there is none. Unlike
+    /// [`Store::log_sync_times`], this shows a disk that hangs.
+    #[doc(hidden)]
+    pub fn open_write_age(&self) -> std::time::Duration {
+        self.inner.wal.open_write_age()
+    }
+
+    /// Starts a write to the log that changes nothing, so that an idle node notices a disk that hangs or has failed.
+    #[doc(hidden)]
+    pub fn probe_disk(&self) {
+        self.inner.wal.probe();
+    }
+
     /// Closes the log, which makes the next start faster. Stop the replicas first, because all writes to a closed log
     /// fail.
     pub fn close(&self) -> impl Future<Output = ()> + Send {

@@ -56,6 +56,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
@@ -397,6 +398,22 @@ impl Wal {
     /// A histogram of the time to write and sync a batch, since the log was opened.
     pub(crate) fn sync_times(&self) -> TimeCounts {
         self.state_lock().counters.sync_times
+    }
+
+    /// How long the appender has been working on its current batch; zero between two batches.
+    pub(crate) fn open_write_age(&self) -> Duration {
+        self.state_lock().writing_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Causes a write and a sync that change nothing, unless the disk is full.
+    pub(crate) fn probe(&self) {
+        if self.is_full() || self.state_lock().backing == Backing::Memory {
+            return;
+        }
+        let has_voted = |replica: &u64| self.state(*replica).is_some_and(|state| state.vote.is_some());
+        if let Some(replica) = self.replicas().iter().map(|record| record.replica).find(has_voted) {
+            self.flush(replica, Box::new(drop));
+        }
     }
 
     /// The *use number* of the segment that is being written. Segment files are reused, and a file gets a new, higher

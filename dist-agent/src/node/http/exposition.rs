@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
+use raft_fleet::DiskFault;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 
 use super::meanings;
@@ -18,6 +19,8 @@ const COMMAND_SECONDS: &str = "dist_agent_command_seconds";
 const REQUESTS: &str = "dist_agent_requests_total";
 const DISK_FREE: &str = "dist_agent_disk_free_bytes";
 const DISK_SIZE: &str = "dist_agent_disk_size_bytes";
+/// A gauge, with the labels `node` and `state`.
+const DISK_FAULTS: &str = "raft_fleet_disk_faults";
 const MEMORY_LIMIT: &str = "dist_agent_memory_limit_bytes";
 const DATA: &str = "dist_agent_data_bytes";
 /// A gauge, with the label `file`.
@@ -62,6 +65,7 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, lis
         by_state(&mut text, "raft_fleet_nodes", &NODE_STATES, &nodes);
         let groups: Vec<&str> = serving.fleet().groups().iter().map(|group| group_state(group.state)).collect();
         by_state(&mut text, "raft_fleet_groups", &GROUP_STATES, &groups);
+        disk_faults(&mut text, &serving.fleet().disk_faults());
         let stuck = serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents);
         for (name, count) in
             [(STUCK_EFFECTS, stuck), (LISTENERS, listeners), (LISTENED_AGENTS, serving.agents.listened_agents())]
@@ -80,6 +84,16 @@ fn by_state(text: &mut String, name: &str, states: &[&str], found: &[&str]) {
     for state in states {
         let count = found.iter().filter(|found| *found == state).count();
         line(text, name, &format!("state=\"{state}\""), count as f64);
+    }
+}
+
+fn disk_faults(text: &mut String, faults: &[DiskFault]) {
+    if !faults.is_empty() {
+        head(text, DISK_FAULTS, "gauge");
+    }
+    for fault in faults {
+        let state = if fault.failure.is_some() { "failed" } else { "hung" };
+        line(text, DISK_FAULTS, &format!("node=\"{}\",state=\"{state}\"", escape(&fault.node)), 1.0);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The help texts of the metrics. A test checks that docs/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/metrics.md.
-const MEANINGS: [(&str, &str); 57] = [
+const MEANINGS: [(&str, &str); 58] = [
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -25,6 +25,7 @@ const MEANINGS: [(&str, &str); 57] = [
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),
     ("raft_fleet_groups", "groups of the cluster, as this node knows them"),
+    ("raft_fleet_disk_faults", "1 for each node whose disk hangs, or has failed in the last ten minutes"),
     ("process_cpu_seconds_total", "processor time that the process has used"),
     ("process_resident_memory_bytes", "memory that the process uses"),
     ("process_virtual_memory_bytes", "address space that the process has reserved"),

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raft_fleet::{DrainProgress, Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo};
+use raft_fleet::{
+    DiskFault, DrainProgress, Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo,
+};
 use rafted_value::LogTime;
 use rafted_value::stats::TimeCounts;
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,8 @@ const SLOW_SYNC_MS: f64 = 100.0;
 
 /// A disk is reported as slow only if it had at least this many syncs in the last minute.
 const MIN_SYNCS: u64 = 100;
+/// Replaces [`MIN_SYNCS`] if most syncs are slow, because a very slow disk completes few syncs in a minute.
+const MIN_SLOW_SYNCS: u64 = 10;
 
 /// A certificate is reported if it expires within this time. This leaves enough time to renew it by hand.
 const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 3_600);
@@ -128,6 +132,7 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let now = time(fleet.store().clock().wall());
     problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
     problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
+    problems.extend(fleet.disk_faults().iter().map(faulty_disk));
     problems.extend(old_programs(&nodes.nodes, &groups));
     problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full)));
     let holds_replicas = |node: &&ListedNode| matches!(node.info.state, NodeState::Active | NodeState::Unreachable);
@@ -320,8 +325,27 @@ fn full_node(full: &FullNode) -> Problem {
     Problem::new(Severity::Critical, "data_full", &full.name, full.to_string())
 }
 
+fn faulty_disk(fault: &DiskFault) -> Problem {
+    let code = if fault.failure.is_some() { "disk_failed" } else { "disk_hung" };
+    Problem::new(Severity::Critical, code, &fault.node, describe_disk_fault(fault))
+}
+
+pub(super) fn describe_disk_fault(DiskFault { node, failure, waited, .. }: &DiskFault) -> String {
+    match failure {
+        Some(error) => {
+            format!("{node} has stopped in the last ten minutes, because its disk failed: {error}. Replace the disk")
+        }
+        None => format!(
+            "the disk of {node} hangs: a write to its log has waited for {} s. Its replicas store nothing, so do not \
+             stop another node. See the log of {node}, and repair or replace the disk",
+            waited.as_secs()
+        ),
+    }
+}
+
 fn slow_disk(node: &str, syncs: &TimeCounts) -> Option<Problem> {
-    let has_enough_syncs = syncs.iter().sum::<u64>() >= MIN_SYNCS;
+    let are_most_slow = quantile_ms(syncs, 0.5)? > SLOW_SYNC_MS;
+    let has_enough_syncs = syncs.iter().sum::<u64>() >= if are_most_slow { MIN_SLOW_SYNCS } else { MIN_SYNCS };
     let bound = quantile_ms(syncs, 0.99).filter(|bound| has_enough_syncs && *bound > SLOW_SYNC_MS)?;
     let message = format!(
         "log syncs on {node} are slow, with a p99 latency of up to {bound} ms, which delays commands to the groups \
@@ -423,6 +447,9 @@ mod tests {
             slow_disk("n1", &times).map(|problem| problem.message)
         };
         assert!(syncs(1).is_none() && syncs(2).is_some_and(|message| message.contains("up to 250 ms")));
+        let mut few_and_slow = TimeCounts::default();
+        few_and_slow[11] = 12;
+        assert!(slow_disk("n1", &few_and_slow).unwrap().message.contains("up to 5000 ms"));
         let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3_600));
         let ends = |end| expiring_certificate("n1", &CertificateExpiry { file: "n1.pem".into(), end }, now);
         assert_eq!(ends(now + 15 * day), None);

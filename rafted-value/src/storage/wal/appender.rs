@@ -190,6 +190,15 @@ impl Appender {
 
     /// Writes one batch, if there is one.
     pub(crate) fn step(&mut self) -> AppendStep {
+        lock(&self.shared.state).writing_since.get_or_insert_with(Instant::now);
+        let step = self.write_next();
+        if step != AppendStep::Full {
+            lock(&self.shared.state).writing_since = None;
+        }
+        step
+    }
+
+    fn write_next(&mut self) -> AppendStep {
         let batch = match self.delayed.take() {
             Some(batch) => batch,
             None => match self.take() {

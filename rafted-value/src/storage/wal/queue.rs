@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -140,6 +141,8 @@ pub(super) struct QueueState {
     pub(super) last_replica: Option<u64>,
     /// Whether the disk is too full to preallocate the spare segments.
     pub(super) full: bool,
+    /// When the appender began to work on its current batch; `None` between two batches.
+    pub(super) writing_since: Option<Instant>,
     pub(super) counters: Counters,
     /// One channel per replica. It reports the total size of the replica's records that are still needed in the oldest
     /// segment.
@@ -175,6 +178,7 @@ impl QueueState {
             is_wake_pending: false,
             last_replica: None,
             full: false,
+            writing_since: None,
             counters: Counters::default(),
             pins: BTreeMap::new(),
             kept_buffer: Vec::new(),
