@@ -20,8 +20,8 @@
 //!
 //! A member that gets no such queries may still be the last one left. So while messages from the leader arrive, each
 //! member keeps a *spare* proof, which it renews every [`SPARE_INTERVAL`]. A hibernating group renews nothing. But any
-//! read that reaches its leader causes heartbeats, and so renews the spare proofs. A spare proof is used only after a
-//! round has failed, because a new proof gives a more recent answer.
+//! read that reaches its leader causes heartbeats, and so renews the spare proofs. A query uses a spare proof only if
+//! its own round is late, because a new proof gives a more recent answer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,6 +45,9 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(40);
 /// The age at which a spare proof is renewed. The rounds add a few percent to the heartbeats of a group that is awake.
 const SPARE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a query waits for a new proof before it accepts the spare one: longer than most round trips, and much
+/// shorter than a client's first attempt.
+const SPARE_AFTER: Duration = Duration::from_millis(250);
 
 /// A proof of freshness: the first `entries` entries of the log contain everything that was committed at the time
 /// `asked_at`.
@@ -126,8 +129,14 @@ impl Freshness {
 
     /// Returns the latest proof whose entries are among the first `applied` entries of the log.
     fn usable_with(&self, applied: u64) -> Option<Proof> {
+        let latest = *self.proof.borrow();
+        self.add_usable(latest.filter(|proof| applied >= proof.entries))
+    }
+
+    /// Records a proof whose entries are applied, and returns the latest such proof.
+    fn add_usable(&self, proof: Option<Proof>) -> Option<Proof> {
         let mut usable = self.usable.lock();
-        *usable = self.proof.borrow().filter(|proof| applied >= proof.entries).or(*usable);
+        *usable = usable.iter().copied().chain(proof).max_by_key(|proof| proof.asked_at);
         *usable
     }
 
@@ -168,14 +177,25 @@ impl Freshness {
         self.spares.lock().iter().flatten().copied().find(|spare| applied >= spare.entries)
     }
 
-    /// Lets queries use the spare proof, unless they have a later proof.
-    fn publish_spare(&self, applied: &watch::Receiver<u64>) {
-        let count = *applied.borrow();
-        let latest = *self.proof.borrow();
-        if let Some(spare) = self.spare_with(count)
-            && !latest.is_some_and(|latest| latest.covers(spare.asked_at))
-        {
-            self.publish(spare, applied);
+    /// Like [`Self::reached`], but accepts the spare proof if no new proof arrives soon. `timeout` is the query's.
+    pub(crate) async fn reached_or_spare(
+        &self,
+        needed: Duration,
+        shared: &Shared,
+        timeout: Duration,
+    ) -> Result<(), TooManyWaiting> {
+        let spare = async {
+            tokio::time::sleep(SPARE_AFTER.min(timeout / 2)).await;
+            let applied = *shared.applied_count().borrow();
+            self.spare_with(applied).filter(|spare| spare.covers(needed))
+        };
+        tokio::select! {
+            biased;
+            reached = self.reached(needed, shared.applied_count()) => reached,
+            Some(spare) = spare => {
+                self.add_usable(Some(spare));
+                Ok(())
+            }
         }
     }
 
@@ -201,9 +221,6 @@ pub(crate) async fn run(peers: Peers, reads: mpsc::Sender<Read>, shared: Arc<Sha
                     freshness.publish(Proof { asked_at, entries }, &shared.applied_count());
                 }
             } else {
-                if is_for_queries() {
-                    freshness.publish_spare(&shared.applied_count());
-                }
                 tokio::time::sleep(PAUSE).await;
             }
             freshness.is_spare_wanted.store(false, Ordering::Relaxed);

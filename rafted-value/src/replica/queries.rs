@@ -221,7 +221,7 @@ impl UntypedReplica {
             let (now, freshness) = (self.inner.shared.monotonic(), &self.inner.queries.freshness);
             let proven = async {
                 let room = self.reserve_query_bytes(&query).await?;
-                match freshness.reached(now.saturating_sub(max), self.inner.shared.applied_count()).await {
+                match freshness.reached_or_spare(now.saturating_sub(max), &self.inner.shared, timeout).await {
                     Ok(()) => Ok(room),
                     Err(bounded_staleness::TooManyWaiting) => {
                         Err(NotHappened::Overloaded { group: group(), queued: bounded_staleness::MAX_WAITING })

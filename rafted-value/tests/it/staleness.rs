@@ -47,7 +47,7 @@ async fn a_member_that_was_cut_off_answers_up_to_its_bound_and_not_beyond() {
     let is_stale = |error: &QueryError| matches!(error, QueryError::NotHappened(NotHappened::Stale { .. }));
     assert!(is_stale(&error) && error.is_retryable(), "expected `Stale` without a confirmation: {error}");
     cluster.hub.heal();
-    assert_eq!(read(&cluster, &cut_off, HOUR, TIMEOUT).await.unwrap(), [1]);
+    assert_eq!(read(&cluster, &cut_off, Duration::ZERO, TIMEOUT).await.unwrap(), [1]);
     cluster.hub.isolate(&cut_off, &THREE);
     cluster.add(&leader, 2).await.unwrap();
     assert_eq!(
