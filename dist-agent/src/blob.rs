@@ -60,7 +60,9 @@ rafted_value::messages! {
 
 impl KeyedValue for Blob {
     const NAME: &'static str = "blob";
-    const VERSION: u32 = 2;
+    /// Version 2 adds the expiry. Version 3 has the same layout, but its commands treat an expired key as missing.
+    const VERSION: u32 = 3;
+    const EXPIRES_SINCE: Option<u32> = Some(3);
     type Command = BlobCommand;
     type Reply = bool;
     type Query = ();
@@ -71,12 +73,17 @@ impl KeyedValue for Blob {
     }
 
     fn version_in(forms: u32) -> u32 {
-        if forms < EXPIRY_FORMS { 1 } else { Self::VERSION }
+        match forms {
+            ..EXPIRY_FORMS => 1,
+            EXPIRY_FORMS => 2,
+            _ => Self::VERSION,
+        }
     }
 
     fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
         match version {
             1 => forms.form::<BlobV1>(),
+            2 => forms.form::<Self>(),
             _ => forms.unknown(),
         }
     }
@@ -111,6 +118,28 @@ impl KeyedValue for Blob {
 
     fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
         Outcome::remove(())
+    }
+}
+
+/// Version 2 has the same layout as the current version.
+impl OlderForm<Self> for Blob {
+    type Command = BlobCommand;
+    const IS_WRITTEN: bool = true;
+
+    fn upgrade(self) -> Self {
+        self
+    }
+
+    fn downgrade(value: &Self) -> Option<Self> {
+        Some(value.clone())
+    }
+
+    fn upgrade_command(command: BlobCommand) -> BlobCommand {
+        command
+    }
+
+    fn downgrade_command(command: &BlobCommand) -> Option<BlobCommand> {
+        Some(command.clone())
     }
 }
 
@@ -176,8 +205,34 @@ mod tests {
     }
 
     #[test]
+    fn conditions_treat_an_expired_key_as_missing_except_in_log_entries_of_earlier_releases() {
+        for (forms, millis, exists) in [(4, 999, true), (4, 1_000, false), (3, 9_000, true)] {
+            let (mut shard, version) = (Shard::<Blob>::default(), Shard::<Blob>::version_in(forms));
+            shard.command(ShardCommand::Take(Step::Serve {
+                id: ShardId { keyspace: 1, shard: 0 },
+                range: HashRange::ALL,
+            }));
+            let put = |shard: &mut Shard<Blob>, millis, precondition| {
+                let run =
+                    ShardCommand::Run(Run { key: "lock".into(), precondition, once: None, command: put_for(1_000) });
+                let logged = Shard::<Blob>::downgrade_command(version, &run).unwrap();
+                assert_eq!(logged[..], encode(&run).unwrap()[..], "both versions have the same layout");
+                let context = Context::new(LogTime::from_millis(millis), millis, None).with_version(version);
+                match shard.command_in(&context, Shard::<Blob>::upgrade_command(version, &logged).unwrap()) {
+                    ShardReply::Ran(ran) => ran.version,
+                    _ => None,
+                }
+            };
+            let first = put(&mut shard, 0, Precondition::None).unwrap();
+            let conditions = [Precondition::Absent, Precondition::Present, Precondition::VersionIs(first)];
+            let held = conditions.map(|condition| put(&mut shard.clone(), millis, condition).is_some());
+            assert_eq!(held, [!exists, exists, exists], "forms {forms}, after {millis} ms");
+        }
+    }
+
+    #[test]
     fn an_expiry_is_never_lost_in_the_older_format() {
-        assert_eq!([1, 2, 3].map(Blob::version_in), [1, 1, 2]);
+        assert_eq!([1, 2, 3, 4].map(Blob::version_in), [1, 1, 2, 3]);
         assert_eq!(BlobV1::downgrade(&Blob { bytes: Vec::new(), expires_at: 1 }), None);
         assert_eq!(BlobV1::downgrade_command(&put_for(1_000)), None);
     }

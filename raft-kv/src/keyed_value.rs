@@ -222,6 +222,13 @@ pub trait KeyedValue: Wire + Clone {
         None
     }
 
+    /// Set this if the value *expires* at its deadline, which means that [`KeyedValue::timeout`] always removes it.
+    /// Queries then treat a value past its deadline as missing, even before the timeout has run. So do the commands
+    /// that were written with this [`KeyedValue::VERSION`] or a later one. Such a type must not set
+    /// [`KeyedValue::DECIDES`].
+    #[doc(hidden)]
+    const EXPIRES_SINCE: Option<u32> = None;
+
     /// Handles a timeout. It runs within about a second after log time has reached the value's deadline. The new value
     /// that this function returns must have a later deadline, or no deadline. If the value does not change, its
     /// deadline stays in the past, so this function runs again each second.

@@ -417,6 +417,7 @@ impl<K: KeyedValue> Shard<K> {
                 Verdict::Refused(refused) => return ShardReply::Refused(refused),
             }
         }
+        self.remove_if_expired(context, hash, &key);
         if precondition != Precondition::None
             && let found = self.cells.get(hash, &key).map(|record| record.version)
             && !precondition.holds(found)
@@ -461,7 +462,8 @@ impl<K: KeyedValue> Shard<K> {
             return ShardReply::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None };
         };
         let limit = clamp_limit(limit);
-        let mut keys: Vec<Key> = self.cells.list(range, prefix, None).take(limit.saturating_add(1)).cloned().collect();
+        let mut keys: Vec<Key> =
+            self.cells.list(range, prefix, None, None).take(limit.saturating_add(1)).cloned().collect();
         let more = keys.len() > limit;
         keys.truncate(limit);
         for key in &keys {

@@ -271,14 +271,20 @@ impl<K: KeyedValue> Cells<K> {
         cells.map(|(cell, is_whole)| if is_whole { cell.keys.len() } else { within(cell) }).sum()
     }
 
-    /// Returns the keys of the range that come after `after` and begin with `prefix`, in order.
+    /// Returns the keys of the range that come after `after` and begin with `prefix`, in order. If `now` is given,
+    /// leaves out the keys that have expired by then.
     pub(crate) fn list<'a>(
         &'a self,
         range: HashRange,
         prefix: &'a str,
         after: Option<&'a str>,
+        now: Option<LogTime>,
     ) -> impl Iterator<Item = &'a Key> + use<'a, K> {
-        let keys = self.overlapping(range).map(move |cell| cell.keys.list(prefix, after)).kmerge();
+        let listed = move |(key, record): (&'a Key, &Arc<Record<K>>)| {
+            now.is_none_or(|now| !record.has_expired(|| now)).then_some(key)
+        };
+        let keys =
+            self.overlapping(range).map(move |cell| cell.keys.records(prefix, after).filter_map(listed)).kmerge();
         keys.filter(move |key| range.contains(KeyHash::of(key.as_str())))
     }
 
@@ -288,6 +294,11 @@ impl<K: KeyedValue> Cells<K> {
             self.overlapping(range).map(|cell| cell.keys.entries()).kmerge_by(|(one, _), (other, _)| one < other);
         let within = entries.filter(move |(key, _)| range.contains(KeyHash::of(key.as_str())));
         within.map(|(key, record)| (key.as_str(), &record.value))
+    }
+
+    /// Whether the timeout of any key is due at `now`.
+    pub(crate) fn has_due(&self, now: LogTime) -> bool {
+        self.deadlines.get_min().is_some_and(|(at, _)| *at <= now)
     }
 
     /// Returns the keys of the range whose timeouts are due at `now`, the earliest first.

@@ -5,7 +5,7 @@
 //! cell, the answer lists all keys that have the prefix. The reader finds removed keys by comparing the answer with its
 //! own copy, so the shard need not record removals.
 
-use rafted_value::Context;
+use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::change_clock::ReadAt;
@@ -34,7 +34,7 @@ impl<K: KeyedValue> Shard<K> {
         };
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
-        self.fill_page(&mut page, &asked.prefix, range, asked.since);
+        self.fill_page(&mut page, &asked.prefix, range, asked.since, K::query_time(context));
         // The reader's query waits at the leader until its answer changes. So `Unchanged` must not contain the current
         // command index. If it did, every command would change the answer and end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
@@ -43,8 +43,9 @@ impl<K: KeyedValue> Shard<K> {
         ShardAnswer::ChangedCells(Box::new(page))
     }
 
-    /// Adds cells of `range` to the page until it is full. Skips the cells that have not changed after `since`.
-    fn fill_page(&self, page: &mut ChangedCells, prefix: &str, range: HashRange, since: Option<ReadAt>) {
+    /// Adds cells of `range` to the page until it is full. Skips the cells that have not changed after `since`, and
+    /// the keys that have expired by `now`.
+    fn fill_page(&self, page: &mut ChangedCells, prefix: &str, range: HashRange, since: Option<ReadAt>, now: LogTime) {
         let known = since.and_then(|since| self.cells.clock.known_index(since, page.read_at));
         let mut cells = self.cells.cells_of(range).peekable();
         if known.is_none() && cells.peek().is_none() {
@@ -59,6 +60,7 @@ impl<K: KeyedValue> Shard<K> {
                 && let Some(part) = HashRange::new(lower, next.map_or(range.upper(), |next| KeyHash(next.0 - 1)))
             {
                 let keys = cell.keys.records(prefix, None).filter(|(key, _)| part.contains(KeyHash::of(key.as_str())));
+                let keys = keys.filter(|(_, record)| !record.has_expired(|| now));
                 let keys: Vec<_> = keys.map(|(key, record)| (key.as_str().to_owned(), record.version)).collect();
                 count += keys.len();
                 page.ranges.push((part, keys));
@@ -170,7 +172,7 @@ mod tests {
         // Remove a cell in the middle, then the first one, and then the others.
         for at in [1].into_iter().chain(std::iter::repeat(0)) {
             let Some((_, cell)) = watched.shard.cells.cells().nth(at) else { break };
-            let keys: Vec<_> = cell.keys.list("", None).cloned().collect();
+            let keys: Vec<_> = cell.keys.entries().map(|(key, _)| key.clone()).collect();
             keys.iter().for_each(|key| watched.write(key.as_str(), false));
             watched.catch_up();
         }

@@ -44,6 +44,11 @@ impl<K: KeyedValue> Record<K> {
         let size = value.size().saturating_add(key.len() as u64);
         Self { value, version, size }
     }
+
+    /// Whether the value has expired ([`KeyedValue::EXPIRES_SINCE`]). `now` is called only if the value can expire.
+    pub(super) fn has_expired(&self, now: impl FnOnce() -> LogTime) -> bool {
+        K::EXPIRES_SINCE.is_some() && self.value.deadline().is_some_and(|deadline| deadline <= now())
+    }
 }
 
 /// Converts values from `O`, an older version of the value type, to the current version `K`.
@@ -119,16 +124,7 @@ impl<K: KeyedValue> Keys<K> {
         result
     }
 
-    /// Returns the keys that come after `after` and begin with `prefix`, in order.
-    pub(crate) fn list<'a>(
-        &'a self,
-        prefix: &'a str,
-        after: Option<&str>,
-    ) -> impl Iterator<Item = &'a Key> + use<'a, K> {
-        self.records(prefix, after).map(|(key, _)| key)
-    }
-
-    /// Like [`Self::list`], but also returns each key's record.
+    /// Returns the keys that come after `after` and begin with `prefix`, in order, with their records.
     pub(crate) fn records<'a>(
         &'a self,
         prefix: &'a str,

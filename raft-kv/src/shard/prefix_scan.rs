@@ -98,6 +98,7 @@ impl<K: KeyedValue> PageCells<K> {
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
         let in_order = self.cells.iter().flat_map(|cell| {
             let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))
+                .filter(|(_, record)| !record.has_expired(|| self.copied_at))
                 .map(|(key, record)| ((KeyHash::of(key.as_str()), key.as_str()), record))
                 .filter(|(place, _)| range.contains(place.0) && start.is_none_or(|start| *place > start))
                 .collect();

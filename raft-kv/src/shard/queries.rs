@@ -22,7 +22,9 @@ impl<K: KeyedValue> Shard<K> {
     pub(super) fn answer(&self, context: &Context<'_>, query: ShardQuery<K::Query>) -> ShardAnswer<K::Answer> {
         match query {
             ShardQuery::Get { key, query } => self.get(context, &key, query),
-            ShardQuery::List { prefix, after, limit } => self.list(&prefix, after.as_deref(), clamp_limit(limit)),
+            ShardQuery::List { prefix, after, limit } => {
+                self.list(context, &prefix, after.as_deref(), clamp_limit(limit))
+            }
             ShardQuery::Scan { range, after, limit, query } => {
                 let scanned = self.scan(context, range, after.as_deref(), clamp_limit(limit.max(1)), query.as_deref());
                 scanned.unwrap_or_else(ShardAnswer::Unreadable)
@@ -84,7 +86,7 @@ impl<K: KeyedValue> Shard<K> {
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
-        let found = self.cells.get(hash, key);
+        let found = self.cells.get(hash, key).filter(|record| !record.has_expired(|| K::query_time(context)));
         if !context.is_look() {
             let load = found.map_or(self.queries.missing_load(), |record| record.value.query_load(&query));
             self.queries.add(load);
@@ -113,13 +115,13 @@ impl<K: KeyedValue> Shard<K> {
         let Some(part) = HashRange::new(from, upper) else {
             return Ok(ShardAnswer::Scanned(Scanned { keys: Vec::new(), upper, next: None }));
         };
-        let walked = self.cells.walk(part, after, limit);
+        let (walked, now) = (self.cells.walk(part, after, limit), K::query_time(context));
         let (mut keys, mut bytes, mut next) = (Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
             let key = key.as_str();
             // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
             // (`idempotency.rs`).
-            if let Some(record) = self.cells.record_of(key) {
+            if let Some(record) = self.cells.record_of(key).filter(|record| !record.has_expired(|| now)) {
                 let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
                 let answer = query.map(|query| record.value.query_in(context, key, query));
                 // `KeyedValue::size` says nothing about the size of a query's answer, so encode the answer to measure
@@ -136,10 +138,10 @@ impl<K: KeyedValue> Shard<K> {
         Ok(ShardAnswer::Scanned(Scanned { keys, upper, next }))
     }
 
-    fn list(&self, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {
+    fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {
         let Some(range) = self.ownership.served() else { return self.moved() };
         let (mut keys, mut bytes, mut more) = (Vec::new(), 0, false);
-        for key in self.cells.list(range, prefix, after) {
+        for key in self.cells.list(range, prefix, after, Some(K::query_time(context))) {
             more = keys.len() == limit || bytes >= ANSWER_BYTES;
             if more {
                 break;

@@ -8,7 +8,7 @@ use rafted_value::{Context, LogTime};
 use super::archive::Key;
 use super::keys::Record;
 use super::message::{DueKey, ShardReply, Ticked};
-use super::{Shard, clamp_limit, has_receipts};
+use super::{Shard, clamp_limit, has_receipts, written_version};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 
@@ -72,6 +72,18 @@ impl<K: KeyedValue> Shard<K> {
             }
         }
         ShardReply::Ticked(ticked)
+    }
+
+    /// Runs the timeout of a key that has expired, so that the current command finds no value. The next tick may be a
+    /// second away, or much more if many keys have expired together.
+    pub(super) fn remove_if_expired(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) {
+        let now = context.log_time();
+        if K::EXPIRES_SINCE.is_some_and(|since| written_version(context) >= since)
+            && self.cells.has_due(now)
+            && let Some(current) = self.cells.get(hash, key).filter(|record| record.has_expired(|| now)).cloned()
+        {
+            self.run_timeout(context, key.to_owned(), &current, K::timeout, &mut Ticked::default());
+        }
     }
 
     /// Removes expired records of requests. Users' commands do this, too, but an idle shard gets no such commands.

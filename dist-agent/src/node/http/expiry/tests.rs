@@ -11,12 +11,14 @@ use batched_comm::test_net::{Link, TestNet};
 use futures_util::future::join_all;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use raft_kv::request::KeyChange;
 use raft_kv::{DataMeter, KeyedTypes, Policy};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
 use crate::agents::Agents;
+use crate::agents::keys::KeysError;
 use crate::blob::Blob;
 use crate::node::backup::Block;
 use crate::node::http::{Admission, SharedState, router};
@@ -177,5 +179,41 @@ async fn thousands_of_keys_expire_together_on_all_replicas_while_other_writes_co
     let after = bytes().await;
     assert!(before.iter().all(|bytes| *bytes > 100 * KEYS as u64), "{before:?}");
     assert!(after[0] < 1_000 && after.iter().all(|bytes| *bytes == after[0]), "{after:?}");
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_key_is_missing_for_all_requests_before_it_is_deleted() {
+    let nodes = cluster(false).await;
+    let (node, lifetime) = (&nodes[0], Duration::from_secs(3));
+    let (keys, keyspace) = (node.serving.agents.keys("demo").unwrap(), node.serving.kv.keyspace::<Blob>("demo"));
+    keys.put("kept", "x").expires_in(TIMEOUT).await.unwrap();
+    // Shards delete keys at each full second. Let the key expire soon after one.
+    let millis = node.serving.fleet().store().clock().wall().as_millis();
+    sleep(Duration::from_millis(1_100 - millis % 1_000)).await;
+    let version = keys.put("code", "x").expires_in(lifetime).await.unwrap();
+    let end = Instant::now() + lifetime;
+    sleep_until(end - Duration::from_millis(50)).await;
+    assert!(node.has("code").await);
+    let stored = DataMeter::default().measure(&node.serving.kv).await;
+
+    sleep_until(end + Duration::from_millis(10)).await;
+    for node in &nodes {
+        assert!(!node.has("code").await);
+        assert_eq!(node.serving.agents.keys("demo").unwrap().with_max_age(TIMEOUT).get("code").await, Ok(None));
+    }
+    let page = keys.list("", None, 1).await.unwrap();
+    assert_eq!((page.keys, page.more), (vec!["kept".to_owned()], false));
+    assert_eq!(keys.watch_prefix("code").await.unwrap().next().await, Ok(KeyChange::Ready));
+    // A backup reads the keys with this scan.
+    let (mut scanned, mut from) = (Vec::new(), Some(None));
+    while let Some(cursor) = from {
+        let page = keyspace.scan_with_deadlines((), cursor).await.unwrap();
+        scanned.extend(page.keys.into_iter().map(|(key, _)| key));
+        from = page.next.map(Some);
+    }
+    assert_eq!(scanned, ["kept"]);
+    assert_eq!(DataMeter::default().measure(&node.serving.kv).await, stored, "the key is not deleted yet");
+    assert_eq!(keys.put("code", "y").if_version(version).await, Err(KeysError::ConditionFailed { version: None }));
     stop(nodes).await;
 }
