@@ -117,6 +117,16 @@ pub struct Shard<K: KeyedValue> {
     checkpoints: Checkpoints<K>,
 }
 
+/// The estimated memory of one replica of a shard.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ShardMemory {
+    pub(crate) bytes: u64,
+    /// The part of `bytes` that idempotency records need.
+    pub(crate) idempotency_bytes: u64,
+    /// When the first idempotency record expires.
+    pub(crate) first_expiry: Option<LogTime>,
+}
+
 /// The event that the user's hook (`KeyedHook`) gets after a command or timeout has run on a key. It has the key's old
 /// and new record.
 pub(crate) struct KeyTransition<K> {
@@ -311,6 +321,15 @@ impl<K: KeyedValue> Shard<K> {
     /// keys that it has received in an unfinished move.
     pub fn memory_bytes(&self) -> u64 {
         self.cells.memory_bytes().saturating_add(self.received.memory_bytes())
+    }
+
+    /// Like [`Shard::memory_bytes`], with details on the idempotency records.
+    pub(crate) fn memory(&self) -> ShardMemory {
+        ShardMemory {
+            bytes: self.memory_bytes(),
+            idempotency_bytes: self.cells.request_bytes() + self.received.request_bytes(),
+            first_expiry: self.cells.first_request_expiry(),
+        }
     }
 
     /// Returns the load of all commands so far, and of the queries that this replica has answered.

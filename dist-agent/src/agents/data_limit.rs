@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use raft_fleet::{NodeInfo, NodeState, supervise};
 use raft_kv::{DataMeter, Kv};
+use rafted_value::LogTime;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
@@ -23,6 +24,14 @@ use crate::error::AgentError;
 /// The attribute that a node has while it is full. Its value is the size of the node's data and the node's limit, as
 /// `BYTES/MAX_BYTES`.
 const FULL_ATTRIBUTE: &str = "agents.full";
+
+/// The attribute in which a full node publishes its [`Records`], as `BYTES/MINUTES`. It is separate, because earlier
+/// releases cannot parse further numbers in [`FULL_ATTRIBUTE`].
+const RECORDS_ATTRIBUTE: &str = "agents.full.records";
+
+/// Even a write that grows no value adds a record if it has an idempotency key. Such records may take a node this many
+/// percent over its limit.
+const RECORDS_EXCESS_PERCENT: u64 = 50;
 
 /// How often a node with a limit measures its data.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,6 +53,16 @@ pub(crate) struct FullNode {
     pub(crate) name: String,
     bytes: u64,
     max_bytes: u64,
+    records: Option<Records>,
+}
+
+/// The part of a full node's data that remembers idempotency keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Records {
+    /// The size, rounded down to a multiple of 1 % of the limit, so that it rarely has to be published again.
+    bytes: u64,
+    /// The time until the first record expires, rounded up.
+    minutes: u64,
 }
 
 /// A number of bytes, shown in MiB or GiB.
@@ -67,26 +86,30 @@ async fn follow_data(kv: Kv, max_bytes: u64) {
     let (fleet, meter) = (kv.fleet(), DataMeter::default());
     // If this task was restarted after a panic, the node may already have the attribute.
     let own = fleet.nodes().into_iter().find(|node| node.name == fleet.name().as_str());
-    let mut published = own.as_ref().and_then(FullNode::of).map(|full| full.bytes);
+    let own = own.as_ref().and_then(FullNode::of);
+    let (mut published, mut published_records) = own.map_or((None, None), |full| (Some(full.bytes), full.records));
     let mut interval = tokio::time::interval(MEASURE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
         let bytes = meter.measure(&kv).await;
         let next = to_publish(published, bytes, max_bytes);
+        let records = next.and_then(|_| Records::measured(&meter, fleet.store().clock().wall(), max_bytes));
         match (published, next) {
-            _ if next == published => continue,
+            _ if (next, records) == (published, published_records) => continue,
             (None, _) => tracing::warn!(bytes, max_bytes, "this node is full: the cluster refuses new data"),
             (_, None) => tracing::info!(bytes, max_bytes, "this node has room for data again"),
             _ => {}
         }
         let text = next.map(|bytes| format!("{bytes}/{max_bytes}"));
-        let publishing = fleet.set_attributes([(FULL_ATTRIBUTE, text.as_deref())]);
+        let records_text = records.map(|Records { bytes, minutes }| format!("{bytes}/{minutes}"));
+        let publishing =
+            fleet.set_attributes([(FULL_ATTRIBUTE, text.as_deref()), (RECORDS_ATTRIBUTE, records_text.as_deref())]);
         if let Ok(Err(error)) = tokio::time::timeout(PUBLISH_TIMEOUT, publishing).await {
             tracing::warn!(%error, "the other nodes were not informed whether this node is full; will retry");
             continue;
         }
-        published = next;
+        (published, published_records) = (next, records);
     }
 }
 
@@ -107,10 +130,31 @@ fn room_below(max_bytes: u64) -> u64 {
     max_bytes / 100 * ROOM_PERCENT
 }
 
+impl Records {
+    /// Returns the records of the meter's last measurement, unless they take less than 1 % of the limit.
+    fn measured(meter: &DataMeter, now: LogTime, max_bytes: u64) -> Option<Self> {
+        let (bytes, first_expiry) = meter.idempotency_records();
+        let bytes = bytes - bytes.checked_rem(max_bytes / 100)?;
+        let minutes = first_expiry?.as_millis().saturating_sub(now.as_millis()).div_ceil(60_000).max(1);
+        (bytes > 0).then_some(Self { bytes, minutes })
+    }
+}
+
 impl FullNode {
     fn of(node: &NodeInfo) -> Option<Self> {
-        let (bytes, max_bytes) = node.attributes.get(FULL_ATTRIBUTE)?.split_once('/')?;
-        Some(Self { name: node.name.clone(), bytes: bytes.parse().ok()?, max_bytes: max_bytes.parse().ok()? })
+        let numbers = |attribute: &str| {
+            let (first, second) = node.attributes.get(attribute)?.split_once('/')?;
+            Some((first.parse().ok()?, second.parse().ok()?))
+        };
+        let (bytes, max_bytes) = numbers(FULL_ATTRIBUTE)?;
+        let records = numbers(RECORDS_ATTRIBUTE).map(|(bytes, minutes)| Records { bytes, minutes });
+        Some(Self { name: node.name.clone(), bytes, max_bytes, records })
+    }
+
+    /// Whether the node can still remember the idempotency key of a write that grows no value.
+    pub(super) fn has_room_for_records(&self) -> bool {
+        let excess = self.bytes.saturating_sub(self.max_bytes).min(self.records.map_or(0, |records| records.bytes));
+        excess < self.max_bytes / 100 * RECORDS_EXCESS_PERCENT
     }
 
     /// The error for a request that may add data.
@@ -124,10 +168,24 @@ impl fmt::Display for FullNode {
         let (bytes, max_bytes, room) = (Size(self.bytes), Size(self.max_bytes), Size(room_below(self.max_bytes)));
         write!(
             f,
-            "{} is full, so the cluster refuses writes: the node has {bytes} of data, and its --max-data is \
-             {max_bytes}. Delete keys or end agents until it has less than {room}, or raise the limit",
+            "{} is full, so the cluster refuses writes that add data: the node has {bytes} of data, and its \
+             --max-data is {max_bytes}. ",
             self.name
-        )
+        )?;
+        if let Some(Records { bytes, minutes }) = self.records {
+            write!(
+                f,
+                "Idempotency keys take {} of this, and stay if you delete data. The first of them expires in {} h {} \
+                 min, and each lasts 24 h unless its request has a shorter Idempotency-Keep-Ms. ",
+                Size(bytes),
+                minutes / 60,
+                minutes % 60
+            )?;
+            if bytes >= room.0 {
+                return write!(f, "Wait until the node has less than {room}, or raise the limit");
+            }
+        }
+        write!(f, "Delete keys or end agents until the node has less than {room}, or raise the limit")
     }
 }
 
@@ -141,6 +199,15 @@ impl fmt::Display for Size {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn idempotency_keys_may_take_a_node_50_percent_over_its_limit() {
+        for (bytes, records, has_room) in [(1_499, 1_499, true), (1_500, 500, false), (9_000, 499, true)] {
+            let records = Some(Records { bytes: records, minutes: 1 });
+            let full = FullNode { name: "n1".to_owned(), bytes, max_bytes: 1_000, records };
+            assert_eq!(full.has_room_for_records(), has_room, "{full:?}");
+        }
+    }
 
     #[test]
     fn a_node_is_full_from_its_limit_until_it_is_below_90_percent() {

@@ -15,7 +15,7 @@ use super::{Access, Agents};
 use crate::agent::message::AGENTS_KEYSPACE;
 use crate::blob::{Blob, BlobCommand, EXPIRY_FORMS, LIFETIMES, MAX_VALUE_BYTES};
 use crate::config::DEFAULT_TIMEOUT;
-use crate::error::AgentError;
+use crate::error::{AgentError, IdempotencyKey};
 use crate::id::{MAX_KEY_BYTES, check_name};
 
 /// A keyspace whose values are plain bytes. HTTP clients see the same keys under `/v1/kv/KEYSPACE`, and the same limits
@@ -97,7 +97,8 @@ pub enum KeysError {
         /// The current version of the value; `None` if the key does not exist.
         version: Option<u64>,
     },
-    /// The cluster refuses the write for now. This happens if a node has reached its limit for data.
+    /// The cluster refuses the write for now. This happens if a node has reached its limit for data, and the write
+    /// adds a key or makes a value longer.
     ///
     /// Watches and expiring keys also get this error while the cluster can still be rolled back to a release of
     /// dist-agent that does not support them.
@@ -124,6 +125,35 @@ impl Agents {
             Access::Node { kv, .. } => kv.keyspace(keyspace),
         };
         Ok(Keys { agents: self.clone(), keyspace, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT })
+    }
+
+    /// While a node is at its limit for data, refuses a write that adds a key or makes a value longer. Other writes
+    /// pass, so that locks can be renewed. `name` is the idempotency key of the write.
+    ///
+    /// The value may shrink between this check and the write. The write then takes back only the room that the value
+    /// had at the check.
+    pub(crate) async fn check_room_for(
+        &self,
+        keyspace: &Keyspace<Blob>,
+        (key, bytes): (&str, &[u8]),
+        name: Option<&IdempotencyKey>,
+        deadline: Instant,
+    ) -> Result<(), KeysError> {
+        let published = self.nodes().published();
+        let Err(full) = published.check_room() else { return Ok(()) };
+        let left = || deadline.saturating_duration_since(Instant::now());
+        if name.is_none() || published.has_room_for_records() {
+            match keyspace.query(key, ()).timeout(left()).await {
+                Ok(current) if bytes.len() <= current.len() => return Ok(()),
+                Ok(_) | Err(KvError::KeyNotFound { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's result.
+        match name {
+            Some(name) if name.is_remembered(keyspace, key, left()).await => Ok(()),
+            _ => Err(KeysError::Refused(full)),
+        }
     }
 }
 
@@ -241,7 +271,7 @@ impl KeyPutRequest {
             return Err(KeysError::TooLarge { bytes: bytes.len() });
         }
         let millis = lifetime.map(lifetime_millis).transpose()?;
-        nodes.published().check_room().map_err(KeysError::Refused)?;
+        keys.agents.check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
         let command = match millis {
             Some(millis) => {
                 let released = nodes.require_forms(EXPIRY_FORMS, "a key that expires", keys.timeout).await;

@@ -242,7 +242,8 @@ impl ClusterModules {
             note.as_deref().and_then(|note| note.strip_prefix(HOLD_NOTE_PREFIX)).map(|held| (UPGRADE_HOLD, held));
         let modules = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())).chain(held));
         let oldest_states = oldest_states(&published, &modules);
-        let (tick_interval, full) = (tick.map(Duration::from_millis), full_nodes(&nodes).next());
+        let (tick_interval, full) =
+            (tick.map(Duration::from_millis), full_nodes(&nodes).min_by_key(FullNode::has_room_for_records));
         Self { modules, oldest_states, tick_interval, is_held: note.is_some(), forms, awaits_first_release, full }
     }
 
@@ -271,6 +272,11 @@ impl ClusterModules {
     /// Refuses a request that may add data, if a node is full.
     pub(crate) fn check_room(&self) -> Result<(), AgentError> {
         self.full.as_ref().map_or(Ok(()), |full| Err(full.refusal()))
+    }
+
+    /// Whether all nodes can still remember the idempotency key of a write that grows no value.
+    pub(crate) fn has_room_for_records(&self) -> bool {
+        self.full.as_ref().is_none_or(FullNode::has_room_for_records)
     }
 
     /// Returns the oldest version of the module's states that all nodes can read, and the name of a node that cannot

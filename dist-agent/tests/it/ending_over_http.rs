@@ -149,11 +149,12 @@ fn keys_expire_although_their_leader_is_killed(cluster: &mut Cluster) -> usize {
 fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
     let (client, name) = (cluster.client(small + 1).clone(), format!("n{}", small + 1));
     let put = |key: &str, kibibytes: usize| client.put(&format!("/v1/kv/data/{key}"), vec![7; kibibytes << 10]);
+    let add_key = |client: &Client| client.put(&format!("/v1/kv/data/{}", rand::random::<u64>()), "");
     let refusal = |client: &Client| {
-        let response = client.put("/v1/kv/data/probe", "");
+        let response = add_key(client);
         (response.status == 429).then(|| response.expect_error(429, "overloaded").json()["message"].to_string())
     };
-    let accepts = |client: &Client| (client.put("/v1/kv/data/probe", "").status == 204).then_some(());
+    let accepts = |client: &Client| (add_key(client).status == 204).then_some(());
     // The small node leads only some of these shards. It reaches its limit only if it also counts the data of the
     // shards in which it is a follower.
     put_keyspace(&client, "data", 6);

@@ -1,4 +1,4 @@
-//! Tests `Keys` on a node and in a process that is not a node, over a simulated network.
+//! Tests `Keys` on a node and in a process that is not a node, and the writes of keys on a full node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use dist_agent::{AgentError, Agents, AgentsBuilder, AgentsConfig, Identity, Keys
 use raft_kv::KvError;
 
 use crate::in_process::eventually;
+use crate::support::{Cluster, until};
 
 /// Returns a node, and a process that is not a node. The keyspace `notes` exists.
 async fn start(settings: impl FnOnce(AgentsBuilder) -> AgentsBuilder) -> (Agents, Agents) {
@@ -81,15 +82,49 @@ async fn an_expiry_is_refused_until_the_upgrade_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_node_refuses_writes_but_not_deletions() {
+async fn a_full_node_refuses_only_writes_that_add_data() {
     let (node, client) =
         start(|builder| builder.config(AgentsConfig::default().with_max_data_bytes(1 << 20).unwrap())).await;
+    let lock = node.keys("notes").unwrap().put("lock", "ann").await.unwrap();
     node.keys("notes").unwrap().put("large", vec![0; 1 << 20]).await.unwrap();
     let notes = client.keys("notes").unwrap();
-    let is_refused =
-        async || matches!(notes.put("a", "x").await, Err(KeysError::Refused(AgentError::Overloaded { .. })));
-    eventually("writes are refused", true, is_refused).await;
+    let is_refused = async |key, value: &str| {
+        matches!(notes.put(key, value).await, Err(KeysError::Refused(AgentError::Overloaded { .. })))
+    };
+    eventually("new keys are refused", true, async || notes.delete("a").await.is_ok() && is_refused("a", "").await)
+        .await;
+    notes.put("lock", "ann").if_version(lock).expires_in(Duration::from_secs(30)).await.unwrap();
+    assert_eq!((is_refused("lock", "anne").await, is_refused("lock", "al").await), (true, false));
     assert_eq!(notes.delete("large").await, Ok(true));
     eventually("writes work again", true, async || notes.put("a", "x").await.is_ok()).await;
     node.shutdown().await;
+}
+
+#[test]
+fn a_full_node_shows_the_size_of_its_idempotency_keys_and_when_they_expire() {
+    let (cluster, timeout) = (Cluster::start(1, true, &["--max-data", "1MiB"]), Duration::from_secs(30));
+    let client = cluster.client(0);
+    client.send("PUT", "/v1/keyspaces/k", &[("X-Timeout-Ms", "30000")], Some(b"{}")).expect(201);
+    let once = |method, key: &str, name| {
+        let headers = [("Idempotency-Key", name), ("Idempotency-Keep-Ms", "7200000")];
+        client.send(method, &format!("/v1/kv/k/{key}"), &headers, (method == "PUT").then_some(b"ann"))
+    };
+    once("PUT", "lock", "taken").expect(204);
+    // Each deletion leaves a record of about 1.3 KB, but no key.
+    for number in 0..80 {
+        once("DELETE", &format!("{number:01000}"), "web:1").expect(204);
+    }
+    client.put("/v1/kv/k/large", vec![0; 1_000_000]).expect(204);
+    let message = until(timeout, "the node refuses new keys", || {
+        client.delete("/v1/kv/k/new").expect(204);
+        let response = client.put("/v1/kv/k/new", "");
+        (response.status == 429).then(|| response.json()["message"].to_string())
+    });
+    assert!(message.contains("Idempotency keys take 0.1 MiB") && message.contains("in 2 h 0 min"), "{message}");
+    once("PUT", "lock", "renewed").expect(204);
+    until(timeout, "the metric shows the records", || {
+        let metrics = String::from_utf8(client.get("/metrics").body).unwrap();
+        let bytes = metrics.lines().find_map(|line| line.strip_prefix("dist_agent_idempotency_bytes "))?;
+        (100_000..120_000).contains(&bytes.parse::<u64>().unwrap()).then_some(())
+    });
 }

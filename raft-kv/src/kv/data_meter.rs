@@ -7,10 +7,11 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use raft_fleet::LocalReplica;
-use rafted_value::ReplicaId;
+use rafted_value::{LogTime, ReplicaId};
 
 use super::Kv;
 use crate::blocking::{BeingRead, run_blocking};
+use crate::shard::ShardMemory;
 use crate::types::registry::KeyedTypes;
 
 /// How long a measurement waits for replicas that are running a command.
@@ -22,7 +23,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default)]
 pub struct DataMeter {
     being_read: BeingRead,
-    bytes: Arc<Mutex<HashMap<ReplicaId, u64>>>,
+    replicas: Arc<Mutex<HashMap<ReplicaId, ShardMemory>>>,
 }
 
 impl DataMeter {
@@ -36,18 +37,26 @@ impl DataMeter {
             // After a timeout, the thread that runs `read` keeps waiting for the busy replica. The next measurement
             // skips that replica, and reads the others.
             let _ = tokio::time::timeout(READ_TIMEOUT, reading).await;
-            self.bytes.lock().values().sum()
+            self.replicas.lock().values().map(|memory| memory.bytes).sum()
         }
         .boxed()
     }
 
+    /// Returns how many bytes of the last measurement are idempotency records, and when the first of these records
+    /// expires. Removing a key does not remove its records.
+    pub fn idempotency_records(&self) -> (u64, Option<LogTime>) {
+        let replicas = self.replicas.lock();
+        let bytes = replicas.values().map(|memory| memory.idempotency_bytes).sum();
+        (bytes, replicas.values().filter_map(|memory| memory.first_expiry).min())
+    }
+
     fn read(&self, replicas: &[LocalReplica], types: &KeyedTypes) {
         let running: HashSet<ReplicaId> = replicas.iter().map(LocalReplica::id).collect();
-        self.bytes.lock().retain(|id, _| running.contains(id));
+        self.replicas.lock().retain(|id, _| running.contains(id));
         for replica in replicas {
             let Some(keyed) = types.of_group(replica.type_name()) else { continue };
-            if let Some(bytes) = self.being_read.read(replica.group(), || keyed.memory_bytes(replica)).flatten() {
-                self.bytes.lock().insert(replica.id(), bytes);
+            if let Some(memory) = self.being_read.read(replica.group(), || keyed.memory(replica)).flatten() {
+                self.replicas.lock().insert(replica.id(), memory);
             }
         }
     }

@@ -22,7 +22,7 @@ use rafted_value::LogTime;
 
 use super::archive::Key;
 use super::change_clock::ChangeClock;
-use super::idempotency::{KeptReply, KeyClients, Verdict, has_expired};
+use super::idempotency::{KEPT_FOR, KeptReply, KeyClients, Verdict, has_expired};
 use super::keys::{Keys, Record, update_index};
 use super::load::RecentLoad;
 use super::message::Once;
@@ -240,6 +240,16 @@ impl<K: KeyedValue> Cells<K> {
     /// Estimates the memory that the keys and their named requests need, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.bytes.saturating_add(self.keys * OVERHEAD_BYTES_PER_KEY + self.request_bytes)
+    }
+
+    /// Returns the part of [`Self::memory_bytes`] that the records of named requests need.
+    pub(crate) fn request_bytes(&self) -> u64 {
+        self.request_bytes
+    }
+
+    /// Returns the time at which the first record of a named request expires.
+    pub(crate) fn first_request_expiry(&self) -> Option<LogTime> {
+        self.idle.get_min().map(|(since, _)| since.saturating_add(KEPT_FOR))
     }
 
     /// Counts the keys in the range by *account*, a label that is derived from the key (`KeyedValue::account`).

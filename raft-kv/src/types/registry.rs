@@ -16,7 +16,7 @@ use crate::keyed_value::KeyedValue;
 use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
-use crate::shard::{Shard, ShardActivity, ShardStats, written_version};
+use crate::shard::{Shard, ShardActivity, ShardMemory, ShardStats, written_version};
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
 use crate::types::shard_groups::{FleetShards, ShardGroups};
@@ -54,9 +54,9 @@ pub(crate) trait KeyedType: Send + Sync {
     /// Returns a future that runs the due timeouts of a shard; `None` if no timeout is due, or if this node does not
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
     fn timeouts(&self, fleet: &Fleet, group: &str) -> Option<BoxFuture<()>>;
-    /// Returns [`Shard::memory_bytes`] of a replica, which need not be the leader. This method blocks while a command
+    /// Returns [`Shard::memory`] of a replica, which need not be the leader. This method blocks while a command
     /// runs, so call it only where blocking is allowed.
-    fn memory_bytes(&self, replica: &LocalReplica) -> Option<u64>;
+    fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory>;
     /// Returns a handle for sending requests to the shards of this type.
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups>;
 }
@@ -217,8 +217,8 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         (is_due || is_behind).then(|| Box::pin(async move { shard.run_timeouts().await }) as BoxFuture<()>)
     }
 
-    fn memory_bytes(&self, replica: &LocalReplica) -> Option<u64> {
-        replica.read(Shard::<K>::memory_bytes)
+    fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory> {
+        replica.read(Shard::<K>::memory)
     }
 
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups> {

@@ -64,15 +64,9 @@ pub(super) async fn put(
     let condition = condition(&headers)?;
     refuse_partial_or_encoded_body(&headers)?;
     let lifetime = expiry::lifetime_millis(&headers)?;
-    let bytes = options.body(body).await?.into();
-    if let Err(full) = serving.agents.nodes().published().check_room() {
-        // A node is at its data limit, so new writes are refused. But if this request is a retry of a write that has
-        // already run, let it pass, so that it gets the result of that write.
-        match &options.idempotency {
-            Some(name) if name.is_remembered(&keyspace, &key, options.timeout()).await => {}
-            _ => return Err(full.into()),
-        }
-    }
+    let bytes: Vec<u8> = options.body(body).await?.into();
+    let deadline = rafted_value::deadline_in(options.timeout());
+    serving.agents.check_room_for(&keyspace, (&key, &bytes), options.idempotency.as_ref(), deadline).await?;
     let command = match lifetime {
         Some(millis) => {
             expiry::require_forms(&serving, &options).await?;
