@@ -66,8 +66,8 @@ macro_rules! messages {
 /// after a change that `since` cannot express, such as renaming a field or changing its type. Use it also if an agent
 /// had handwritten conversions up to version 3, and uses `versions!` from version 4 on.
 ///
-/// The handwritten methods do not convert queries. So during the upgrade to version 4, queries fail between an upgraded
-/// node and an older node, in both directions.
+/// The handwritten methods do not convert replies, queries or answers. During the upgrade to version 4, these pass
+/// between an upgraded node and an older node only if their types are unchanged.
 #[macro_export]
 macro_rules! versions {
     () => {

@@ -2,11 +2,15 @@
 //! module is an agent type. The macro `versions!` generates conversions ([`Versions`]) that cover a range of earlier
 //! versions. Values of a version outside that range are converted by the module's hand-written functions, such as
 //! [`Agent::upgrade`].
+//!
+//! No hand-written function converts replies, queries or answers. Across such a change, they are identified by
+//! fingerprints of their types instead ([`TypeFingerprints`]). So they still work if only the state has changed.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
+use raft_kv::fingerprint;
 use rafted_value::{UpgradeError, Wire, decode, encode_to_vec};
 
 use super::Agent;
@@ -100,13 +104,50 @@ const REPLY_VERSION: &[u8; 12] = b"\0replyof\xFF\xFE\xFD\0";
 /// The size of the header. It is a multiple of 16, so that the value behind it stays aligned.
 const REPLY_HEAD_BYTES: usize = REPLY_VERSION.len() + size_of::<u32>();
 
+/// The start of an optional second header of 16 bytes, which ends with [`TypeFingerprints::reply`].
+const REPLY_TYPE: &[u8; 8] = b"\0typeof\xFF";
+
+/// This bit marks a query version as a fingerprint. Earlier releases refuse such a version like any unknown one.
+const FINGERPRINT_BIT: u32 = 1 << 31;
+
+/// Fingerprints of the newest types of a module that uses `versions!`.
+#[derive(Clone, Copy)]
+struct TypeFingerprints {
+    reply: u64,
+    /// The fingerprint of the query type and the answer type. It is sent in place of the query's version.
+    query_version: u32,
+}
+
+impl TypeFingerprints {
+    /// Returns the fingerprints of `A`. They are cached, because describing a type is slow.
+    fn of<A: Agent>() -> Option<Self> {
+        static CACHE: RwLock<BTreeMap<TypeId, TypeFingerprints>> = RwLock::new(BTreeMap::new());
+        if let Some(cached) = CACHE.read().get(&TypeId::of::<A>()) {
+            return Some(*cached);
+        }
+        let Versions { reply, query, answer, .. } = A::versions()?;
+        let reply = fingerprint(reply.describe(A::VERSION).stored().as_bytes());
+        let query = [query.describe(A::VERSION).stored(), answer.describe(A::VERSION).stored()].join("\n");
+        let query_version = fingerprint(query.as_bytes()) as u32 | FINGERPRINT_BIT;
+        Some(*CACHE.write().entry(TypeId::of::<A>()).or_insert(Self { reply, query_version }))
+    }
+
+    fn reply_head(self) -> Vec<u8> {
+        [*REPLY_TYPE, self.reply.to_le_bytes()].concat()
+    }
+}
+
 /// Encodes a reply in the format of `version`, the version in which the command was sent.
 ///
 /// If the reply is an enum variant that `version` does not have, uses the newest format instead of failing. The sender
 /// may still be able to read the reply: during an upgrade, even a new program sends its commands in an older format.
 /// The sender may also be another agent, which never reads the reply.
+///
+/// If `version` is too old for the conversions, uses the newest format, and adds the fingerprint of the reply's type.
 pub(crate) fn write_reply<A: Agent>(version: u32, reply: &A::Reply) -> Result<Vec<u8>, HandlerError> {
     let Some(versions) = A::versions() else { return encode_to_vec(reply).map_err(failed) };
+    let fingerprints = (version < versions.first()).then(TypeFingerprints::of::<A>).flatten();
+    let type_head = fingerprints.map(TypeFingerprints::reply_head).unwrap_or_default();
     let older = Some(version).filter(|version| versions.cover(*version));
     let older = older.and_then(|version| Some((version, versions.reply.write_lossy(version, reply)?)));
     let (version, encoded) = match older {
@@ -116,7 +157,7 @@ pub(crate) fn write_reply<A: Agent>(version: u32, reply: &A::Reply) -> Result<Ve
     if version == FIRST_VERSION {
         return Ok(encoded);
     }
-    Ok([&REPLY_VERSION[..], &version.to_le_bytes(), &encoded].concat())
+    Ok([&REPLY_VERSION[..], &version.to_le_bytes(), &type_head, &encoded].concat())
 }
 
 /// Converts a reply of any version to the newest format.
@@ -126,18 +167,29 @@ pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerErr
         let version = head.strip_prefix(REPLY_VERSION)?.try_into().ok()?;
         Some((u32::from_le_bytes(version), encoded))
     });
-    match head.unwrap_or((FIRST_VERSION, &reply)) {
-        (version, encoded) if versions.cover(version) => newest(versions.reply.read(version, encoded)),
+    let (version, encoded) = head.unwrap_or((FIRST_VERSION, &reply));
+    let fingerprints = encoded.starts_with(REPLY_TYPE).then(TypeFingerprints::of::<A>).flatten();
+    if let Some(of_same_type) = fingerprints.and_then(|own| encoded.strip_prefix(&own.reply_head()[..])) {
+        return Ok(of_same_type.to_vec());
+    }
+    match version {
+        _ if versions.cover(version) => newest(versions.reply.read(version, encoded)),
         // The reply either has the newest version, or is too old for the conversions of `versions!`. Return it
         // unconverted. A reply from a program without `versions!` has no header, so it counts as version 1.
-        (version, encoded) if version <= A::VERSION => Ok(encoded.to_vec()),
-        (version, _) => Err(failed(format!("the reply has version {version}, but this program has {}", A::VERSION))),
+        _ if version <= A::VERSION => Ok(encoded.to_vec()),
+        _ => Err(failed(format!(
+            "the reply has version {version}, but this program has {}: retry with the same idempotency key on an \
+             upgraded node",
+            A::VERSION
+        ))),
     }
 }
 
 /// Whether this program can answer queries of `version`.
 pub(crate) fn answers<A: Agent>(version: u32) -> bool {
-    version == A::QUERY_VERSION || known::<A>(version).is_some()
+    version == A::QUERY_VERSION
+        || known::<A>(version).is_some()
+        || TypeFingerprints::of::<A>().is_some_and(|own| own.query_version == version)
 }
 
 pub(crate) fn read_query<A: Agent>(version: u32, query: &[u8]) -> Result<A::Query, HandlerError> {
@@ -148,9 +200,14 @@ pub(crate) fn read_query<A: Agent>(version: u32, query: &[u8]) -> Result<A::Quer
     query.map_err(|error| HandlerError::Malformed(error.to_string()))
 }
 
-/// Re-encodes a query in the format of an earlier version. Returns `None` if that version has no such query.
-pub(crate) fn write_query<A: Agent>(version: u32, query: &[u8]) -> Option<Vec<u8>> {
-    known::<A>(version)?.query.write(version, &decode(query).ok()?)
+/// Prepares a query for a node that has refused it in the version `refused`, and whose own version is `theirs`. Returns
+/// the version and the bytes for the next attempt, or `None` if that node cannot answer the query.
+pub(crate) fn adapt_query<A: Agent>(refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)> {
+    let (version, query) = match known::<A>(theirs) {
+        Some(versions) => (theirs, versions.query.write(theirs, &decode(query).ok()?)?),
+        None => (TypeFingerprints::of::<A>()?.query_version, query.to_vec()),
+    };
+    (version != refused).then_some((version, query))
 }
 
 pub(crate) fn write_answer<A: Agent>(version: u32, answer: &A::Answer) -> Result<Vec<u8>, HandlerError> {

@@ -422,8 +422,8 @@ pub(crate) trait Module: Send + Sync {
         state: StoredState<'_>,
         query: (u32, &[u8]),
     ) -> Result<Vec<u8>, HandlerError>;
-    /// Converts a query from the module's current format to the format of the earlier `version`.
-    fn older_query(&self, version: u32, query: &[u8]) -> Option<Vec<u8>>;
+    /// Prepares a query for a node that has refused its version; see [`conversions::adapt_query`].
+    fn adapt_query(&self, refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)>;
     /// Converts an answer from the format of the earlier `version` to the module's current format.
     fn read_answer(&self, version: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError>;
     /// Whether the module uses `versions!`, which describes its types in full. For other modules, only the encoded size
@@ -563,8 +563,8 @@ impl<A: Agent> Module for TypedModule<A> {
         conversions::write_answer::<A>(version, &answer)
     }
 
-    fn older_query(&self, version: u32, query: &[u8]) -> Option<Vec<u8>> {
-        conversions::write_query::<A>(version, query)
+    fn adapt_query(&self, refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)> {
+        conversions::adapt_query::<A>(refused, theirs, query)
     }
 
     fn read_answer(&self, version: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError> {

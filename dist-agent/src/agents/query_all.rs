@@ -161,8 +161,9 @@ impl Agents {
                         Ok(AgentAnswer::NotFound { .. }) => continue,
                         Ok(AgentAnswer::UnknownModule) => return Err(inner.unknown_module(&id)),
                         Ok(AgentAnswer::OtherVersion { known }) => {
-                            let older = module.older_query(known, query).filter(|_| known != version);
-                            (version, query_sent) = (known, older.ok_or_else(|| other_version(&id, version, known))?);
+                            let adapted = module.adapt_query(version, known, query);
+                            (version, query_sent) =
+                                adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?;
                             continue 'read;
                         }
                         answer => answer.and_then(|answer| answered(&id, module, version, answer)),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::replies::answered;
 use super::request_counts::RequestKind;
-use super::{Agents, Cost, as_not_happened, not_found};
+use super::{Agents, Cost, as_not_happened, not_found, other_version};
 use crate::agent::message::{AgentAnswer, AgentQuery, UserQuery};
 use crate::agent::module_registry::Module;
 use crate::error::AgentError;
@@ -83,10 +83,10 @@ impl Agents {
         (deadline, mut left): (Instant, Duration),
     ) -> Result<Vec<u8>, AgentError> {
         let inner = &self.inner;
-        let (mut version, mut older) = (module.query_version(), None);
+        let (mut version, mut adapted) = (module.query_version(), None);
         loop {
             let incarnation = inner.quotas.terms_within(id.quota(), max_age, left).await?.incarnation;
-            let asked = older.as_ref().unwrap_or(&query).clone();
+            let asked = adapted.as_ref().unwrap_or(&query).clone();
             let asked = AgentQuery::User(UserQuery { incarnation, version, query: asked });
             left = deadline.saturating_duration_since(Instant::now());
             let answer = match inner.keyspace.query(id.as_stored(), asked).max_age(max_age).timeout(left).await {
@@ -100,10 +100,10 @@ impl Agents {
                 (max_age, left) = (Duration::ZERO, deadline.saturating_duration_since(Instant::now()));
                 continue;
             }
-            if let AgentAnswer::OtherVersion { known } = answer
-                && let Some(in_older_form) = module.older_query(known, &query)
-            {
-                (version, older) = (known, Some(in_older_form));
+            if let AgentAnswer::OtherVersion { known } = answer {
+                let next = module.adapt_query(version, known, &query);
+                let (next, bytes) = next.ok_or_else(|| other_version(id, module.query_version(), known))?;
+                (version, adapted) = (next, Some(bytes));
                 left = deadline.saturating_duration_since(Instant::now());
                 continue;
             }

@@ -30,17 +30,17 @@ pub struct AgentWatch {
     id: AgentId,
     module: Arc<dyn Module>,
     query: Option<Vec<u8>>,
-    older: Option<OlderQuery>,
+    adapted: Option<AdaptedQuery>,
     watch: Option<Watch<AgentCell>>,
     /// The fingerprint of the last answer to the query. `None` means that there has been no answer yet. `Some(None)`
     /// means that the agent did not exist.
     last: Option<Option<u64>>,
 }
 
-/// A copy of the query in an older format. The watch sends this copy while the leader of the agent's shard runs an
-/// older program.
+/// A copy of the query for another version of the module. The watch sends this copy while the leader of the agent's
+/// shard runs that version.
 #[derive(Debug)]
-struct OlderQuery {
+struct AdaptedQuery {
     version: u32,
     query: Vec<u8>,
     /// When to try the newest format again, because the leader may have been upgraded by then.
@@ -67,7 +67,7 @@ impl Agents {
 
 impl AgentWatch {
     pub(super) fn new(agents: &Agents, id: &AgentId, module: Arc<dyn Module>, query: Option<Vec<u8>>) -> Self {
-        Self { agents: agents.clone(), id: id.clone(), module, query, older: None, watch: None, last: None }
+        Self { agents: agents.clone(), id: id.clone(), module, query, adapted: None, watch: None, last: None }
     }
 
     /// Waits until the answer has changed since the last call, and reads the new answer linearizably. If changes follow
@@ -75,16 +75,16 @@ impl AgentWatch {
     /// you drop the future, no change is lost.
     pub async fn next(&mut self) -> Result<AgentUpdate, AgentError> {
         loop {
-            if self.older.as_ref().is_some_and(|older| older.until <= Instant::now()) {
-                (self.older, self.watch) = (None, None);
+            if self.adapted.as_ref().is_some_and(|adapted| adapted.until <= Instant::now()) {
+                (self.adapted, self.watch) = (None, None);
             }
-            let version = self.older.as_ref().map_or(self.module.query_version(), |older| older.version);
+            let version = self.adapted.as_ref().map_or(self.module.query_version(), |adapted| adapted.version);
             let watch = match &mut self.watch {
                 Some(watch) => watch,
                 None => {
                     let inner = &self.agents.inner;
                     let incarnation = inner.quotas.incarnation(self.id.quota(), QUOTA_TIMEOUT).await?;
-                    let query = self.older.as_ref().map(|older| &older.query).or(self.query.as_ref()).cloned();
+                    let query = self.adapted.as_ref().map(|adapted| &adapted.query).or(self.query.as_ref()).cloned();
                     let query = match query {
                         Some(query) => AgentQuery::User(UserQuery { incarnation, version, query }),
                         None => AgentQuery::CheckExists { incarnation },
@@ -92,9 +92,9 @@ impl AgentWatch {
                     self.watch.insert(inner.keyspace.watch(&self.id.stored(), query)?)
                 }
             };
-            let next = match &self.older {
+            let next = match &self.adapted {
                 None => watch.next().await,
-                Some(older) => match tokio::time::timeout_at(older.until, watch.next()).await {
+                Some(adapted) => match tokio::time::timeout_at(adapted.until, watch.next()).await {
                     Ok(next) => next,
                     Err(_) => continue,
                 },
@@ -109,9 +109,10 @@ impl AgentWatch {
                 }
                 Some((AgentAnswer::UnknownModule, _)) => return Err(self.agents.inner.unknown_module(&self.id)),
                 Some((AgentAnswer::OtherVersion { known }, _)) => {
-                    let query = self.query.as_ref().and_then(|query| self.module.older_query(known, query));
-                    let query = query.ok_or_else(|| other_version(&self.id, version, known))?;
-                    self.older = Some(OlderQuery { version: known, query, until: Instant::now() + RETRY_NEWEST_AFTER });
+                    let query = self.query.as_ref().and_then(|query| self.module.adapt_query(version, known, query));
+                    let (version, query) =
+                        query.ok_or_else(|| other_version(&self.id, self.module.query_version(), known))?;
+                    self.adapted = Some(AdaptedQuery { version, query, until: Instant::now() + RETRY_NEWEST_AFTER });
                     self.watch = None;
                     continue;
                 }

@@ -1,6 +1,8 @@
 //! Upgrades a module twice while the nodes serve requests. Each new version is rolled out to two of the three nodes,
 //! rolled back, and then rolled out to all nodes.
 
+mod renaming;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
