@@ -5,15 +5,22 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use raft_kv::fingerprint;
+use raft_kv::{fingerprint, written_version};
 use rafted_value::Context;
 
 /// The maximum number of messages in a feed. A new message evicts the oldest one.
 pub(crate) const MAX_KEPT_MESSAGES: u64 = 1_000;
-/// The maximum size of a feed. Each command copies the feed of its agent, so the feed must stay small.
+/// The maximum total [weight](Told::weight) of a feed. Each command copies the feed of its agent, so the feed must stay
+/// small.
 pub(crate) const MAX_KEPT_BYTES: usize = 128 << 10;
 /// The maximum size of one encoded message.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 10;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// A message above this size is *large*. Only this many of its bytes count toward [`MAX_KEPT_BYTES`]. Otherwise, it
+/// would evict its neighbours, or be evicted by the next message, before listeners have read them. A feed thus has at
+/// most three large messages.
+pub(crate) const SMALL_MESSAGE_BYTES: usize = 32 << 10;
+/// The first version of agents' cells with large messages.
+pub(crate) const LARGE_MESSAGES_SINCE: u32 = 5;
 /// When an agent ends (is deleted), its feed is kept until the last message is this old. This gives listeners time to
 /// receive that message.
 pub(crate) const KEPT_AFTER_END: Duration = Duration::from_secs(60);
@@ -108,10 +115,13 @@ impl Feed {
         }
         let (mut first, next) = (self.first, self.next + messages.len() as u64);
         let mut kept = [&self.records[..], &new[..]];
-        while next - first > MAX_KEPT_MESSAGES || kept[0].len() + kept[1].len() > MAX_KEPT_BYTES {
+        let counted = if written_version(context) >= LARGE_MESSAGES_SINCE { SMALL_MESSAGE_BYTES } else { usize::MAX };
+        let weight = |message: &[u8]| HEAD_BYTES + message.len().min(counted);
+        let mut total: usize = kept.into_iter().flat_map(split_records).map(|(_, message)| weight(message)).sum();
+        while next - first > MAX_KEPT_MESSAGES || total > MAX_KEPT_BYTES {
             let oldest = &mut kept[usize::from(first >= self.next)];
-            let Some((.., rest)) = split_record(oldest) else { break };
-            (*oldest, first) = (rest, first + 1);
+            let Some((_, message, rest)) = split_record(oldest) else { break };
+            (*oldest, first, total) = (rest, first + 1, total - weight(message));
         }
         Self { epoch: self.epoch, first, next, told_at: context.log_time().as_millis(), records: kept.concat() }
     }
@@ -136,12 +146,7 @@ impl Feed {
 
     /// The messages, oldest first.
     pub(crate) fn messages(&self) -> impl Iterator<Item = Told> {
-        let mut records = &self.records[..];
-        std::iter::from_fn(move || {
-            let (form, bytes, rest) = split_record(records)?;
-            records = rest;
-            Some(Told { form, bytes: bytes.to_vec() })
-        })
+        split_records(&self.records).map(|(form, bytes)| Told { form, bytes: bytes.to_vec() })
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -154,6 +159,20 @@ impl Told {
     pub(crate) fn size(&self) -> usize {
         HEAD_BYTES + self.bytes.len()
     }
+
+    /// The bytes of this message that count toward [`MAX_KEPT_BYTES`].
+    pub(crate) fn weight(&self) -> usize {
+        HEAD_BYTES + self.bytes.len().min(SMALL_MESSAGE_BYTES)
+    }
+}
+
+/// Returns the format id and the message of each record.
+fn split_records(mut records: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        let (form, message, rest) = split_record(records)?;
+        records = rest;
+        Some((form, message))
+    })
 }
 
 /// Returns the format id and the message of the first record, and the remaining records.
@@ -173,12 +192,12 @@ mod tests {
 
     #[test]
     fn a_feed_has_the_newest_messages_that_fit_its_limits() {
-        let context = Context::new(LogTime::from_millis(7), 1, None);
-        for (seed, max_bytes) in [(1, 8), (2, 300), (3, MAX_MESSAGE_BYTES)] {
+        for (seed, max_bytes, version) in [(1, 8, 5), (2, 300, 5), (3, 32 << 10, 5), (4, 200_000, 5), (5, 200_000, 4)] {
+            let context = Context::new(LogTime::from_millis(7), 1, None).with_version(version);
             let mut random = rand::rngs::StdRng::seed_from_u64(seed);
             let (mut feed, mut all) = (Feed::new(&context), Vec::new());
             for round in 0..60 {
-                let count = random.random_range(0..(MAX_KEPT_BYTES / max_bytes * 3).min(100));
+                let count = random.random_range(0..(MAX_KEPT_BYTES / max_bytes * 3).clamp(5, 100));
                 let new: Vec<Told> = (0..count)
                     .map(|_| Told { form: round, bytes: vec![7; random.random_range(0..=max_bytes)] })
                     .collect();
@@ -186,7 +205,7 @@ mod tests {
                 all.extend(new);
                 let mut bytes = 0;
                 let fits = |told: &&Told| {
-                    bytes += told.size();
+                    bytes += if version >= LARGE_MESSAGES_SINCE { told.weight() } else { told.size() };
                     bytes <= MAX_KEPT_BYTES
                 };
                 let kept = all.iter().rev().take(MAX_KEPT_MESSAGES as usize).take_while(fits).count();

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use rafted_value::{Clock, LogTime, UpgradeError, encode_to_vec};
+use rafted_value::{Clock, Context, LogTime, UpgradeError, encode_to_vec};
 
 use crate::agent::conversions::{
     self, ModuleType, read, read_command, read_former_state, state_format_id, write_command, write_reply, write_state,
@@ -25,7 +25,7 @@ use crate::agent::running_handlers::RunningHandlers;
 use crate::agent::stored_state::{HandlerError, StoredState, failed, unable};
 use crate::agent::timers::OnTick;
 use crate::agent::versions::known_types::KnownTypes;
-use crate::agent::{Agent, Moment, StateChange};
+use crate::agent::{Agent, Moment, StateChange, telling};
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::error::{AgentError, NOT_ALLOWED};
@@ -358,6 +358,12 @@ rafted_value::messages! {
 }
 
 impl HandlerOutcome {
+    /// Refuses an outcome that the format of the current log entry does not allow. Call this right after a handler.
+    pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
+        telling::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
+        Ok(self)
+    }
+
     /// The total size of the state, the reply, the effects and the messages.
     pub(crate) fn bytes(&self) -> usize {
         let state = if let StateChange::Set(state) = &self.next { state.len() } else { 0 };

@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use raft_kv::written_version;
+use rafted_value::Context;
 
-use super::feed::{MAX_MESSAGE_BYTES, Told};
+use super::feed::{LARGE_MESSAGES_SINCE, MAX_MESSAGE_BYTES, SMALL_MESSAGE_BYTES, Told};
 use super::versions::{FIRST_VERSION, Part, Versioned, decode_version, encode_version};
 use super::{Agent, Outcome};
 
@@ -55,8 +57,9 @@ impl<A: Tells, R> Outcome<A, R> {
     /// Sends a message to all listeners of this agent. Listeners get the message if and only if this outcome is
     /// committed. The agent never waits for a listener.
     ///
-    /// The agent keeps its last 1,000 messages, up to 128 KiB in total, for listeners that reconnect. If a message has
-    /// more than 32 KiB, the command is refused as [`Malformed`](crate::AgentError::Malformed), and changes nothing.
+    /// The agent keeps its last 1,000 messages, up to 128 KiB in total, for listeners that reconnect. A message counts
+    /// with at most 32 KiB toward this total. If an encoded message has more than 1 MiB, the command is refused as
+    /// [`Malformed`](crate::AgentError::Malformed), and changes nothing.
     #[must_use]
     pub fn tell(mut self, message: A::Message) -> Self {
         self.told.push(write(&message));
@@ -77,10 +80,23 @@ fn write<T: Versioned>(message: &T) -> Result<Told, String> {
     match told {
         Some(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
         Some(Told { bytes, .. }) => Err(format!(
-            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: send less",
+            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: split it into \
+             several messages",
             bytes.len()
         )),
         None => Err("a message for listeners cannot be encoded".to_owned()),
+    }
+}
+
+/// Refuses large messages in a log entry of an earlier release's format. That release refuses them, so a replica that
+/// runs or replays the handler must do the same.
+pub(super) fn check_format(context: &Context<'_>, messages: &[Told]) -> Result<(), String> {
+    match messages.iter().map(|told| told.bytes.len()).find(|bytes| *bytes > SMALL_MESSAGE_BYTES) {
+        Some(bytes) if written_version(context) < LARGE_MESSAGES_SINCE => Err(format!(
+            "a message for listeners has {bytes} bytes, and at most {SMALL_MESSAGE_BYTES} are allowed until the \
+             upgrade of dist-agent is released: send less, or run `ctl upgrade release`"
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -117,6 +133,15 @@ mod tests {
     }
 
     #[test]
+    fn a_large_message_is_refused_only_in_the_formats_of_earlier_releases() {
+        for (version, bytes, is_allowed) in [(4, 32_768, true), (4, 32_769, false), (5, 32_769, true)] {
+            let context = Context::new(rafted_value::LogTime::default(), 1, None).with_version(version);
+            let checked = check_format(&context, &[Told { form: 1, bytes: vec![0; bytes] }]);
+            assert_eq!(checked.is_ok(), is_allowed, "{bytes} bytes in version {version}");
+        }
+    }
+
+    #[test]
     fn a_message_is_read_by_each_program_that_knows_its_format_and_by_no_other() {
         let (text, old) = (|| "hi".to_owned(), write(&one::Said { text: "hi".to_owned() }).unwrap());
         assert_eq!(read(&old), Some(two::Said { text: text(), stars: 0 }));
@@ -124,6 +149,6 @@ mod tests {
         assert_eq!(write(&two::Said { text: text(), stars: 0 }), Ok(old));
         let new = write(&two::Said { text: text(), stars: 3 }).unwrap();
         assert_eq!((read(&new), read::<one::Said>(&new)), (Some(two::Said { text: text(), stars: 3 }), None));
-        assert!(write(&"x".repeat(MAX_MESSAGE_BYTES)).unwrap_err().contains("at most 32768"));
+        assert!(write(&"x".repeat(MAX_MESSAGE_BYTES)).unwrap_err().contains("at most 1048576"));
     }
 }

@@ -22,6 +22,7 @@ pub(super) struct FeedCopy {
     /// The position before the oldest message; [`Position::START`] if the agent has no feed.
     begin: Position,
     messages: VecDeque<Arc<CopiedMessage>>,
+    /// The total [weight](Told::weight) of the messages.
     bytes: usize,
 }
 
@@ -42,7 +43,7 @@ impl FeedCopy {
             *self = Self { begin, ..Self::EMPTY };
         }
         for told in news.iter().flat_map(|news| news.messages()) {
-            self.bytes += told.size();
+            self.bytes += told.weight();
             self.messages.push_back(Arc::new(CopiedMessage {
                 told,
                 #[cfg(feature = "node")]
@@ -52,7 +53,7 @@ impl FeedCopy {
         while (self.messages.len() as u64 > MAX_KEPT_MESSAGES || self.bytes > MAX_KEPT_BYTES)
             && let Some(oldest) = self.messages.pop_front()
         {
-            self.bytes -= oldest.told.size();
+            self.bytes -= oldest.told.weight();
             self.begin.number += 1;
         }
         self.end() != before

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
+use dist_agent::modules::{Json, Topic, TopicCommand};
 use dist_agent::{
     AGENTS_KEYSPACE, Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages,
 };
@@ -235,7 +236,8 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
     let mut first = listen("", "");
     assert_eq!(first(), ["retry: 500", "event: ready", "id: 0", "data: {}"]);
     publish(r#""a\nb""#).expect(200);
-    publish(&format!("\"{}\"", "x".repeat(40_000))).expect_error(400, "invalid_request");
+    let refused = publish(&zeros(70_000)).expect_error(400, "invalid_request").json()["message"].to_string();
+    assert!(refused.contains("at most 1048576") && refused.contains("at least 16 bytes"), "{refused}");
     publish("7").expect(200);
     let (one, two) = (first(), first());
     assert_eq!(one[1], r#"data: {"index":0,"value":"a\nb"}"#);
@@ -276,4 +278,42 @@ fn many_listeners_can_connect_while_the_node_is_too_busy_to_accept_them() {
         let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(5));
         assert!(connected.is_ok(), "connection {number}: {connected:?}");
     }
+}
+
+/// Returns a JSON array of zeros. No JSON grows more when it is encoded.
+fn zeros(count: usize) -> String {
+    format!("[{}0]", "0,".repeat(count - 1))
+}
+
+#[tokio::test(start_paused = true)]
+async fn listeners_get_large_messages_and_the_small_ones_around_them() {
+    let node = cluster::<Topic>(1, 1).await.remove(0);
+    let topic = node.agents.agent::<Topic>("default", "answers").unwrap();
+    let live = topic.listen(None).await.unwrap();
+    let text = |bytes| Json::String("x".repeat(bytes));
+    let values = [text(1), text(40_000), text(1_000_000), serde_json::from_str(&zeros(64_000)).unwrap(), text(2)];
+    for value in &values {
+        topic.command(TopicCommand::Publish(value.clone())).await.unwrap();
+    }
+    for mut listener in [live, topic.listen(Some(Position::START)).await.unwrap()] {
+        for (index, value) in values.iter().enumerate() {
+            let received = tokio::time::timeout(TIMEOUT, listener.next()).await.unwrap().unwrap();
+            assert!(matches!(received, Received::Message(published) if published.value == *value), "message {index}");
+        }
+    }
+    node.stop().await;
+}
+
+#[test]
+#[ignore = "long"]
+fn a_command_may_have_900_kb_of_any_json_and_a_refusal_explains_the_size() {
+    let cluster = Cluster::start(1, true, &[]);
+    let send = |count| {
+        let body = format!(r#"{{"cas": [{}, 1]}}"#, zeros(count));
+        let headers = [("X-Timeout-Ms", "30000")];
+        cluster.client(0).send("POST", "/v1/agents/default/register/r/command", &headers, Some(body.as_bytes()))
+    };
+    assert_eq!(send(450_000).expect(200).json()["reply"], false);
+    let refused = send(500_000).expect_error(413, "too_large").json()["message"].to_string();
+    assert!(refused.contains("at most 7340032") && refused.contains("at least 16 bytes"), "{refused}");
 }

@@ -121,7 +121,7 @@ impl IntoResponse for ApiError {
 
 impl From<AgentError> for ApiError {
     fn from(error: AgentError) -> Self {
-        let message = error.to_string();
+        let message = explain_size(&error);
         let code = match error {
             AgentError::Malformed { reason, .. } if reason.ends_with(NOT_ALLOWED) => {
                 return Self::new(Code::FORBIDDEN, reason);
@@ -151,6 +151,21 @@ impl From<AgentError> for ApiError {
             }
         };
         Self::new(code, message)
+    }
+}
+
+/// Returns the error's message. If the message has an encoded size, adds why that differs from the size of the JSON.
+fn explain_size(error: &AgentError) -> String {
+    match error {
+        AgentError::TooLarge { reason } | AgentError::Malformed { reason, .. } | AgentError::AgentFailed { reason }
+            if reason.contains(" bytes") && reason.contains(", and at most ") =>
+        {
+            format!(
+                "{error}. This is the encoded size, which can be 8 times the size of the JSON: in free-form JSON, \
+                 each value takes at least 16 bytes. A long string takes only its length"
+            )
+        }
+        _ => error.to_string(),
     }
 }
 
