@@ -1,6 +1,8 @@
 //! The registry of modules (agent types), which maps each module's name to its type-erased code. `AgentCell`, the
 //! replicated type of all agents, gets the registry from `Context::environment`, so no global variable is needed.
 
+mod builder;
+
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
@@ -12,6 +14,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use rafted_value::{Clock, Context, LogTime, UpgradeError, encode_to_vec};
 
+pub(crate) use self::builder::RegistryBuilder;
 use crate::agent::conversions::{
     self, ModuleType, read, read_command, read_former_state, state_format_id, write_command, write_reply, write_state,
 };
@@ -298,42 +301,6 @@ impl Registry {
 impl std::fmt::Debug for Registry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_set().entries(self.modules.keys()).finish()
-    }
-}
-
-/// A registry under construction. It remembers the first registration error, and `build` returns that error.
-#[derive(Debug, Default)]
-pub(crate) struct RegistryBuilder {
-    registry: Registry,
-    error: Option<RegisterError>,
-}
-
-impl RegistryBuilder {
-    /// Calls `register` on the registry. Returns `true` if the call succeeded.
-    pub(crate) fn add(&mut self, register: impl FnOnce(&mut Registry) -> Result<(), RegisterError>) -> bool {
-        match register(&mut self.registry) {
-            Ok(()) => true,
-            Err(error) => {
-                self.error.get_or_insert(error);
-                false
-            }
-        }
-    }
-
-    /// Whether a module of this name is registered or retired.
-    #[cfg(feature = "node")]
-    pub(crate) fn has_name(&self, module: &str) -> bool {
-        self.registry.module(module).is_some() || self.registry.is_retired(module)
-    }
-
-    /// The names of the registered sinks.
-    #[cfg(feature = "node")]
-    pub(crate) fn sink_names(&self) -> Vec<&str> {
-        self.registry.sinks.keys().map(String::as_str).collect()
-    }
-
-    pub(crate) fn build(self) -> Result<Arc<Registry>, RegisterError> {
-        self.error.map_or(Ok(Arc::new(self.registry)), Err)
     }
 }
 
