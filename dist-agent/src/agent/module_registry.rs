@@ -628,6 +628,10 @@ fn encode_outcome<A: Agent, R>(
 pub(super) fn catch_panic<T>(id: &AgentId, handler: impl FnOnce() -> T) -> Result<T, HandlerError> {
     catch_unwind(AssertUnwindSafe(handler)).map_err(|panic| {
         let reason = panic_message(panic.as_ref());
+        // The default of `Agent::handle_command` has to panic, because it cannot make up a reply.
+        if reason.ends_with("implement Agent::handle_command") {
+            return failed(format!("{reason}, handle_command_at or handle_command_from"));
+        }
         HandlerError::Failed(format!("the code of agent {id} panicked: {reason}"))
     })
 }

@@ -175,3 +175,20 @@ fn a_state_of_another_version_asks_for_an_upgrade() {
     let Err(HandlerError::Unable(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("version 9"), "{reason}");
 }
+
+#[test]
+fn an_agent_without_a_command_handler_compiles_and_its_first_command_names_the_remedy() {
+    rafted_value::messages! { struct Unfinished; }
+    impl Agent for Unfinished {
+        const MODULE: &'static str = "unfinished";
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+        fn handle_query(&self, _: &AgentId, (): ()) {}
+    }
+    let result = module_of::<Unfinished>().command(moment(), &id(), None, (1, &encode(&()).unwrap()), &Caller::Program);
+    let reason = "the module \"unfinished\" has no handler for commands: implement Agent::handle_command, \
+                  handle_command_at or handle_command_from";
+    assert_eq!(result, Err(failed(reason)));
+}
