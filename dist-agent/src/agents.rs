@@ -28,8 +28,8 @@ mod effect_delivery;
 #[cfg(feature = "node")]
 mod saving;
 mod effect_turn;
-mod effect_schedule;
 mod sink_functions;
+mod effect_schedule;
 mod requests;
 mod listening;
 mod feed_copy;
@@ -132,6 +132,7 @@ struct Inner {
     counts: Arc<RequestCounts>,
     /// A summary of the agents whose effects (outgoing messages) are stuck. It covers the shards that this node leads.
     stuck: Mutex<Option<StuckEffects>>,
+    sink_pauses: Mutex<effect_schedule::SinkPauses>,
     hubs: listening::Hubs,
     switched_shards: listening::SwitchedShards,
     access: Access,
@@ -319,6 +320,7 @@ impl Agents {
             limiter: Limiter::new(DEFAULT_RATE),
             counts,
             stuck: Mutex::default(),
+            sink_pauses: Mutex::default(),
             hubs: listening::Hubs::default(),
             switched_shards: listening::SwitchedShards::default(),
             access,

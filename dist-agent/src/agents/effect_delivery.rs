@@ -160,6 +160,7 @@ impl EffectSender {
 
     /// Begins the turns that are due. The turns of one agent share a task, so that they read its outbox only once.
     fn begin(&mut self, agents: &Agents, report: &mpsc::UnboundedSender<TurnReport>) {
+        self.schedule.set_sink_pauses(agents.inner.sink_pauses.lock().clone());
         let mut by_agent = BTreeMap::<_, Vec<LaneId>>::new();
         for (lane, group) in self.schedule.begin(Instant::now().into_std()) {
             by_agent.entry((lane.agent.clone(), group)).or_default().push(lane);

@@ -11,6 +11,9 @@
 //! Lanes do not wait for each other. They only share *pools*, which limit the number of concurrent turns. Each sink has
 //! its own pool. All lanes whose target is an agent share a single pool. So a sink that is slow or down delays only its
 //! own effects.
+//!
+//! A sink can ask for a pause, during which its pool begins no turn. All lanes that wait for the pause count as failed.
+//! So the calls resume gradually, and not in a burst that would exceed the sink's rate limit again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -77,6 +80,31 @@ pub(crate) struct StuckEffects {
     pub(crate) reason: String,
 }
 
+/// A time in which a sink must not be called.
+#[derive(Debug, Clone)]
+pub(super) struct SinkPause {
+    pub(super) until: Instant,
+    pub(super) reason: Arc<str>,
+}
+
+/// The latest pause of each sink that has asked for one. Clones are cheap.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SinkPauses(Arc<BTreeMap<String, SinkPause>>);
+
+impl SinkPauses {
+    /// Sets the pause of a sink, unless its current pause ends later.
+    pub(super) fn extend(&mut self, sink: &str, pause: SinkPause) {
+        if self.get(sink, pause.until).is_none() {
+            Arc::make_mut(&mut self.0).insert(sink.to_owned(), pause);
+        }
+    }
+
+    /// Returns the pause of a sink if it lasts beyond `now`.
+    pub(super) fn get(&self, sink: &str, now: Instant) -> Option<&SinkPause> {
+        self.0.get(sink).filter(|pause| pause.until > now)
+    }
+}
+
 /// The lanes of the agents in the shards that this node leads. Their number needs no limit, because each lane stands
 /// for a stored effect, which this node has in memory anyway.
 #[derive(Debug)]
@@ -87,6 +115,7 @@ pub(super) struct EffectSchedule {
     pools: BTreeMap<Arc<str>, Pool>,
     /// The paused lanes, by the end of their pause.
     paused: BTreeSet<(Instant, LaneId)>,
+    sink_pauses: SinkPauses,
 }
 
 #[derive(Debug)]
@@ -97,7 +126,7 @@ struct Lane {
     backoff: Backoff,
     /// Set if the last turn has failed. It holds the time at which the current series of failures began, and the reason
     /// for the latest failure.
-    failure: Option<(Instant, String)>,
+    failure: Option<(Instant, Arc<str>)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +172,13 @@ impl LaneId {
 
 impl EffectSchedule {
     pub(super) fn new(config: AgentsConfig) -> Self {
-        Self { config, lanes: BTreeMap::new(), pools: BTreeMap::new(), paused: BTreeSet::new() }
+        Self {
+            config,
+            lanes: BTreeMap::new(),
+            pools: BTreeMap::new(),
+            paused: BTreeSet::new(),
+            sink_pauses: SinkPauses::default(),
+        }
     }
 
     /// Whether the agent has a lane.
@@ -169,6 +204,11 @@ impl EffectSchedule {
         }
     }
 
+    /// Replaces the pauses of the sinks.
+    pub(super) fn set_sink_pauses(&mut self, pauses: SinkPauses) {
+        self.sink_pauses = pauses;
+    }
+
     /// Begins all turns for which there is room. Returns their lanes, each with the group of its agent.
     pub(super) fn begin(&mut self, now: Instant) -> Vec<(LaneId, Arc<str>)> {
         while self.paused.first().is_some_and(|(until, _)| *until <= now)
@@ -178,6 +218,10 @@ impl EffectSchedule {
         }
         let mut begun = Vec::new();
         for (name, pool) in &mut self.pools {
+            if let Some(pause) = self.sink_pauses.get(name, now) {
+                pool.wait_for(pause, &mut self.lanes);
+                continue;
+            }
             let (max_turns, retry_interval) = match &**name {
                 AGENTS_POOL => (MAX_TURNS_TO_AGENTS, Duration::ZERO),
                 sink => (self.config.sink_concurrency(sink) as usize, RETRY_INTERVAL),
@@ -211,7 +255,7 @@ impl EffectSchedule {
             }
             TurnEnd::Claimed => CLAIM_CHECK_INTERVAL,
             TurnEnd::Failed(reason) => {
-                lane.failure = Some((failed_since.unwrap_or(now), reason));
+                lane.failure = Some((failed_since.unwrap_or(now), reason.into()));
                 lane.backoff.step()
             }
         };
@@ -229,12 +273,13 @@ impl EffectSchedule {
     /// Returns a summary of the agents with stuck effects, or `None` if there are no such agents.
     pub(super) fn stuck(&self, now: Instant) -> Option<StuckEffects> {
         let waiting = self.lanes.iter().filter_map(|(id, lane)| match (&lane.failure, lane.state) {
-            (Some((since, reason)), _) => Some((*since, id, reason.as_str())),
+            (Some((since, reason)), _) => Some((*since, id, &**reason)),
             (None, LaneState::Ready { since }) => Some((since, id, NO_TURN)),
             (None, _) => None,
         });
         let stuck = waiting.filter(|(since, ..)| now.saturating_duration_since(*since) >= STUCK_AFTER);
         let (since, first, reason) = stuck.clone().min()?;
+        let reason = self.sink_pauses.get(&first.target, now).map_or(reason, |pause| &pause.reason);
         // The lanes are sorted by agent, so the lanes of one agent follow each other.
         let mut previous = None;
         let agents = stuck.filter(|(_, id, _)| previous.replace(&id.agent) != Some(&id.agent)).count();
@@ -270,6 +315,17 @@ impl Pool {
         };
         self.turns += 1;
         Some(id)
+    }
+
+    /// Makes all ready lanes count as failed, and schedules the first retry for the end of the pause.
+    fn wait_for(&mut self, pause: &SinkPause, lanes: &mut BTreeMap<LaneId, Lane>) {
+        for id in &self.fresh {
+            if let Some(Lane { state: LaneState::Ready { since }, failure, .. }) = lanes.get_mut(id) {
+                *failure = Some((*since, pause.reason.clone()));
+            }
+        }
+        self.failed.append(&mut self.fresh);
+        (self.next_retry, self.earned_retries) = (Some(pause.until), 0);
     }
 
     fn end(&mut self, was_retry: bool, end: &TurnEnd) {

@@ -5,12 +5,13 @@
 //! |---|---|
 //! | 2xx | The effect is done. A body `{"command": …}` is run as a command of the sending agent. |
 //! | 400, 410, 413, 422 | The effect becomes a dead letter. |
-//! | any other status, or no answer | The effect is sent again. |
+//! | any other status, or no answer | The effect is sent again. `Retry-After` pauses the whole sink. |
 //!
 //! The options of a sink can change this table: see `options.rs`.
 
 mod connections;
 mod options;
+mod retry_after;
 mod signature;
 
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use super::json::codec::{Codecs, Integers};
 use super::settings::{MAX_BODY_BYTES, SinkArgs, SinkUrl};
 use crate::agent::effect::{Delivery, NotDelivered, SinkAnswer};
 use crate::agent::module_registry::RegistryBuilder;
+use crate::agents::Agents;
 
 /// The default time limit for one call.
 const DEFAULT_PATIENCE: Duration = Duration::from_secs(30);
@@ -58,7 +60,7 @@ pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &
             connections,
             codecs: codecs.clone(),
         });
-        let call = move |_, delivery| Call::new(sink.clone()).run(delivery);
+        let call = move |agents, delivery| Call::new(sink.clone()).run(agents, delivery);
         modules.add(|registry| {
             registry.public_sinks.insert(name.to_owned());
             registry.sink_fn(name, DEFAULT_PATIENCE, call)
@@ -88,7 +90,7 @@ impl Call {
         Self { sink, options }
     }
 
-    async fn run(self, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
+    async fn run(self, agents: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
         let module = delivery.sender.module().to_owned();
         let request = self.request(delivery).map_err(|error| NotDelivered::Never(error.to_string()))?;
         let answer = self.sink.connections.send(request, MAX_ANSWER_BYTES).await.map_err(NotDelivered::Later)?;
@@ -105,7 +107,10 @@ impl Call {
         if self.options.is_final(status) {
             return Err(NotDelivered::Never(reason));
         }
-        Err(NotDelivered::Later(reason))
+        let Some(pause) = retry_after::pause(&answer.headers, SystemTime::now()) else {
+            return Err(NotDelivered::Later(reason));
+        };
+        Err(agents.pause_sink(&self.sink.name, pause, &format!("{reason} (Retry-After: {pause:.0?})")))
     }
 
     fn request(&self, Delivery { id, sender, payload }: Delivery) -> Result<Request<Body>, hyper::http::Error> {

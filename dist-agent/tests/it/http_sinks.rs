@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Instant;
 
 use dist_agent::Identity;
 use parking_lot::Mutex;
@@ -26,6 +27,7 @@ struct Call {
     /// The headers, and the request line under the name "".
     head: BTreeMap<String, String>,
     note: Value,
+    received: Instant,
 }
 
 /// A sink whose answers are scripted. The tests call it through timer agents, and each timer sends a JSON *note* as the
@@ -81,7 +83,7 @@ fn serve(stream: impl Read + Write, connection: usize, calls: &Mutex<Vec<Call>>)
         let head: BTreeMap<_, _> = lines.map(|line| split(&line).unwrap_or((String::new(), line))).collect();
         let mut body = vec![0; head.get("Content-Length")?.parse().unwrap()];
         stream.read_exact(&mut body).ok()?;
-        let call = Call { connection, head, note: serde_json::from_slice(&body).unwrap() };
+        let call = Call { connection, head, note: serde_json::from_slice(&body).unwrap(), received: Instant::now() };
         let earlier = calls.lock().iter().filter(|other| other.head["X-Agent"] == call.head["X-Agent"]).count();
         let answer = call.note[earlier].clone();
         calls.lock().push(call);

@@ -92,3 +92,26 @@ fn a_lane_without_a_turn_is_stuck_and_a_slow_call_is_not() {
     let stuck = schedule.stuck(now + STUCK_AFTER).unwrap();
     assert_eq!((stuck.agents, stuck.first.as_str(), stuck.reason), (1, "b", format!("model: {NO_TURN}")));
 }
+
+#[test]
+fn a_paused_sink_gets_no_turn_is_reported_and_resumes_gradually() {
+    let (now, mut schedule, mut pauses) = (Instant::now(), schedule(256), SinkPauses::default());
+    let first = insert(&mut schedule, "a", "mail", now);
+    begin(&mut schedule, now);
+    schedule.end(first, failed(), now);
+    let until = now + 2 * STUCK_AFTER;
+    pauses.extend("mail", SinkPause { until, reason: "too many calls".into() });
+    pauses.extend("mail", SinkPause { until: now + RETRY_INTERVAL, reason: "a shorter pause".into() });
+    schedule.set_sink_pauses(pauses);
+    (1..3_000).for_each(|number| drop(insert(&mut schedule, &format!("a{number}"), "mail", now)));
+    let other = insert(&mut schedule, "a", "model", now);
+
+    let meanwhile = now + STUCK_AFTER;
+    assert_eq!((begin(&mut schedule, meanwhile), schedule.next_due(meanwhile)), (vec![other], Some(until)));
+    let stuck = schedule.stuck(meanwhile).unwrap();
+    assert_eq!((stuck.agents, stuck.reason.as_str()), (3_000, "mail: too many calls"));
+
+    let round = || begin(&mut schedule, until).into_iter().map(|id| schedule.end(id, TurnEnd::Finished, until)).count();
+    let rounds: Vec<usize> = std::iter::repeat_with(round).take_while(|turns| *turns > 0).collect();
+    assert_eq!((&rounds[..4], rounds.iter().sum()), (&[1, 2, 4, 8][..], 3_000));
+}

@@ -1,5 +1,7 @@
 //! Tests the sinks of other people's services, which need credentials, and answer in their own ways.
 
+use std::time::Duration;
+
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use tempfile::NamedTempFile;
 
@@ -123,4 +125,39 @@ fn the_error_for_the_certificate_of_an_authority_gives_the_remedy() {
     send(&cluster, "t", "s", &json!(1));
     cluster.nodes[0].wait_until_logged("basicConstraints=CA:FALSE");
     assert!(sink.calls.lock().is_empty());
+}
+
+#[test]
+fn retry_after_pauses_the_sink_for_all_agents() {
+    let sink = Sink::start(None);
+    let (cluster, _file) = start_with_options(&sink, "");
+    let date = "Date: Mon, 01 Jan 2024 12:00:00 GMT\r\nRetry-After: Mon, 01 Jan 2024 12:00:02 GMT";
+    let rows = [("s", 429, "Retry-After: 2"), ("usual", 503, date)];
+    for (name, status, headers) in rows {
+        send(&cluster, name, name, &json!([format!("HTTP/1.0 {status} X\r\n{headers}\r\n\r\n")]));
+        cluster.nodes[0].wait_until_logged(&format!("paused for 2s: the sink answered {status}"));
+        send(&cluster, &format!("{name}-later"), name, &json!(1));
+    }
+    for (name, ..) in rows {
+        let calls = [sink.calls(name, 2), sink.calls(&format!("{name}-later"), 1)].concat();
+        let end = calls[0].received + Duration::from_secs(2);
+        assert!(calls.len() == 3 && calls[1..].iter().all(|call| call.received >= end), "{calls:?}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn health_shows_a_bounded_pause_as_the_reason_of_waiting_effects() {
+    let sink = Sink::start(None);
+    let (cluster, _file) = start_with_options(&sink, "");
+    send(&cluster, "t", "s", &json!(["HTTP/1.0 429 X\r\nRetry-After: 86400\r\n\r\n"]));
+    cluster.nodes[0].wait_until_logged("paused for");
+    let reason = "s: paused for 600s: the sink answered 429 Too Many Requests (Retry-After: 86400s)";
+    let stuck_after = Duration::from_secs(30);
+    until(stuck_after + START, reason, || {
+        // Poll rarely, to save CPU time.
+        thread::sleep(Duration::from_secs(1));
+        cluster.client(0).get("/v1/health").json().to_string().contains(reason).then_some(())
+    });
+    assert_eq!(sink.calls.lock().len(), 1);
 }
