@@ -30,6 +30,7 @@ pub(crate) mod cli;
 mod https_client;
 mod backup;
 mod settings;
+mod compressed;
 mod key_headers;
 mod own_name;
 mod timestamp;

@@ -271,13 +271,18 @@ pub fn parse(line: &str) -> Result<Option<Command>, ParseError> {
 /// Parses a script. Returns each command with its line number and its text.
 pub fn script(text: &str, path: &Path) -> anyhow::Result<Vec<(usize, String, Command)>> {
     let mut commands = Vec::new();
-    for (index, line) in text.lines().enumerate() {
+    for (index, line) in split_lines(text).enumerate() {
         let parsed = parse(line).with_context(|| format!("{}:{}", path.display(), index + 1))?;
         if let Some(command) = parsed {
             commands.push((index + 1, line.trim().to_owned(), command));
         }
     }
     Ok(commands)
+}
+
+/// Splits a text into lines, which may end in LF, CRLF or CR.
+pub(crate) fn split_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.split('\n').flat_map(|line| line.strip_suffix('\r').unwrap_or(line).split('\r'))
 }
 
 /// Removes a comment, which runs from `#` to the end of the line. After `put` and other commands whose last argument is
@@ -523,13 +528,14 @@ mod tests {
     #[test]
     fn a_script_is_read_before_anything_starts() {
         let text = "# warm up\nfill 10\n\n  check # all\nquit\n";
-        let commands = script(text, Path::new("s")).unwrap();
         let expected = vec![
             (2, "fill 10".to_owned(), Command::Fill { count: 10 }),
             (4, "check # all".to_owned(), Command::Check),
             (5, "quit".to_owned(), Command::Quit),
         ];
-        assert_eq!(commands, expected);
+        for end in ["\n", "\r\n", "\r"] {
+            assert_eq!(script(&text.replace('\n', end), Path::new("s")).unwrap(), expected, "{end:?}");
+        }
         let error = format!("{:#}", script("fill 10\nfil 3\n", Path::new("s.txt")).unwrap_err());
         assert_eq!(error, "s.txt:2: no command is named \"fil\": `help` lists them");
     }

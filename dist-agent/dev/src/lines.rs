@@ -187,8 +187,12 @@ fn read_all(lines: &Sender<Read>) {
     for line in io::stdin().lock().split(b'\n') {
         // Replace invalid UTF-8. Treating it as a read error would end the console and stop the nodes. The console
         // reports the bad line when it gets to that line.
-        let read = line.map_or_else(Read::Failed, |line| Read::Line(String::from_utf8_lossy(&line).into_owned()));
-        if lines.send(read).is_err() {
+        let sent = match line {
+            Ok(line) => command::split_lines(&String::from_utf8_lossy(&line))
+                .try_for_each(|line| lines.send(Read::Line(line.to_owned()))),
+            Err(error) => lines.send(Read::Failed(error)),
+        };
+        if sent.is_err() {
             return;
         }
     }

@@ -9,6 +9,8 @@
 //!
 //! All numbers are little-endian. Each block is sent and restored separately.
 
+use super::compressed::{self, Compressed};
+
 /// The first bytes of every backup.
 const MAGIC: &[u8] = b"dist-agent backup\n";
 
@@ -70,6 +72,15 @@ pub(crate) enum FormatError {
     /// The file does not begin with [`MAGIC`] and a version.
     #[error("it is not a dist-agent backup")]
     NoBackup,
+    /// The file must be unpacked first.
+    #[error(transparent)]
+    Compressed(#[from] Compressed),
+    /// A program has treated the backup as text.
+    #[error(
+        "it is damaged, because it was converted as text, which has changed its {changed}: copy the original in binary \
+         mode, or let `ctl backup FILE` write the file directly"
+    )]
+    Converted { changed: &'static str },
     /// A newer program wrote the file.
     #[error("its format has version {found}, and this program reads version {VERSION}: use the program that wrote it")]
     OtherVersion { found: u32 },
@@ -90,12 +101,23 @@ pub(crate) fn head() -> Vec<u8> {
 }
 
 pub(crate) fn check_head(head: &[u8]) -> Result<(), FormatError> {
+    compressed::refuse(head)?;
     let version = head.strip_prefix(MAGIC).and_then(|version| version.try_into().ok()).map(u32::from_le_bytes);
     match version {
         Some(VERSION) => Ok(()),
         Some(found) => Err(FormatError::OtherVersion { found }),
-        None => Err(FormatError::NoBackup),
+        None => Err(converted(head).map_or(FormatError::NoBackup, |changed| FormatError::Converted { changed })),
     }
+}
+
+/// If `head` begins a backup that was converted as text, returns the property that the conversion has changed.
+fn converted(head: &[u8]) -> Option<&'static str> {
+    if head.strip_prefix(MAGIC.trim_ascii_end()).is_some_and(|rest| rest.starts_with(b"\r")) {
+        return Some("line ends");
+    }
+    // In UTF-16, the header has room only for the first word.
+    let is_backup = batched_comm::text::decode(head).is_ok_and(|text| text.starts_with("dist-agent"));
+    (is_backup && !head.is_ascii()).then_some("encoding")
 }
 
 /// Reads a block header, and returns the number of bytes that follow it.

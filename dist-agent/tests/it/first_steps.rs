@@ -93,10 +93,12 @@ fn agents_and_keys_are_used_by_ctl_whatever_way_things_are_given() {
     let controls = r#""a\u007f\u0085\u009b""#;
     answered(client, &["command", "default", "register", "r", &format!("{{\"set\": {controls}}}")], b"");
     assert_eq!(answered(client, &["query", "default", "register", "r", "get"], b"").trim_end(), controls);
+    assert_eq!(answered(client, &["put", "demo", "\u{1b}[2J", "1"], b""), "\\u001b[2J is stored\n");
+    assert!(ctl(client, &["put", "demo", "k", "--file", "\u{1b}[2J"], b"").2.contains("\\u001b[2J"));
     let large = vec![b'1'; 24 << 20];
     for arguments in [&["put", "demo", "a/b"][..], &of("command", &[]), &of("query", &[])] {
         let (code, _, error) = ctl(client, arguments, &large);
-        assert!(code == 1 && error.contains("too_large: 25165824 bytes were given"), "{error}");
+        assert!(code == 1 && error.contains("too_large: more than 4194304 bytes were given"), "{error}");
     }
     answered(client, &["delete", "demo", "a/b"], b"");
     let (code, _, error) = ctl(client, &["get", "demo", "a/b"], b"");

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_dev::client::{self, escaped as encode};
+use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};
 
 use super::table::{Table, strings};
@@ -158,7 +159,7 @@ pub(crate) fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>
         // The reader of the output, such as `head`, has closed the pipe. That is not an error.
         Err(CtlError::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{} ctl: {error}", own_name());
+            eprintln!("{} ctl: {}", own_name(), for_terminal(&error.to_string()));
             if let CtlError::Input(_) = error { ExitCode::from(EXIT_USAGE) } else { ExitCode::FAILURE }
         }
     }
@@ -351,7 +352,7 @@ fn print(answer: &Answer, output: Output) -> Result<(), CtlError> {
         Output::Json => format!("{}\n", answer.json),
         Output::Table => answer.text.clone(),
     };
-    write_out(std::io::stdout().lock(), text.as_bytes())
+    write_out(std::io::stdout().lock(), for_terminal(&text).as_bytes())
 }
 
 /// Writes the answer of a command that has already run.

@@ -22,6 +22,7 @@ use crate::caller::{Caller, Role};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::IdempotencyKey;
 use crate::id::{AgentId, IdError};
+use crate::node::compressed::{self, Compressed};
 use crate::node::json::codec::Integers;
 use crate::node::key_headers::{HIGHEST_MAX_AGE, MAX_AGE_HEADER};
 use crate::node::settings::{MAX_BODY_BYTES, rate};
@@ -168,6 +169,9 @@ impl Options {
     /// Reads a JSON body. The body may start with a byte-order mark, which PowerShell sends.
     pub(crate) async fn json(&self, body: Body) -> Result<Bytes, ApiError> {
         let body = self.body(body).await?;
+        compressed::refuse(&body).map_err(|Compressed { format, .. }| {
+            ApiError::invalid(format!("the body is compressed with {format}: send the JSON uncompressed"))
+        })?;
         match batched_comm::text::decode(&body) {
             Ok(Cow::Borrowed(text)) if text.len() == body.len() => {}
             Ok(text) => return Ok(text.into_owned().into()),
@@ -385,6 +389,13 @@ mod tests {
         assert_eq!(read_body(Body::from(vec![7; MAX_BODY_BYTES])).await.unwrap().len(), MAX_BODY_BYTES);
         let error = read_body(Body::from(vec![7; MAX_BODY_BYTES + 1])).await.unwrap_err();
         assert_eq!(error.code, Code::TOO_LARGE);
+    }
+
+    #[tokio::test]
+    async fn the_error_for_a_compressed_body_names_the_cause() {
+        let options = Options::read(&HeaderMap::new(), Instant::now()).unwrap();
+        let error = options.json(Body::from(&b"\x1f\x8b\x08\0"[..])).await.unwrap_err();
+        assert!(format!("{error:?}").contains("compressed with gzip"), "{error:?}");
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use batched_comm::text;
 
+use crate::node::compressed;
+
 /// The error for a file that is unreadable or invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}{}: {reason}", path.display(), line.map(|line| format!(", line {line}")).unwrap_or_default())]
@@ -55,7 +57,9 @@ pub(crate) fn line_of(text: &str, byte: usize) -> usize {
 
 /// Reads a whole file in UTF-8, or in UTF-16, which some Windows programs write.
 pub(crate) fn read(path: &Path) -> Result<String, FileError> {
-    text::read(path).map_err(|error| FileError::new(path, error))
+    let bytes = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
+    compressed::refuse(&bytes).map_err(|error| FileError::new(path, error))?;
+    text::decode(&bytes).map(String::from).map_err(|error| FileError::new(path, error))
 }
 
 /// Whether only the file's owner can read it, as a file with secrets requires. If root owns the file, the file's group

@@ -3,7 +3,8 @@
 //! `ctl` validates JSON before sending it, because `ctl` can explain the likely cause of an error better than a node
 //! can. For instance, a shell may have removed the quotes, or an editor may have replaced them with curly quotes.
 
-use std::io::{IsTerminal as _, Read as _};
+use std::fs::File;
+use std::io::{IsTerminal as _, Read};
 use std::path::Path;
 
 use batched_comm::text;
@@ -11,8 +12,13 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::CtlError;
+use crate::node::compressed;
 use crate::node::settings::toml_file::FileError;
 use crate::node::settings::{JsonArgs, MAX_BODY_BYTES, ValueArgs};
+
+/// The most bytes that are read from a file or from standard input. This exceeds the limit of a body, because JSON
+/// shrinks when it is trimmed, or converted from UTF-16.
+const MAX_INPUT_BYTES: usize = 4 * MAX_BODY_BYTES;
 
 /// Reads JSON.
 pub(super) fn json(given: &JsonArgs) -> Result<Vec<u8>, CtlError> {
@@ -20,6 +26,7 @@ pub(super) fn json(given: &JsonArgs) -> Result<Vec<u8>, CtlError> {
         return json_of("the argument", &given.words.join(" "));
     }
     let (source, bytes) = read(given.file.as_deref())?;
+    compressed::refuse(&bytes).map_err(|error| CtlError::Input(format!("{source}: {error}")))?;
     let text = text::decode(&bytes).map_err(|error| CtlError::Input(format!("{source}: {error}")))?;
     json_of(&source, &text).and_then(sendable)
 }
@@ -40,27 +47,34 @@ pub(super) fn value(given: &ValueArgs) -> Result<Vec<u8>, CtlError> {
 /// Rejects a body that is too large. This check cannot be left to the node. The node would close the connection while
 /// the body is still being sent, so the node's error message would be lost.
 fn sendable(body: Vec<u8>) -> Result<Vec<u8>, CtlError> {
-    if body.len() <= MAX_BODY_BYTES {
-        return Ok(body);
-    }
-    let message = format!("too_large: {} bytes were given, and the limit is {MAX_BODY_BYTES} bytes", body.len());
-    Err(CtlError::Refused { code: "too_large".to_owned(), message })
+    if body.len() <= MAX_BODY_BYTES { Ok(body) } else { Err(too_large(&body.len().to_string())) }
+}
+
+fn too_large(bytes: &str) -> CtlError {
+    let message = format!("too_large: {bytes} bytes were given, and the limit is {MAX_BODY_BYTES} bytes");
+    CtlError::Refused { code: "too_large".to_owned(), message }
 }
 
 /// Reads the file, or standard input. Returns the name of the source, and its content.
 fn read(file: Option<&Path>) -> Result<(String, Vec<u8>), CtlError> {
     if let Some(path) = file.filter(|path| *path != Path::new("-")) {
-        let bytes = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
-        return Ok((path.display().to_string(), bytes));
+        return read_to_limit(path, File::open(path).map_err(|error| FileError::new(path, error))?);
     }
-    let (name, mut input) = ("standard input", std::io::stdin());
+    let input = std::io::stdin();
     if file.is_none() && input.is_terminal() {
         let message = "there is nothing to send: give it as the last argument, with --file FILE, or on standard input";
         return Err(CtlError::Input(message.to_owned()));
     }
+    read_to_limit(Path::new("standard input"), input)
+}
+
+fn read_to_limit(name: &Path, input: impl Read) -> Result<(String, Vec<u8>), CtlError> {
     let mut bytes = Vec::new();
-    input.read_to_end(&mut bytes).map_err(|error| FileError::new(Path::new(name), error))?;
-    Ok((name.to_owned(), bytes))
+    input.take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes).map_err(|error| FileError::new(name, error))?;
+    if bytes.len() > MAX_INPUT_BYTES {
+        return Err(too_large(&format!("more than {MAX_INPUT_BYTES}")));
+    }
+    Ok((name.display().to_string(), bytes))
 }
 
 fn json_of(source: &str, text: &str) -> Result<Vec<u8>, CtlError> {
@@ -137,5 +151,14 @@ mod tests {
                 "{text}: {error}"
             );
         }
+    }
+
+    #[test]
+    fn reading_stops_at_the_limit() {
+        let given = 2 * MAX_INPUT_BYTES as u64;
+        let mut input = std::io::repeat(b'1').take(given);
+        let error = read_to_limit(Path::new("f"), &mut input).err().unwrap().to_string();
+        assert!(error.starts_with("too_large: more than"), "{error}");
+        assert_eq!(given - input.limit(), MAX_INPUT_BYTES as u64 + 1);
     }
 }

@@ -23,7 +23,7 @@ use super::backup::{Counts, Progress, file_error, retry_for, time_text};
 use super::{Answer, Client, CtlError};
 use crate::agents;
 use crate::id::AgentId;
-use crate::node::backup::{self, BLOCK_HEAD_BYTES, Block, FormatError, HEAD_BYTES, MAX_RELEASED_AT_ONCE};
+use crate::node::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES, MAX_RELEASED_AT_ONCE};
 use crate::node::cli::table::strings;
 
 /// The sum of the nodes' answers to the blocks of a backup.
@@ -206,8 +206,8 @@ fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(),
     let mut input = BufReader::new(File::open(file).map_err(|error| file_error(file, &error))?);
     let mut at = 0;
     let wrong = |at: usize, error: &dyn std::fmt::Display| file_error(file, &format!("from byte {at} on, {error}"));
-    let mut bytes = vec![0; HEAD_BYTES];
-    input.read_exact(&mut bytes).map_err(|_| file_error(file, &FormatError::NoBackup))?;
+    let mut bytes = Vec::new();
+    input.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut bytes).map_err(|error| file_error(file, &error))?;
     backup::check_head(&bytes).map_err(|error| file_error(file, &error))?;
     loop {
         at += bytes.len();
@@ -223,9 +223,23 @@ fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(),
         input.read_exact(&mut bytes[BLOCK_HEAD_BYTES..]).map_err(cut)?;
         let block = Block::from_bytes(&bytes).map_err(|error| wrong(at, &error))?;
         if block == Block::End {
-            return Ok(());
+            return check_rest(input, at + bytes.len()).map_err(|error| file_error(file, &error));
         }
         take(&block, &bytes)?;
+    }
+}
+
+/// Checks that only padding follows a backup of `backup_bytes`. If a job appends its backups to one file, a restore
+/// would otherwise use the oldest one.
+fn check_rest(rest: BufReader<File>, backup_bytes: usize) -> io::Result<()> {
+    let is_padding = |byte: &u8| *byte == 0 || byte.is_ascii_whitespace();
+    match rest.bytes().find(|byte| !byte.as_ref().is_ok_and(is_padding)).transpose()? {
+        None => Ok(()),
+        Some(_) => Err(io::Error::other(format!(
+            "more data follows the end of the backup, perhaps a second backup: split the file with \
+             `head -c {backup_bytes}` and `tail -c +{}`, and restore one part",
+            backup_bytes + 1
+        ))),
     }
 }
 
@@ -263,5 +277,24 @@ mod tests {
         for other in [&b""[..], b"PK", &whole[1..]] {
             assert!(blocks(other).unwrap_err().contains("not a dist-agent backup"));
         }
+    }
+
+    #[test]
+    fn the_error_for_a_packed_converted_or_appended_backup_names_the_cause() {
+        let whole = [backup::head(), Block::End.to_bytes()].concat();
+        let utf_16 = [0xff, 0xfe].into_iter().chain(whole.iter().flat_map(|byte| [*byte, 0])).collect();
+        let rows = [
+            (b"\x1f\x8b\x08".to_vec(), "unpack it with gunzip"),
+            (b"PK\x03\x04".to_vec(), "unpack it with unzip"),
+            (b"dist-agent backup\r\n\x01\0\0\0".to_vec(), "changed its line ends"),
+            (utf_16, "changed its encoding"),
+            (["\u{feff}".as_bytes(), &whole].concat(), "changed its encoding"),
+            (whole.repeat(2), "`head -c 31` and `tail -c +32`"),
+        ];
+        for (bytes, cause) in rows {
+            let error = blocks(&bytes).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+        assert_eq!(blocks(&[&whole[..], b"\n\0\0"].concat()), Ok(0));
     }
 }

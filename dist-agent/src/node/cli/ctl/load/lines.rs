@@ -16,6 +16,7 @@ use serde_json::value::RawValue;
 use crate::error::IdempotencyKey;
 use crate::id::AgentId;
 use crate::node::cli::ctl::{CtlError, input};
+use crate::node::compressed;
 use crate::node::settings::MAX_BODY_BYTES;
 use crate::node::settings::toml_file::FileError;
 
@@ -27,6 +28,8 @@ const MAX_LINE_BYTES: usize = MAX_BODY_BYTES - 1_024;
 const MAX_MALFORMED_LINES: u64 = 100;
 
 const EXAMPLE: &str = r#"{"module": "counter", "key": "c1", "command": {"add": 1}}"#;
+
+const IS_ARRAY: &str = "it begins a JSON array: convert the file with `jq -c '.[]'`";
 
 /// The result of checking a file.
 pub(super) struct Contents {
@@ -68,8 +71,12 @@ pub(super) struct Lines<'a> {
 /// correct the file. Once `ctl load` has begun to send lines, the file must stay unchanged.
 pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, CtlError> {
     let (mut lines, mut hash) = (Lines::new(path, file)?, Context::new(&SHA256));
-    let (mut commands, mut malformed) = (0, 0);
+    let (mut commands, mut malformed, mut has_object) = (0, 0, false);
     while let Some((number, text)) = lines.next_line()? {
+        has_object |= text.starts_with('{');
+        if !has_object && let Some(format) = other_format(&text) {
+            return Err(CtlError::Input(format!("{}; each line must look like {EXAMPLE}", lines.error(format))));
+        }
         commands += 1;
         hash.update(format!("{number} {text}\n").as_bytes());
         if let Err(reason) = parse(&text, quota) {
@@ -90,6 +97,15 @@ pub(super) fn check(path: &Path, file: &File, quota: &str) -> Result<Contents, C
     Ok(Contents { commands, digest: hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect() })
 }
 
+/// Recognizes a file in another format by one of its first lines. Such a file gets one error, not one for each line.
+fn other_format(line: &str) -> Option<&'static str> {
+    if line.starts_with('[') {
+        return Some(IS_ARRAY);
+    }
+    let is_row = line.contains([',', ';', '\t']) && !line.contains('{') && input::cause(line).is_none();
+    is_row.then_some("it looks like CSV: convert the file to JSON lines")
+}
+
 /// Prints why a line has failed. Control characters are replaced, because the reason may quote the line.
 pub(super) fn report(path: &Path, line: u64, reason: &str) {
     let text = format!("{}, line {line}: {}\n", path.display(), reason.replace(char::is_control, " "));
@@ -99,7 +115,7 @@ pub(super) fn report(path: &Path, line: u64, reason: &str) {
 
 pub(super) fn parse<'a>(text: &'a str, quota: &str) -> Result<Line<'a>, String> {
     if text.starts_with('[') {
-        return Err("it begins a JSON array: convert the file with `jq -c '.[]'`".to_owned());
+        return Err(IS_ARRAY.to_owned());
     }
     let Fields { module, key, command, idempotency_key } = serde_json::from_str(text).map_err(|error| {
         let hint = match error.classify() {
@@ -127,10 +143,11 @@ impl<'a> Lines<'a> {
     pub(super) fn new(path: &'a Path, mut file: &'a File) -> Result<Self, FileError> {
         file.rewind().map_err(|error| FileError::new(path, error))?;
         let mut input = BufReader::new(file);
-        let utf_16: Option<fn([u8; 2]) -> u16> = match input.fill_buf().map_err(|error| FileError::new(path, error))? {
+        let start = input.fill_buf().map_err(|error| FileError::new(path, error))?;
+        compressed::refuse(start).map_err(|error| FileError::new(path, error))?;
+        let utf_16: Option<fn([u8; 2]) -> u16> = match start {
             [0xff, 0xfe, ..] => Some(u16::from_le_bytes),
             [0xfe, 0xff, ..] => Some(u16::from_be_bytes),
-            [0x1f, 0x8b, ..] => return Err(FileError::new(path, "it is compressed: unpack it with gunzip")),
             _ => None,
         };
         Ok(Self { path, bytes: input.bytes(), utf_16, number: 0, follows_return: false })
@@ -153,7 +170,7 @@ impl<'a> Lines<'a> {
             // If several files were joined, any line may begin with a byte-order mark. DOS files may end in Ctrl-Z.
             let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}'));
             if text.len() > MAX_LINE_BYTES {
-                return Err(self.too_long());
+                return Err(self.too_long(&units));
             }
             if !text.is_empty() {
                 return Ok(Some((self.number, text.to_owned())));
@@ -171,7 +188,7 @@ impl<'a> Lines<'a> {
             match unit {
                 0x0a if follows_return => {}
                 0x0a | 0x0d => return Ok(Some(units)),
-                _ if units.len() == MAX_BODY_BYTES => return Err(self.too_long()),
+                _ if units.len() == MAX_BODY_BYTES => return Err(self.too_long(&units)),
                 _ => units.push(unit),
             }
         }
@@ -189,7 +206,11 @@ impl<'a> Lines<'a> {
         self.bytes.next().transpose().map_err(|error| self.error(error))
     }
 
-    fn too_long(&self) -> FileError {
+    fn too_long(&self, units: &[u16]) -> FileError {
+        // Skip spaces and a byte-order mark.
+        if units.iter().filter_map(|unit| u8::try_from(*unit).ok()).find(u8::is_ascii_graphic) == Some(b'[') {
+            return self.error(IS_ARRAY);
+        }
         self.error(format!("the line has more than {MAX_LINE_BYTES} bytes: put one smaller command in each line"))
     }
 
@@ -251,5 +272,26 @@ mod tests {
         }
         let line = parse(r#"{"module": "m", "key": 17, "command": null}"#, "q").unwrap();
         assert_eq!((line.agent.key(), line.command.get()), ("17", "null"));
+    }
+
+    #[test]
+    fn a_file_in_another_format_gets_one_error_that_names_the_format() {
+        let long_array = format!("\u{feff}[{}1]", "1,".repeat(MAX_BODY_BYTES / 2));
+        let files: [(&[u8], &str); 8] = [
+            (b"name,credits\r\nann,5\r\n", "f, line 1: it looks like CSV"),
+            (b"\n\"name\";\"credits\"\n", "f, line 2: it looks like CSV"),
+            (b"name\tcredits\n", "f, line 1: it looks like CSV"),
+            (b"[\n{},\n{}\n]", "f, line 1: it begins a JSON array"),
+            (long_array.as_bytes(), "f, line 1: it begins a JSON array"),
+            (b"PK\x03\x04\x14\0", "f: it is compressed with zip"),
+            (b"\xfd7zXZ\0\0", "f: it is compressed with xz"),
+            (b"{\n\"key\": 1,\n", "nothing was sent, because 2 lines are malformed"),
+        ];
+        for (bytes, expected) in files {
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(bytes).unwrap();
+            let error = check(Path::new("f"), &file, "q").err().unwrap().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
     }
 }
