@@ -254,6 +254,12 @@ impl Effect {
         let effect = || {
             let id = AgentId::new(quota, A::MODULE, key).map_err(|error| error.to_string())?;
             let (quota, module, key) = (id.quota().to_owned(), id.module().to_owned(), id.key().to_owned());
+            // After a rollback, an earlier release of dist-agent may have to deliver this effect to a built-in module.
+            if A::NEWEST_VERSION_FORMS > A::FORMS
+                && let Some(command) = conversions::write_command::<A>(A::VERSION - 1, command)
+            {
+                return Ok(EffectKind::Command { quota, module, key, version: A::VERSION - 1, command });
+            }
             let command = encode(command).map_err(|error| error.to_string())?.to_vec();
             Ok(EffectKind::Command { quota, module, key, version: A::VERSION, command })
         };
@@ -341,6 +347,8 @@ rafted_value::messages! {
         Remove,
         /// The state is unchanged, and the command does not count as run.
         Refuse,
+        /// The state is replaced by this value, but the command does not count as run. Needs the data formats 4.
+        SetAndRefuse(S),
     }
 }
 
@@ -375,6 +383,13 @@ impl<S, R> Outcome<S, R> {
         Self::new(StateChange::Set(state), reply)
     }
 
+    /// Turns [`Outcome::set`] into a [refusal](Outcome::refuse) that still stores its state, and sets its timer. Call
+    /// this only for a state that needs the data formats 4, because earlier programs cannot read such an outcome.
+    pub(crate) fn into_refusal(self) -> Self {
+        let StateChange::Set(state) = self.next else { return self };
+        Self { next: StateChange::SetAndRefuse(state), ..self }
+    }
+
     /// Ends the agent by removing its state.
     pub fn remove(reply: R) -> Self {
         Self::new(StateChange::Remove, reply)
@@ -407,7 +422,7 @@ impl<S, R> Outcome<S, R> {
     pub fn after(self, before: Option<S>) -> Option<S> {
         match self.next {
             StateChange::Keep | StateChange::Refuse => before,
-            StateChange::Set(state) => Some(state),
+            StateChange::Set(state) | StateChange::SetAndRefuse(state) => Some(state),
             StateChange::Remove => None,
         }
     }

@@ -111,7 +111,9 @@ pub(super) fn store(
     let schedule = Schedule::after_timeout(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
         StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.name, cell.form),
-        StateChange::Set(state) => (handled.version, Some(state), name, handled.form),
+        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
+            (handled.version, Some(state), name, handled.form)
+        }
         StateChange::Remove => return Ok(cell.end_agent(context, outgoing, ())),
     };
     let (activation, tick_millis, Outgoing { outbox, extras }) = (cell.activation, cell.tick_millis, outgoing);

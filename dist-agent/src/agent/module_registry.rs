@@ -333,7 +333,8 @@ impl HandlerOutcome {
 
     /// The total size of the state, the reply, the effects and the messages.
     pub(crate) fn bytes(&self) -> usize {
-        let state = if let StateChange::Set(state) = &self.next { state.len() } else { 0 };
+        let state =
+            if let StateChange::Set(state) | StateChange::SetAndRefuse(state) = &self.next { state.len() } else { 0 };
         let effects: usize = self.effects.iter().map(EffectKind::bytes).sum();
         state + self.reply.len() + effects + self.told.iter().flatten().map(Told::size).sum::<usize>()
     }
@@ -586,9 +587,10 @@ fn encode_outcome<A: Agent, R>(
     write_reply: impl FnOnce(&R) -> Result<Vec<u8>, HandlerError>,
 ) -> Result<HandlerOutcome, HandlerError> {
     let mut is_newer = false;
+    let is_refusal = matches!(outcome.next, StateChange::SetAndRefuse(_));
     let next = match outcome.next {
         StateChange::Keep => StateChange::Keep,
-        StateChange::Set(state) => {
+        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
             // With `versions!()`, try each version from `version` upwards, and use the first one that can represent the
             // state. The older the version, the more nodes can read the state.
             let tried = if A::versions().is_some() { A::VERSION } else { A::VERSION.min(version.saturating_add(1)) };
@@ -598,7 +600,7 @@ fn encode_outcome<A: Agent, R>(
                 None => (A::VERSION, encode_to_vec(&state).map_err(failed)?),
             };
             (is_newer, version) = (written > version, written);
-            StateChange::Set(bytes)
+            if is_refusal { StateChange::SetAndRefuse(bytes) } else { StateChange::Set(bytes) }
         }
         StateChange::Remove => StateChange::Remove,
         StateChange::Refuse

@@ -139,8 +139,9 @@ pub(crate) fn run_handled(
         return refuse(Refusal::TooManyEffects);
     };
     let moment = moment(context, Duration::from_millis(command.tick_millis));
+    let ran = command.origin.is_some() || !matches!(handled.next, StateChange::SetAndRefuse(_));
     match known {
-        Some(cell) => change(context, cell, (handled, outgoing), command, moment, name),
+        Some(cell) => Outcome { ran, ..change(context, cell, (handled, outgoing), command, moment, name) },
         None => activate(context, (handled, outgoing), command, moment, name),
     }
 }
@@ -206,7 +207,9 @@ fn change(
         StateChange::Keep if schedule == before && outgoing.is_of(cell) => return Outcome::keep(reply),
         StateChange::Keep if cell.state.is_none() => return cell.end_agent(context, outgoing, reply),
         StateChange::Keep => (cell.version, cell.state.clone(), cell.name, cell.form),
-        StateChange::Set(state) => (handled.version, Some(state), name, handled.form),
+        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
+            (handled.version, Some(state), name, handled.form)
+        }
         StateChange::Remove => return cell.end_agent(context, outgoing, reply),
     };
     let (activation, Outgoing { outbox, extras }) = (cell.activation, outgoing);
@@ -221,7 +224,9 @@ fn activate(
     name: u64,
 ) -> Outcome<AgentCell, AgentReply> {
     let (state, schedule) = match handled.next {
-        StateChange::Set(state) => (Some(state), Some(Schedule::Idle.after_command(handled.on_tick, moment.tick()))),
+        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
+            (Some(state), Some(Schedule::Idle.after_command(handled.on_tick, moment.tick())))
+        }
         StateChange::Keep | StateChange::Remove | StateChange::Refuse => {
             (None, outgoing.schedule_after_end(context, moment))
         }

@@ -80,7 +80,7 @@ impl Agent for Budget {
             Err(invalid) => Outcome::refuse(BudgetReply::Invalid(invalid.to_string())),
             Ok(reply @ BudgetReply::Refused { .. }) if books.has_refusal_notice => {
                 books.budget.limits.truncate(books.old_limits);
-                books.budget.into_outcome(moment, is_sending, reply)
+                books.budget.into_outcome(moment, is_sending, reply).into_refusal()
             }
             Ok(reply @ (BudgetReply::Refused { .. } | BudgetReply::Ended { .. })) => Outcome::refuse(reply),
             Ok(reply) => books.budget.into_outcome(moment, is_sending, reply),

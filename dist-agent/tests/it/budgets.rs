@@ -256,3 +256,17 @@ fn a_refusal_with_an_effect_or_a_timer_is_an_error() {
     }
     assert_eq!((doorman.state(), agents.take_effects()), (None, Vec::new()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_that_causes_a_notice_can_be_retried_with_its_key() {
+    let nodes = cluster::<Budget>(1, 1).await;
+    let budget = nodes[0].agents.budget("default", "acme").unwrap();
+    budget.set([("credits", Limit::total(0).notifying_on_refusal("mail", [100]))]).await.unwrap();
+    let take = || budget.take([("credits", 5)]).idempotency("job/1".parse().unwrap());
+    assert!(matches!(take().await, Err(BudgetError::LimitReached { .. })));
+    budget.add([("credits", 12)]).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(take().await.unwrap().left["credits"], 7);
+    }
+    stop_all(nodes).await;
+}

@@ -50,7 +50,7 @@ impl Harness {
     fn put(&mut self, next: StateChange<Vec<u8>>) {
         match next {
             StateChange::Keep | StateChange::Refuse => {}
-            StateChange::Set(state) => self.state = Some(state),
+            StateChange::Set(state) | StateChange::SetAndRefuse(state) => self.state = Some(state),
             StateChange::Remove => self.state = None,
         }
     }
