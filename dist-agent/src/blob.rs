@@ -108,6 +108,10 @@ impl KeyedValue for Blob {
         self.bytes.clone()
     }
 
+    fn query_time(context: &Context<'_>) -> LogTime {
+        context.query_time()
+    }
+
     fn size(&self) -> u64 {
         self.bytes.len() as u64
     }

@@ -52,6 +52,11 @@ pub trait Clock: Send + Sync + 'static {
     fn thread_time(&self) -> Duration {
         self.monotonic()
     }
+    /// The wall time, but no later than the time that the other nodes have confirmed.
+    #[doc(hidden)]
+    fn confirmed_wall(&self) -> LogTime {
+        self.wall()
+    }
 }
 
 /// The machine's clocks.
@@ -222,6 +227,10 @@ impl Clock for SteadyClock {
 
     fn thread_time(&self) -> Duration {
         self.clock.thread_time()
+    }
+
+    fn confirmed_wall(&self) -> LogTime {
+        self.confirmed_time().unwrap_or_else(|| self.wall())
     }
 }
 

@@ -314,12 +314,23 @@ pub struct Context<'a> {
     host: &'a dyn Host,
     keeps_log: bool,
     written_version: Option<u32>,
+    /// The source of [`Context::query_time`]. Commands have none, because they must be deterministic.
+    clock: Option<&'a (dyn Fn() -> LogTime + Sync)>,
 }
 
 impl<'a> Context<'a> {
     /// Makes a context, for tests of a value.
     pub fn new(log_time: LogTime, index: u64, environment: Option<&'a (dyn Any + Send + Sync)>) -> Self {
-        Self { log_time, term: 0, index, environment, host: &NoHost, keeps_log: false, written_version: None }
+        Self {
+            log_time,
+            term: 0,
+            index,
+            environment,
+            host: &NoHost,
+            keeps_log: false,
+            written_version: None,
+            clock: None,
+        }
     }
 
     /// Sets the version with which the command was written ([`Context::written_version`]).
@@ -330,6 +341,17 @@ impl<'a> Context<'a> {
     /// The command's log time. In a query, this is the log time of the last applied command.
     pub fn log_time(&self) -> LogTime {
         self.log_time
+    }
+
+    /// In a query: an estimate of the log time that a command would get now. Unlike [`Context::log_time`], it advances
+    /// while the group is idle or down. Elsewhere, this is the log time.
+    #[doc(hidden)]
+    pub fn query_time(&self) -> LogTime {
+        self.clock.map_or(self.log_time, |clock| clock().max(self.log_time))
+    }
+
+    pub(crate) fn with_clock(self, clock: &'a (dyn Fn() -> LogTime + Sync)) -> Self {
+        Self { clock: Some(clock), ..self }
     }
 
     /// The command's log index. In a query, this is the index of the last applied entry.

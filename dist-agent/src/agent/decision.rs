@@ -255,7 +255,7 @@ fn run_handler(
     if let (StateName::Unnamed { .. }, Some(state)) = (on, state) {
         check_may_log(context, module, state.version)?;
     }
-    let handled = run_code(deciding, id, module, code)?;
+    let handled = run_code(deciding, id, module, code)?.and_then(|outcome| outcome.check_format(context));
     match &handled {
         Ok(outcome) if outcome.is_newer => check_may_log(context, module, outcome.version)?,
         Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),

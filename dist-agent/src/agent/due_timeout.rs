@@ -24,7 +24,7 @@ pub(super) fn run(context: &Context<'_>, cell: &AgentCell, key: &str, moment: Mo
         unknown_module(context, key);
         return with_schedule(cell, Schedule::Idle);
     };
-    let handled = module.timeout(moment, &id, state);
+    let handled = module.timeout(moment, &id, state).and_then(|outcome| outcome.check_format(context));
     report_on_replica(context, &id, &handled);
     let handled = match handled {
         Err(HandlerError::Outdated(reason)) if is_in_use_everywhere(context, &id, module) => {

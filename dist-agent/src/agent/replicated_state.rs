@@ -84,9 +84,11 @@ impl KeyedValue for AgentCell {
         }
     }
 
-    /// Only a restore command may be large. It carries a whole agent, which may have grown through many small commands.
+    /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
+    /// large because JSON grows when it is encoded.
     fn may_be_large(command: &AgentCommand) -> bool {
-        matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_))
+        use AgentCommand::{From, FromProgram, Restore, RestoreHeld, User};
+        matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. })
     }
 
     fn shares_entries(_: u32) -> bool {
@@ -302,6 +304,7 @@ fn run_user_command(
     let moment = moment(context, Duration::from_millis(command.tick_millis));
     let outcome =
         module.command(moment, &id, known.and_then(AgentCell::stored), (command.version, &command.command), caller);
+    let outcome = outcome.and_then(|outcome| outcome.check_format(context));
     report_on_replica(context, &id, &outcome);
     match &outcome {
         // Let the command fail without stopping the replica. The command has this program's module version, so all

@@ -12,7 +12,7 @@ use tracing::{Instrument as _, debug_span};
 use super::replies::replied;
 use super::{Inner, as_not_happened};
 use crate::agent::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, Refusal, UserCommand,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
 };
 use crate::agent::module_registry::Module;
 use crate::agent::outbox::EffectId;
@@ -163,6 +163,11 @@ impl<'a> CommandExecution<'a> {
     /// Thousands of these futures exist at once. So the steps that are rarely needed are boxed, to keep the future
     /// small.
     async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
+        let bytes = self.command.len();
+        if bytes > MAX_SENT_BYTES {
+            let reason = format!("the command has {bytes} bytes, and at most {MAX_SENT_BYTES} are allowed: split it");
+            return Err(AgentError::TooLarge { reason });
+        }
         self.module.check_caller(
             self.id,
             (self.version, &self.command),

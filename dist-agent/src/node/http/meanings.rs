@@ -1,7 +1,7 @@
 //! The help texts of the metrics. A test checks that docs/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/metrics.md.
-const MEANINGS: [(&str, &str); 58] = [
+const MEANINGS: [(&str, &str); 59] = [
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -22,6 +22,7 @@ const MEANINGS: [(&str, &str); 58] = [
     ("dist_agent_disk_size_bytes", "size of the node's data disk; absent if the data is in memory"),
     ("dist_agent_memory_limit_bytes", "memory that the machine and the cgroups allow the process; only on Linux"),
     ("dist_agent_data_bytes", "estimated memory for the data in the node's replicas, which --max-data limits"),
+    ("dist_agent_idempotency_bytes", "the part of the node's data that remembers idempotency keys"),
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),
     ("raft_fleet_groups", "groups of the cluster, as this node knows them"),

@@ -60,6 +60,7 @@ async fn sample(shared: &Shared, files: WatchedFiles) {
         let (mut usage, certificates) = run_blocking(measure).await;
         if let Ok(serving) = shared.serving() {
             usage.data = Some(meter.measure(&serving.kv).await);
+            metrics::gauge!("dist_agent_idempotency_bytes").set(meter.idempotency_records().0 as f64);
         }
         let measurements = &shared.measurements;
         if let Some(certificates) = certificates {

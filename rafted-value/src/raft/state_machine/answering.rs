@@ -10,8 +10,8 @@ use crate::config::MAX_ANSWER_BYTES;
 use crate::error::{NotHappened, QueryError};
 use crate::sessions::command_requests::{ChangeCheck, QueryRequests};
 use crate::sessions::session_table::Sessions;
-use crate::value::Context;
 use crate::value::erased_value::Started;
+use crate::value::{Context, LogTime};
 
 /// The encoded answer to a query.
 pub(crate) enum Answer {
@@ -25,7 +25,8 @@ impl Shared {
     pub(crate) fn query(self: &Arc<Self>, query: &[u8]) -> Result<Answer, QueryError> {
         let state = self.state.read();
         let requests = QueryRequests::new(&state.sessions);
-        let context = self.context(&state).with_host(&requests);
+        let clock = || self.query_time();
+        let context = self.context(&state).with_host(&requests).with_clock(&clock);
         let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
             Started::Long(long) => long,
@@ -42,6 +43,11 @@ impl Shared {
             let answer = shared.count_processor_time(|| long.run(&context)).map_err(QueryError::Failed)?;
             shared.check_answer(answer, &requests)
         })))
+    }
+
+    /// Returns [`Context::query_time`]. The confirmed time keeps one fast clock from ending a lease early.
+    fn query_time(&self) -> LogTime {
+        self.next_stamp(Some(self.clock.confirmed_wall()))
     }
 
     /// Refuses an answer if the query has called [`Context::cannot_run`], or if the answer is too large for a network
@@ -63,7 +69,9 @@ impl Shared {
     pub(crate) fn query_for_change_check(self: &Arc<Self>, query: &[u8]) -> Result<Answer, QueryError> {
         let state = self.state.read();
         let (log_time, index) = (state.log_time, self.query_index(&state));
-        let context = Context::new(log_time, index, self.factory.environment()).with_host(&ChangeCheck);
+        let clock = || self.query_time();
+        let context =
+            Context::new(log_time, index, self.factory.environment()).with_host(&ChangeCheck).with_clock(&clock);
         let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return Ok(Answer::Ready(answer)),
             Started::Long(long) => long,
