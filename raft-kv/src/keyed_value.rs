@@ -152,6 +152,19 @@ pub trait KeyedValue: Wire + Clone {
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
 
+    /// The first [`KeyedValue::VERSION`] that had [`KeyedValue::DECIDES`]. During an upgrade from that version or a
+    /// later one, the leader continues to decide commands. [`OlderForm::downgrade_command`] must then convert the
+    /// decided commands.
+    const DECIDES_SINCE: u32 = Self::VERSION;
+
+    /// Whether a command has failed, although it counts as run. If a request is part of a sequence
+    /// (`CommandRequest::in_sequence`), its key keeps only such a reply.
+    #[doc(hidden)]
+    fn is_failure(reply: &Self::Reply) -> bool {
+        let _ = reply;
+        false
+    }
+
     /// Computes the result of a command before the command is appended to the log. This is called *deciding* the
     /// command. The function returns a *decided command*: a new command that contains the result. The log stores the
     /// decided command in place of the original one. Only the leader calls this function, so it need not be pure.

@@ -68,8 +68,8 @@ pub use crate::{
     kv::data_meter::DataMeter,
     kv::keyspace::PrefixCursor,
     shard::{
-        Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Remembered,
-        ShardActivity, TEXT, Tenure, Ticked, time_of_version,
+        Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Position,
+        Remembered, ShardActivity, TEXT, Tenure, Ticked, time_of_version,
     },
     types::led_shard::LedShard,
 };

@@ -30,6 +30,7 @@ mod moving;
 mod copying;
 mod decisions;
 mod timeouts;
+mod sequences;
 mod cells;
 mod load;
 mod changes;
@@ -87,6 +88,7 @@ pub use self::message::{
 pub use self::message::{ChangedCells, ChangesSince};
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
+pub use self::sequences::Position;
 pub use self::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 
 /// The keys of one hash range, which a shard's group replicates.
@@ -167,6 +169,7 @@ impl<K: KeyedValue> Value for Shard<K> {
         let format = match forms {
             ..=Forms::FIRST => FIRST_FORMAT,
             2 => 5,
+            3 => 6,
             _ => FORMAT,
         };
         (format << SCHEMA_BITS) | (K::version_in(forms) & SCHEMA_MASK)
@@ -198,9 +201,10 @@ impl<K: KeyedValue> Value for Shard<K> {
             }
             ShardCommand::Pause { id } => self.pause(context, id),
             ShardCommand::Resume { id, keep_ms } => self.resume(context, id, keep_ms),
+            ShardCommand::Run(run) if run.is_in_sequence() => self.run_in_sequence(context, run),
             ShardCommand::Run(mut run) => {
                 let retention = run.once.as_mut().map_or(Retention::FirstRelease, Once::take_retention);
-                self.run(context, run, Rules::new(retention, has_receipts(context)))
+                self.run(context, run, Rules::new(retention, has_receipts(context)), &mut false)
             }
             ShardCommand::Tick { limit } => self.tick(context, limit),
             ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(&prefix, limit),
@@ -243,6 +247,10 @@ impl<K: KeyedValue> Value for Shard<K> {
         let schema = Self::schema_of(version)?;
         let is_for_checkpoint = matches!(command, ShardCommand::Pause { .. } | ShardCommand::Resume { .. });
         if is_for_checkpoint && version >> SCHEMA_BITS < CHECKPOINTS_SINCE {
+            return None;
+        }
+        if matches!(command, ShardCommand::Run(run) if run.is_in_sequence()) && version >> SCHEMA_BITS < SEQUENCES_SINCE
+        {
             return None;
         }
         let has_retention = matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.has_retention());
@@ -421,7 +429,14 @@ impl<K: KeyedValue> Shard<K> {
         self.checkpoints.needs_cleaning(now) || (has_receipts(context) && self.cells.has_expired_requests(earlier))
     }
 
-    fn run(&mut self, context: &Context<'_>, run: Run<K::Command>, rules: Rules) -> ShardReply<K::Reply> {
+    /// Runs a user's command. Sets `has_run` if the command counts as run ([`Outcome::ran`]).
+    fn run(
+        &mut self,
+        context: &Context<'_>,
+        run: Run<K::Command>,
+        rules: Rules,
+        has_run: &mut bool,
+    ) -> ShardReply<K::Reply> {
         let Run { key, precondition, once, command } = run;
         let hash = KeyHash::of(&key);
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
@@ -462,7 +477,7 @@ impl<K: KeyedValue> Shard<K> {
             };
             (next, (load, (reply, version, ran)))
         });
-        self.last_version = next_version;
+        (self.last_version, *has_run) = (next_version, ran);
         self.mark_changed(hash, &key);
         if let Some(before) = before.filter(|_| ran) {
             self.notify_hook(context, &key, before);
@@ -552,8 +567,12 @@ impl<K: KeyedValue> Shard<K> {
 ///
 /// Version 5 lets a client set how long a key remembers its named requests. Version 6 adds *checkpoints* (copies of the
 /// keys at one moment) and *receipts* (compact records of requests without a serial number). From version 6 on, `Tick`,
-/// the periodic command that runs timeouts, also removes expired records of named requests.
-const FORMAT: u32 = 6;
+/// the periodic command that runs timeouts, also removes expired records of named requests. Version 7 adds
+/// sequences of requests.
+const FORMAT: u32 = 7;
+
+/// The first `FORMAT` with sequences of requests (`sequences.rs`).
+const SEQUENCES_SINCE: u32 = 7;
 
 /// The first `FORMAT` with receipts (`receipts.rs`).
 const RECEIPTS_SINCE: u32 = 6;

@@ -158,7 +158,8 @@ pub trait Value: Wire + Clone + Default {
 
     /// Whether this command may exceed the group's `max_command_bytes`. Such a command may be as large as 8 MiB minus
     /// 64 KiB. Allow this only for rare commands, such as one that restores a backup, because a large command delays
-    /// all others. During an upgrade, a command that is encoded for an earlier version has the usual limit.
+    /// all others. During an upgrade, a command that is encoded for an earlier version has the usual limit, unless
+    /// [`Decider::decides_in`] accepts that version.
     fn may_be_large(command: &Self::Command) -> bool {
         let _ = command;
         false

@@ -21,8 +21,8 @@ use crate::routing::Route;
 use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
-    KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Precondition, Refused, Run, Shard, ShardAnswer, ShardCommand,
-    ShardQuery, ShardReply, TEXT, VersionedReply,
+    KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard, ShardAnswer,
+    ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply,
 };
 
 pub use self::watch::{Watch, WatchedKey};
@@ -41,6 +41,8 @@ pub struct CommandRequest<K: KeyedValue> {
     keyspace: Keyspace<K>,
     run: Run<K::Command>,
     keep: Duration,
+    /// Boxed, because few commands have it.
+    sequence: Option<Box<Once>>,
     timeout: Duration,
 }
 
@@ -91,7 +93,7 @@ impl<K: KeyedValue> Keyspace<K> {
     /// Await the request, or set its options first, such as the [timeout](CommandRequest::timeout).
     pub fn command(&self, key: &str, command: K::Command) -> CommandRequest<K> {
         let run = Run { key: key.to_owned(), precondition: Precondition::None, once: None, command };
-        CommandRequest { keyspace: self.clone(), run, keep: KEPT_FOR, timeout: DEFAULT_TIMEOUT }
+        CommandRequest { keyspace: self.clone(), run, keep: KEPT_FOR, sequence: None, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Reads a key linearizably. Await the request, or first set its [timeout](QueryRequest::timeout) or a
@@ -345,6 +347,11 @@ impl<K: KeyedValue> CheckedRun<K> {
         }
         Ok(Self { command: ShardCommand::Run(run), once })
     }
+
+    fn in_sequence(run: Run<K::Command>, once: Once) -> Result<Self, KvError> {
+        check_key(&run.key)?;
+        Ok(Self { command: ShardCommand::Run(Run { once: Some(once), ..run }), once: None })
+    }
 }
 
 /// Adds an answer that covers `range`, and removes the earlier answers that overlap it. Two answers overlap if shards
@@ -436,6 +443,14 @@ impl<K: KeyedValue> CommandRequest<K> {
         self.idempotency(&format!("{TEXT}{name}"), 0, fingerprint)
     }
 
+    /// Makes the request the next one in the sequence of `sender`, so that it runs once. `shard/sequences.rs` has the
+    /// rules for senders, and the meaning of the errors.
+    #[doc(hidden)]
+    pub fn in_sequence(mut self, sender: &str, position: Position) -> Self {
+        self.sequence = Some(Box::new(position.to_once(sender)));
+        self
+    }
+
     /// Sets for how long the key remembers a request that has a name or a serial number. The time is measured in log
     /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 24 hours, which is the default. If the
     /// request is sent again after that time, it runs again. A key remembers a limited number of
@@ -449,8 +464,11 @@ impl<K: KeyedValue> CommandRequest<K> {
     /// Sends the command, and returns both the reply and the key's version after the command.
     pub fn versioned(self) -> impl Future<Output = Result<VersionedReply<K::Reply>, KvError>> + Send {
         // An `async fn` would keep several copies of the command in its future.
-        let Self { keyspace, run, keep, timeout } = self;
-        let checked = CheckedRun::new(run, keep);
+        let Self { keyspace, run, keep, sequence, timeout } = self;
+        let checked = match sequence {
+            Some(once) => CheckedRun::in_sequence(run, *once),
+            None => CheckedRun::new(run, keep),
+        };
         async move {
             match &checked {
                 Ok(checked) => keyspace.run(None, checked, TimeLimit::new(timeout)).await,

@@ -157,6 +157,9 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn remembered(&self, key: &str, once: &Once, at: LogTime) -> Remembered {
+        if let Some(remembered) = self.remembered_in_sequence(key, once, at) {
+            return remembered;
+        }
         match self.cells.check(KeyHash::of(key), key, once, Rules::new(Retention::Requested(KEPT_FOR), true), at) {
             Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
             Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),

@@ -31,8 +31,11 @@ use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round}
 
 use super::keys::Record;
 use super::message::{DueKey, Run, ShardCommand};
-use super::{Shard, clamp_limit};
+use super::{SCHEMA_BITS, SCHEMA_MASK, Shard, clamp_limit};
 use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next};
+
+/// The first format of shards with decided commands.
+const DECISIONS_SINCE: u32 = 6;
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
 /// have reached this total size.
@@ -182,6 +185,10 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
 
     fn all_ended(&self, round: u64) {
         self.plan.lock().forget_ended(round);
+    }
+
+    fn decides_in(&self, version: u32) -> bool {
+        version >> SCHEMA_BITS >= DECISIONS_SINCE && version & SCHEMA_MASK >= K::DECIDES_SINCE
     }
 }
 

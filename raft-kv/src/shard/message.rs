@@ -407,7 +407,8 @@ rafted_value::messages! {
     pub enum Remembered {
         /// The request has not run.
         No,
-        /// The request has run, and this is its encoded reply.
+        /// The request has run, and this is its encoded reply. For a request of a sequence, an empty reply means that
+        /// the key cannot tell whether the request has run.
         Reply(Vec<u8>),
         /// The request has run, but its reply is gone.
         WithoutReply,

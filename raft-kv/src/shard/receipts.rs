@@ -50,6 +50,8 @@ const LENGTH_MASK: u16 = (1 << 13) - 1;
 const HAS_VERSION: u16 = 1 << 13;
 const IS_GONE: u16 = 1 << 14;
 const HAS_FAILED: u16 = 1 << 15;
+/// Both bits together mean that the receipt is the *mark* of a sequence (`sequences.rs`).
+const IS_MARK: u16 = IS_GONE | HAS_FAILED;
 
 /// The first 128 bits of the SHA-256 hash of a request's name. Callers choose the names, so the hash must be one for
 /// which they cannot find collisions.
@@ -115,7 +117,22 @@ impl<'a> Receipt<'a> {
             KeptReply::PreconditionFailed { version } => (HAS_FAILED, *version, &[][..]),
         };
         let kind = kind | version.map_or(0, |_| HAS_VERSION);
-        let (version, time) = (version.unwrap_or(0).to_le_bytes(), time.as_millis().to_le_bytes());
+        Self::join(name, [fingerprint, version.unwrap_or(0)], time, kind, reply)
+    }
+
+    /// Encodes a mark, which has an epoch in place of the fingerprint and the version. Unlike a reply, its `content` is
+    /// never dropped to make room. The length of `content` must not exceed `LENGTH_MASK`.
+    pub(super) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
+        Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
+    }
+
+    /// Returns the epoch and the content of a mark.
+    pub(super) fn mark(self) -> ([u64; 2], &'a [u8]) {
+        ([self.word(2), self.word(3)], self.reply)
+    }
+
+    fn join(name: NameHash, [fingerprint, version]: [u64; 2], time: LogTime, kind: u16, reply: &[u8]) -> Vec<u8> {
+        let (version, time) = (version.to_le_bytes(), time.as_millis().to_le_bytes());
         [&name.to_le_bytes()[..], &fingerprint.to_le_bytes(), &version, &time[..6], &kind.to_le_bytes(), reply].concat()
     }
 
@@ -162,7 +179,8 @@ impl<'a> Receipt<'a> {
     }
 
     fn large_reply_bytes(self) -> u64 {
-        if self.reply.len() > SMALL_REPLY_BYTES { self.reply.len() as u64 } else { 0 }
+        let is_large = self.reply.len() > SMALL_REPLY_BYTES && self.kind() & IS_MARK != IS_MARK;
+        if is_large { self.reply.len() as u64 } else { 0 }
     }
 
     fn kind(self) -> u16 {

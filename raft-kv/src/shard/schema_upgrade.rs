@@ -80,9 +80,17 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
             ShardCommand::ForgetClient { key, client, after } => {
                 ShardCommand::ForgetClient { key: key.clone(), client: client.clone(), after: *after }
             }
-            // This command needs no older format: a leader proposes `Timeouts` only when all replicas run a program
-            // that can read this command.
-            ShardCommand::Timeouts { .. } => return None,
+            ShardCommand::Timeouts { .. } if self.schema < K::DECIDES_SINCE => return None,
+            ShardCommand::Timeouts { keys, more } => {
+                let downgrade = |DueKey { key, command }: &DueKey<K::Command>| {
+                    let command = match command {
+                        Some(command) => Some(O::downgrade_command(command)?),
+                        None => None,
+                    };
+                    Some(DueKey { key: key.clone(), command })
+                };
+                ShardCommand::Timeouts { keys: keys.iter().map(downgrade).collect::<Option<_>>()?, more: *more }
+            }
             // A chunk is a batch of keys that move here from another shard. Its values are already encoded, and this
             // function does not convert them. So accept the chunk only if its values are already in the older version,
             // `self.schema`. Some replicas may be unable to read any other version.

@@ -1,5 +1,7 @@
 //! Tests of rolling upgrades: a program with a new data format takes over the data of an older program, node by node.
 
+mod deciding;
+
 use std::time::Duration;
 
 use raft_kv::{

@@ -44,12 +44,11 @@ pub(crate) struct Decisions {
     /// The last number assigned to a proposal. The decider needs an id for each command. If the caller gave a command
     /// no id, the proposal's number is used instead.
     last_number: u128,
-    /// The last round in which a command bypassed the decider. This happens during an upgrade. A command's *version*
-    /// identifies its encoding, and the decider writes its decisions in this program's version. The group accepts that
-    /// version only once all members can read it. Until then, commands of other versions bypass the decider.
+    /// The last round in which a command bypassed the decider. This happens during an upgrade, while the group still
+    /// writes a version that has no decisions. A command's *version* identifies its encoding.
     last_bypass: u64,
-    /// The last term in which the leader verified that all members can read commands of this program's version.
-    admitted_in: Option<u64>,
+    /// A term, and the newest version that all members can read, as the leader has verified in that term.
+    admitted: Option<(u64, u32)>,
 }
 
 /// The leader's Raft state at the start of a round.
@@ -77,7 +76,7 @@ impl Decisions {
     pub(crate) fn new(shared: &Arc<Shared>, threads: &Threads, bytes: Arc<Semaphore>) -> Option<Self> {
         let decider = Arc::from(shared.factory().decider()?);
         let (shared, threads) = (shared.clone(), threads.clone());
-        Some(Self { decider, shared, threads, bytes, round: 0, last_number: 0, last_bypass: 0, admitted_in: None })
+        Some(Self { decider, shared, threads, bytes, round: 0, last_number: 0, last_bypass: 0, admitted: None })
     }
 
     /// Notifies the decider that all rounds have ended.
@@ -101,7 +100,8 @@ impl Decisions {
     ) -> Undecided {
         let have_all_rounds_ended = ended == self.round;
         self.round += 1;
-        let mut commands = self.commands(batch, term);
+        let version = self.accepted_version(batch, term);
+        let mut commands = self.commands(batch, version);
         // Commands that bypassed the decider may change any part of the value. So while such commands are in flight,
         // the decider's view of the value is not current.
         let is_current = is_current && self.last_bypass <= ended;
@@ -111,8 +111,17 @@ impl Decisions {
         let places: Vec<usize> = commands.iter().map(|(_, candidate)| candidate.place).collect();
         let progress = Arc::new(Progress::new(self.shared.clone(), batch.len()));
         let (source, number) = (self.shared.clone(), self.round);
-        let mut basis =
-            RoundBasis { source, number, ended, term, log_time, is_current, progress: progress.clone(), call: 0 };
+        let mut basis = RoundBasis {
+            source,
+            number,
+            ended,
+            term,
+            version,
+            log_time,
+            is_current,
+            progress: progress.clone(),
+            call: 0,
+        };
         let mut slow = BTreeSet::new();
         loop {
             let (decider, shared) = (self.decider.clone(), self.shared.clone());
@@ -150,8 +159,7 @@ impl Decisions {
                         undecided.later.push(proposal);
                         continue;
                     }
-                    let schema = self.shared.factory().version();
-                    let decided = command_envelope::with_payload(&proposal.command, schema, log_time, &payload);
+                    let decided = command_envelope::with_payload(&proposal.command, version, log_time, &payload);
                     proposal.original = Some(std::mem::replace(&mut proposal.command, decided));
                     proposal.reply.decision_bytes = room;
                     batch.push(proposal);
@@ -171,20 +179,25 @@ impl Decisions {
         undecided
     }
 
-    /// Returns the commands that the decider must see. Skips settings changes. Also skips commands of other versions
-    /// until the group is known to accept this program's version (see `last_bypass`).
-    fn commands(&mut self, batch: &mut [Proposal], term: u64) -> Vec<Numbered> {
-        let factory = self.shared.factory();
-        let version = factory.version();
-        if batch.iter().any(|proposal| command_envelope::schema(&proposal.command) == Some(version)) {
-            self.admitted_in = Some(term);
-        }
-        let is_covered = |in_use| factory.version_parts().covers(in_use, version);
-        let is_in_use = self.admitted_in == Some(term) || self.shared.version_in_use().is_some_and(is_covered);
+    /// Returns the newest version that this program can write, and that the group is known to accept. The commands of
+    /// `batch` have passed `version_gate.rs`, so the group accepts their versions.
+    fn accepted_version(&mut self, batch: &[Proposal], term: u64) -> u32 {
+        let (own, parts) = (self.shared.factory().version(), self.shared.factory().version_parts());
+        let admitted = self.admitted.filter(|(known, _)| *known == term).map(|(_, version)| version);
+        let sent = batch.iter().filter_map(|proposal| command_envelope::schema(&proposal.command));
+        let newest = sent.chain(admitted).chain(self.shared.version_in_use()).reduce(|a, b| parts.newer(a, b));
+        self.admitted = newest.map(|version| (term, version));
+        newest.map_or(own, |newest| parts.older(newest, own))
+    }
+
+    /// Returns the commands that the decider must see. Skips settings changes. Skips all commands if `version` has no
+    /// decisions (see `last_bypass`).
+    fn commands(&mut self, batch: &mut [Proposal], version: u32) -> Vec<Numbered> {
+        let decides = self.decider.decides_in(version);
         let mut commands = Vec::with_capacity(batch.len());
         for (place, proposal) in batch.iter_mut().enumerate() {
             let Some(schema) = command_envelope::schema(&proposal.command) else { continue };
-            if schema != version && !is_in_use {
+            if !decides {
                 self.last_bypass = self.round;
                 continue;
             }

@@ -140,8 +140,17 @@ impl<V: Value + Clone> DeciderHarness<V> {
         }
         let source = Arc::new(Source { value: value.clone(), log_time, now: self.now, gate: self.gate.clone() });
         let progress = Arc::new(Progress::new(source.clone(), waiting.len()));
-        let mut basis =
-            RoundBasis { source, number, ended, term, log_time, is_current, progress: progress.clone(), call: 0 };
+        let mut basis = RoundBasis {
+            source,
+            number,
+            ended,
+            term,
+            version: V::VERSION,
+            log_time,
+            is_current,
+            progress: progress.clone(),
+            call: 0,
+        };
         loop {
             let (events, happened) = mpsc::channel();
             *lock(&self.gate.events) = Some(events.clone());

@@ -49,6 +49,14 @@ pub trait Decider<V: Value>: Send + Sync + 'static {
     fn all_ended(&self, round: u64) {
         let _ = round;
     }
+
+    /// Whether the program of the older `version` already had this decider. If so, commands are also decided while the
+    /// group still writes that version, and [`Value::downgrade_command`] must convert the decided commands. Otherwise,
+    /// commands bypass the decider during that time.
+    fn decides_in(&self, version: u32) -> bool {
+        let _ = version;
+        false
+    }
 }
 
 /// A command that waits for a decision.
@@ -115,6 +123,8 @@ pub(crate) struct RoundBasis {
     pub(crate) number: u64,
     pub(crate) ended: u64,
     pub(crate) term: u64,
+    /// The version in which the decided commands are written.
+    pub(crate) version: u32,
     pub(crate) log_time: LogTime,
     pub(crate) is_current: bool,
     pub(crate) progress: Arc<Progress>,
@@ -155,8 +165,8 @@ impl<V: Value> Round<'_, V> {
     /// Returns a context for this round's commands. It has the value's environment, a term and a log time. The commands
     /// will get this term and log time, unless the leader changes.
     pub fn context(&self) -> Context<'_> {
-        let RoundBasis { source, term, log_time, .. } = self.basis;
-        Context::new(*log_time, 0, source.environment()).with_term(*term).with_version(V::VERSION)
+        let RoundBasis { source, term, log_time, version, .. } = self.basis;
+        Context::new(*log_time, 0, source.environment()).with_term(*term).with_version(*version)
     }
 
     /// Draws a random number.
@@ -175,7 +185,10 @@ impl<V: Value> Round<'_, V> {
 
     /// Records the decision on the command at position `place`.
     pub fn decided(&self, place: usize, decision: Decision<V::Command>) {
-        let encoded = decision.try_map(|command| encode_to_vec(&command));
+        let encoded = decision.try_map(|command| match self.basis.version {
+            version if version == V::VERSION => encode_to_vec(&command).map_err(|error| error.to_string()),
+            older => V::downgrade_command(older, &command).ok_or_else(|| format!("version {older} cannot express it")),
+        });
         let decision =
             encoded.unwrap_or_else(|error| Decision::Elsewhere(format!("the decision cannot be encoded: {error}")));
         self.basis.progress.decided(self.basis.call, place, decision);
@@ -203,6 +216,7 @@ impl<V: Value> Round<'_, V> {
 pub(crate) trait AnyDecider: Send + Sync {
     fn decide(&self, basis: &RoundBasis, commands: Vec<EncodedCandidate>);
     fn all_ended(&self, round: u64);
+    fn decides_in(&self, version: u32) -> bool;
 }
 
 /// An encoded command that waits for a decision.
@@ -237,5 +251,9 @@ impl<V: Value> AnyDecider for TypedDecider<V> {
 
     fn all_ended(&self, round: u64) {
         self.0.all_ended(round);
+    }
+
+    fn decides_in(&self, version: u32) -> bool {
+        version == V::VERSION || self.0.decides_in(version)
     }
 }

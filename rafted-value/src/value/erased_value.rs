@@ -95,7 +95,7 @@ pub struct ValueFactory {
     hook: Option<Arc<dyn AnyHook>>,
     decider: fn() -> Option<Box<dyn AnyDecider>>,
     decides: bool,
-    may_be_large: fn(&[u8]) -> bool,
+    may_be_large: fn(u32, &[u8]) -> bool,
     shares_entries: fn(u32) -> bool,
 }
 
@@ -126,8 +126,9 @@ impl ValueFactory {
             environment,
             hook: None,
             decides: V::decider().is_some(),
-            may_be_large: |bytes| {
-                catch_panic(|| decode(bytes).is_ok_and(|command| V::may_be_large(&command))).unwrap_or(false)
+            may_be_large: |version, bytes| {
+                catch_panic(|| read_command::<V>(version, bytes).is_ok_and(|command| V::may_be_large(&command)))
+                    .unwrap_or(false)
             },
             shares_entries: V::shares_entries,
             decider: || V::decider().map(|decider| Box::new(TypedDecider(decider)) as Box<dyn AnyDecider>),
@@ -194,7 +195,9 @@ impl ValueFactory {
 
     /// Whether an encoded command may exceed the group's size limit; see [`Value::may_be_large`].
     pub(crate) fn may_be_large(&self, version: u32, bytes: &[u8]) -> bool {
-        version == self.version && (self.may_be_large)(bytes)
+        // An older program that has decided commands also accepts large log entries.
+        let is_accepted = version == self.version || self.decider().is_some_and(|decider| decider.decides_in(version));
+        is_accepted && (self.may_be_large)(version, bytes)
     }
 
     /// See [`Value::shares_entries`].
