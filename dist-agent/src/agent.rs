@@ -14,6 +14,7 @@ pub(crate) mod message;
 pub(crate) mod module_registry;
 pub(crate) mod module_events;
 pub(crate) mod new_effects;
+pub(crate) mod effect_health;
 pub(crate) mod running_handlers;
 pub(crate) mod failed_timeouts;
 pub(crate) mod hook;
@@ -23,6 +24,7 @@ pub(crate) mod telling;
 pub mod versions;
 pub(crate) mod feed;
 pub(crate) mod outbox;
+pub(crate) mod dead_letter;
 pub(crate) mod effect;
 pub(crate) mod timers;
 
@@ -70,6 +72,11 @@ pub trait Agent: Wire {
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
     /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
     const QUERY_VERSION: u32 = 1;
+    /// Whether this agent must never lose an effect that its target [refuses](Outcome::refuse). Set this if effects
+    /// carry money. A refused effect always becomes a dead letter of its sender, and an agent has room for 256 letters.
+    /// By default, the oldest refused effects make room for new letters. If this is `true`, they stay until you send or
+    /// drop them. Further effects then wait, and finally the agent's commands are refused.
+    const KEEPS_REFUSED_EFFECTS: bool = false;
     /// The minimum version of the cluster's data formats that this agent type needs. The agent type's commands are
     /// refused until an upgrade allows the cluster to write these formats. Only built-in agent types set this.
     #[doc(hidden)]
@@ -369,7 +376,8 @@ impl<S, R> Outcome<S, R> {
     /// A refusal cannot have effects, send messages to listeners, or set the timer.
     ///
     /// In three cases, `refuse` acts like [`Outcome::keep`], so the key is remembered and the refusal is final:
-    /// - The command comes from another agent.
+    /// - The command comes from another agent. It then becomes a dead letter of that agent, with this reply; see
+    ///   [`Agent::KEEPS_REFUSED_EFFECTS`].
     /// - The caller has asked for it, with the HTTP header `Idempotency-Refusals: keep` or with
     ///   [`IdempotencyKey::keep_refusals`](crate::IdempotencyKey::keep_refusals).
     /// - The cluster can still be rolled back to an early release of dist-agent that has no `refuse`.
@@ -431,8 +439,10 @@ impl<S, R> Outcome<S, R> {
     /// after the handler's result is committed. A pending effect is stored with the agent. It survives crashes, shard
     /// moves and even the deletion of the agent.
     ///
-    /// An agent can have at most 256 pending effects, with a total size of at most 1 MiB. A command that would exceed
-    /// either limit is refused as [`Overloaded`](crate::AgentError::Overloaded), and changes nothing.
+    /// One outcome can have 10,000 effects, with a total size of 1 MiB. A command with more fails as
+    /// [`AgentFailed`](crate::AgentError::AgentFailed). A command with effects is refused as
+    /// [`Overloaded`](crate::AgentError::Overloaded) while 1,024 effects are pending, or if the pending effects would
+    /// exceed 1 MiB. In both cases, the command changes nothing.
     #[must_use]
     pub fn effect(mut self, effect: Effect) -> Self {
         self.effects.push(effect);

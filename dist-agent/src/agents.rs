@@ -25,6 +25,7 @@ pub(crate) mod active_agents;
 pub(crate) mod shard_concurrency;
 pub(crate) mod fair_queue;
 mod effect_delivery;
+mod former_records;
 #[cfg(feature = "node")]
 mod saving;
 mod effect_turn;

@@ -94,7 +94,7 @@ impl NodeBuilder {
     /// Adds an agent type. Every node of a cluster needs the same types.
     pub fn agent<A: HttpAgent>(mut self) -> Self {
         if self.modules.add(|registry| registry.register::<A>()) {
-            self.codecs.insert::<A>();
+            self.serve::<A>();
         }
         self
     }
@@ -103,9 +103,18 @@ impl NodeBuilder {
     /// of the agent's shard.
     pub fn agent_with<A: HttpAgent>(mut self, hook: impl AgentHook<A>) -> Self {
         if self.modules.add(|registry| registry.register_with::<A>(hook)) {
-            self.codecs.insert::<A>();
+            self.serve::<A>();
         }
         self
+    }
+
+    /// Adds the conversions from and to JSON for a registered agent type.
+    fn serve<A: HttpAgent>(&mut self) {
+        self.codecs.insert::<A>();
+        self.modules.add(|registry| {
+            registry.shown_replies.insert(A::MODULE, |reply| json::codec::to_json::<A::Reply>(reply).ok());
+            Ok(())
+        });
     }
 
     /// Makes the state of each agent of this type visible to HTTP clients that have the role `read`. The state is shown

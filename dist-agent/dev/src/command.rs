@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 23] = [
+pub const CTL_NAMES: [&str; 24] = [
     "command",
     "load",
     "query",
@@ -33,6 +33,7 @@ pub const CTL_NAMES: [&str; 23] = [
     "watch",
     "listen",
     "dead-letters",
+    "effects",
     "end",
     "get",
     "delete",
@@ -85,8 +86,8 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, dead-letters, delete, end, events, get, groups, keyspace, listen, load, query-all, quota,
-  recover, restore, top, upgrade, wait-safe, watch, watch-keys, workers
+  agents, backup, dead-letters, delete, effects, end, events, get, groups, keyspace, listen, load, query-all,
+  quota, recover, restore, top, upgrade, wait-safe, watch, watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

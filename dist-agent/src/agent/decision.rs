@@ -27,12 +27,15 @@
 
 use std::time::Duration;
 
-use raft_kv::{Basis, Decided, Deciding, Next, Outcome};
+use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
-use super::message::{AgentCell, AgentCommand, DecidedTimeout, Decision, StateName};
+use super::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
 use super::module_registry::{HandlerOutcome, InUse, Module, Registry, catch_panic};
-use super::results::{find_module, find_refusal, is_in_use_everywhere, moment, report_other_format, run_decided};
+use super::outbox::{LOSSLESS_SINCE, check_size};
+use super::results::{
+    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_other_format, run_decided, too_large,
+};
 use super::sender::Call;
 use super::stored_state::{HandlerError, StoredState};
 use super::timers::Schedule;
@@ -46,6 +49,9 @@ const MAX_HEAD_BYTES: usize = 16 << 10;
 
 /// The maximum length of an error message in the log, in bytes.
 const MAX_REASON_BYTES: usize = 4 << 10;
+
+/// A larger outcome stays out of the log while its effects have no room, because its caller will retry it.
+const MAX_REFUSED_BYTES: usize = 4 << 10;
 
 impl StateName {
     /// Returns the name of an agent's state. `is_settled` is `true` if the command being decided is the agent's only
@@ -70,6 +76,11 @@ impl Decision {
         mut handled: Handled,
     ) -> Self {
         let state = cell.and_then(AgentCell::stored);
+        // Effects that can never fit stay out of the log. The error itself must be logged: only the replicas can tell
+        // whether the handler saw the right state, and whether the command is a retry of one that has run.
+        if let Ok(Err(reason)) = handled.as_ref().map(|outcome| check_size(&deciding.context, &outcome.effects)) {
+            handled = Err(HandlerError::Failed(reason));
+        }
         let mut is_patch = false;
         match (&mut handled, state, on) {
             // Write the whole state to the log even though the handler left it unchanged. The encoding of an unnamed
@@ -132,6 +143,7 @@ impl From<Undecided> for Decided<AgentCell> {
 /// Decides a command: runs its handler, and returns the decision together with the cell that the agent will have if the
 /// decision is applied.
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
+    let may_grow = command.may_grow();
     let Call { caller, answers, mut command } = match Call::try_from(command) {
         Ok(call) => call,
         // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
@@ -140,6 +152,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
             AgentCommand::Settle { .. }
             | AgentCommand::Claim(_)
             | AgentCommand::DeadLetters { .. }
+            | AgentCommand::Repair { .. }
             | AgentCommand::RequireNewestFormat,
         ) => {
             return Decided::Neutral;
@@ -157,7 +170,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
     // So omit the command from the log entry if the module has no hook.
     let has_hook = context.environment::<Registry>().is_some_and(|registry| registry.hook(id.module()).is_some());
     let called = if has_hook { &command.command[..] } else { &[] };
-    let decision = if deciding.is_overdue {
+    let mut decision = if deciding.is_overdue {
         decide_timed_out(deciding, &id)
     } else if find_refusal(context, current, &command).is_some() {
         // Skip the handler, because the replicas will refuse the command. Either the command's deadline has passed, or
@@ -173,16 +186,37 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         let state = known.and_then(AgentCell::stored);
         let code = || module.command(at, &id, state, (command.version, &command.command), &caller);
         match run_handler(deciding, (&id, module), (on, state), code) {
-            Ok(handled) => Decision::new(on, deciding, (known, called), handled),
+            Ok(handled) => {
+                let fitting =
+                    |handled| too_large(context, state, &handled).map(HandlerError::Failed).map_or(Ok(handled), Err);
+                Decision::new(on, deciding, (known, called), check_growth(may_grow, known, handled).and_then(fitting))
+            }
             Err(undecided) => return undecided.into(),
         }
     };
-    if !has_hook {
+    let Outcome { next, reply, .. } = run_decided(context, current, key, &command, decision.clone());
+    // A sink's answer makes room by removing its effect, which this prediction ignores.
+    if reply == AgentReply::Refused(Refusal::TooManyEffects)
+        && answers.is_none()
+        && is_worth_omitting(context, &decision)
+    {
+        // While other commands are in flight, the predicted outbox may contain effects that are already done.
+        if !is_settled {
+            return Decided::Later;
+        }
+        decision.outcome = Err(HandlerError::OutboxFull);
+    }
+    if !has_hook || decision.outcome.is_err() {
         command.command = Vec::new();
     }
-    let Outcome { next, .. } = run_decided(context, current, key, &command, decision.clone());
     let decision = Box::new(Decision { answers: answers.map(Box::new), ..decision });
     Decided::Command { command: AgentCommand::Decided { decision, command }, next }
+}
+
+/// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
+fn is_worth_omitting(context: &Context<'_>, decision: &Decision) -> bool {
+    let is_large = decision.outcome.as_ref().is_ok_and(|outcome| outcome.bytes() > MAX_REFUSED_BYTES);
+    is_large && written_version(context) >= LOSSLESS_SINCE
 }
 
 /// Decides a timeout that is due: runs its handler, and returns the decision together with the cell that the agent will
@@ -200,7 +234,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Schedule::Deactivate { due, .. } if due <= at.tick() => return Decided::Unchanged,
         _ => return Decided::Later,
     };
-    let decision = match decide_handler(deciding, cell, is_settled, at, key) {
+    let mut decision = match decide_handler(deciding, cell, is_settled, at, key) {
         Ok(decision) => decision,
         // Record the timeout as failed. It is then retried after a pause, and does not block the timeouts of other
         // agents.
@@ -214,6 +248,9 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Ok(Err(error)) => Err(error.to_string()),
         Err(reason) => Err(reason),
     };
+    if stored.is_err() && is_settled && is_worth_omitting(context, &decision) {
+        decision.outcome = Err(HandlerError::OutboxFull);
+    }
     let next = match stored {
         Ok(Outcome { next, .. }) => next,
         Err(_) => Next::Set(AgentCell { schedule: due_timeout::retried(cell, at), ..cell.clone() }),

@@ -11,6 +11,7 @@ use super::message::{
     AgentCell, AgentReply, DecidedTimeout, Outgoing, RETRIES_TIMEOUTS_SINCE, Refusal, TIMEOUT_RETRY_AFTER,
 };
 use super::module_registry::{HandlerOutcome, Registry};
+use super::outbox::check_size;
 use super::results::{
     find_module, is_in_use_everywhere, refuse, report_on_replica, take_outgoing, unknown_module, unreadable,
 };
@@ -106,8 +107,9 @@ pub(super) fn store(
     mut handled: HandlerOutcome,
     name: u64,
 ) -> Result<Outcome<AgentCell, ()>, String> {
-    let outgoing = take_outgoing(context, Some(cell), &mut handled, 1)
-        .map_err(|_| "the agent has too many effects waiting".to_owned())?;
+    check_size(context, &handled.effects)?;
+    let outgoing =
+        take_outgoing(context, Some(cell), &mut handled, 1).map_err(|_| HandlerError::OutboxFull.to_string())?;
     let schedule = Schedule::after_timeout(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
         StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.name, cell.form),

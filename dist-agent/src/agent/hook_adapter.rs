@@ -37,10 +37,11 @@ impl KeyedHook<AgentCell> for HookAdapter {
             AgentCommand::User(command)
             | AgentCommand::FromProgram(command)
             | AgentCommand::From { command, .. }
+            | AgentCommand::WithoutGrowth { command, .. }
             | AgentCommand::Decided { command, .. } => command,
             _ => return,
         };
-        if let AgentReply::Ran { reply, .. } = reply {
+        if let AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) = reply {
             self.dispatch(key, RanBytes::Command { version: command.version, command: &command.command, reply }).await;
         }
     }

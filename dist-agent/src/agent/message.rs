@@ -13,9 +13,10 @@ use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
 use super::Moment;
+use super::dead_letter::LETTERS_KEPT_FOR;
 use super::feed::{Feed, KEPT_AFTER_END};
 use super::module_registry::HandlerOutcome;
-use super::outbox::{EffectId, KEEPS_LETTERS_SINCE, LETTERS_KEPT_FOR, Outbox, OutboxEpoch};
+use super::outbox::{Buried, EffectId, KEEPS_LETTERS_SINCE, Outbox, OutboxEpoch};
 use super::stored_state::{HandlerError, StoredState};
 use super::timers::{Schedule, ticks_of};
 
@@ -50,6 +51,9 @@ pub(crate) const TELLS_SINCE: u32 = 4;
 /// Agents have listeners. A node can claim an effect (see `Claim`). A sink (code that talks to an external system) can
 /// answer an agent. Dead letters can be resent or dropped.
 pub(crate) const OUTGOING_FORMS: u32 = 3;
+
+/// The first version of the cluster's data formats in which cells have the version `LOSSLESS_SINCE` (`outbox.rs`).
+pub(crate) const LOSSLESS_FORMS: u32 = 4;
 
 /// The first version of the cluster's data formats that supports making and restoring point-in-time backups.
 #[cfg(feature = "node")]
@@ -144,7 +148,7 @@ rafted_value::messages! {
         /// Removes effects from the outbox, the agent's list of waiting effects. Each effect is identified by its
         /// serial number. `done` lists the effects that were carried out. `dead` lists the effects that failed
         /// permanently, with the reasons; they become dead letters. The command applies only if `epoch` matches the
-        /// outbox's epoch, which changes whenever the serial numbers restart from 1.
+        /// outbox's epoch, which changes whenever the serial numbers restart.
         Settle { epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)> },
         /// Restores an agent from a backup. The command needs no slot, because the agent already had one when the
         /// backup was taken. Each shard regularly reports its number of agents to the Raft group that stores the
@@ -174,9 +178,24 @@ rafted_value::messages! {
         /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
         /// backup become dead letters.
         Release { sends_effects: bool },
-        /// Changes no agent. A sender uses this command to test whether the shard has switched to the newest data
-        /// format. Older formats cannot encode the command, so it fails until the switch.
+        /// Changes no agent. A sender uses this command to test whether the shard has switched to version 4 or a
+        /// later one. Older formats cannot encode the command, so it fails until the switch.
         RequireNewestFormat,
+        /// Changes the one effect or dead letter that has this `id`.
+        Repair { incarnation: u64, repair: Repair, id: String },
+        /// Like `From`, but the command is refused if it would add data. `sender` is `None` for Rust code.
+        WithoutGrowth { sender: Box<Option<Sender>>, command: UserCommand },
+    }
+
+    /// An operator's change to an outbox.
+    #[derive(Copy, Eq)]
+    pub(crate) enum Repair {
+        /// Turns a waiting effect into a dead letter.
+        GiveUp,
+        /// Turns a dead letter into a waiting effect.
+        Send,
+        /// Deletes a dead letter.
+        Drop,
     }
 
     /// The result of restoring an agent.
@@ -262,6 +281,10 @@ rafted_value::messages! {
         Released,
         /// The reply to [`AgentCommand::RequireNewestFormat`].
         HasNewestFormat,
+        /// The command is an effect, and the handler has refused it with this reply.
+        Declined(Vec<u8>),
+        /// Replaces `Settled` if effects have failed under the lossless rules. Also the reply to [`Repair::GiveUp`].
+        Buried { all: bool, buried: Box<Buried> },
     }
 
     /// Why a command did not run.
@@ -280,6 +303,8 @@ rafted_value::messages! {
         /// whether the effect is a duplicate. A sink's answer also gets this refusal if the effect that it answers is
         /// no longer waiting in the outbox.
         TooLate,
+        /// The command was sent as [`AgentCommand::WithoutGrowth`], and would add data.
+        WouldGrow,
     }
 
     /// A query to an agent.
@@ -295,6 +320,8 @@ rafted_value::messages! {
         /// Asks for the agent's messages to listeners, beginning after the position `after`. A position consists of an
         /// epoch and a message number.
         Told { incarnation: u64, after: Box<(u64, u64)> },
+        /// Asks the leader why the waiting effects have not been carried out yet.
+        EffectFailures,
     }
 
     /// A query for a module's handler, with the data that dist-agent needs to run it.
@@ -320,6 +347,8 @@ rafted_value::messages! {
         Effects { log_time: u64, outbox: Option<Box<Outbox>> },
         /// The requested part of the agent's *feed*, its recent messages to listeners.
         Told(Box<Feed>),
+        /// The targets whose effects are being retried, each with the reason.
+        EffectFailures(Vec<(String, String)>),
     }
 }
 
@@ -384,11 +413,11 @@ impl Outgoing {
     }
 
     /// Returns the timer for the cell of an ended agent, or `None` if the cell is not needed any more. The cell is kept
-    /// while it has waiting effects. After that, it is kept for a limited time if it has dead letters or recent
-    /// messages.
+    /// while it has waiting effects or dead letters. Routine refusals and recent messages keep it only for a limited
+    /// time.
     pub(crate) fn schedule_after_end(&self, context: &Context<'_>, moment: Moment) -> Option<Schedule> {
         let kept_for = match (self.outbox.as_deref(), self.extras.as_ref().and_then(|extras| extras.feed.as_ref())) {
-            (Some(outbox), _) if !outbox.waiting.is_empty() => return Some(Schedule::Idle),
+            (Some(outbox), _) if outbox.must_stay(context) => return Some(Schedule::Idle),
             (Some(_), _) if written_version(context) >= KEEPS_LETTERS_SINCE => LETTERS_KEPT_FOR,
             (_, Some(feed)) => {
                 let age = Duration::from_millis(moment.log_time.as_millis().saturating_sub(feed.told_at));
@@ -412,6 +441,12 @@ impl Extras {
 impl AgentCell {
     pub(crate) fn feed(&self) -> Option<&Feed> {
         self.extras.as_ref()?.feed.as_ref()
+    }
+
+    /// Whether the agent counts towards its quota. An ended agent that only has routine refusals does not, so that
+    /// refusals cannot use up the quota.
+    pub(crate) fn takes_slot(&self) -> bool {
+        self.state.is_some() || !self.outbox.as_deref().is_some_and(Outbox::has_only_refusals)
     }
 
     pub(crate) fn claims(&self) -> &[Claim] {

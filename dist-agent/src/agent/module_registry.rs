@@ -19,6 +19,7 @@ use crate::agent::conversions::{
     self, ModuleType, read, read_command, read_former_state, state_format_id, write_command, write_reply, write_state,
 };
 use crate::agent::effect::{AnySink, EffectKind, Sink};
+use crate::agent::effect_health::EffectHealth;
 use crate::agent::failed_timeouts::FailedTimeouts;
 use crate::agent::feed::Told;
 use crate::agent::hook::{self, AgentHook, AnyHook};
@@ -48,6 +49,9 @@ pub struct Registry {
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
     pub(crate) new_effects: Arc<NewEffects>,
+    pub(crate) effect_health: Arc<EffectHealth>,
+    /// For each module that is served over HTTP, the function that writes its replies as JSON.
+    pub(crate) shown_replies: BTreeMap<&'static str, ShowReply>,
     in_use: Arc<RwLock<Option<VersionInUse>>>,
     /// The timeouts that recently failed on this node.
     pub(crate) failed_timeouts: Arc<FailedTimeouts>,
@@ -66,6 +70,8 @@ pub struct Registry {
     /// when the node started.
     directory: Arc<OnceLock<(PathBuf, bool)>>,
 }
+
+pub(crate) type ShowReply = fn(&[u8]) -> Option<String>;
 
 /// The maximum total length of the type fingerprints that a node publishes.
 const MAX_TYPE_NAMES_BYTES: usize = 4 << 10;
@@ -345,6 +351,7 @@ pub(crate) trait Module: Send + Sync {
     fn name(&self) -> &'static str;
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
+    fn keeps_refused_effects(&self) -> bool;
     /// The version of the cluster's data formats that the module needs.
     fn forms(&self) -> u32;
     /// The version of the cluster's data formats that the module's newest version needs.
@@ -439,6 +446,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn query_version(&self) -> u32 {
         A::QUERY_VERSION
+    }
+
+    fn keeps_refused_effects(&self) -> bool {
+        A::KEEPS_REFUSED_EFFECTS
     }
 
     fn forms(&self) -> u32 {

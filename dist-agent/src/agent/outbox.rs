@@ -11,45 +11,50 @@
 //! Because the outbox is part of the stored agent, a command and its effects are committed together. The leader of the
 //! shard carries out the waiting effects (`agents/effect_delivery.rs`).
 
-use std::time::Duration;
+use std::ops::Range;
 
-use raft_kv::written_version;
+use raft_kv::{Position, fingerprint, written_version};
 use rafted_value::{Context, LogTime};
 
+use crate::agent::dead_letter::{self, DeadLetter, GIVEN_UP};
 use crate::agent::effect::EffectKind;
 
-/// The maximum number of waiting effects per agent. A command that would exceed this limit is refused.
-pub(crate) const MAX_EFFECTS: usize = 256;
+/// While an agent has this many waiting effects, commands that add more are refused.
+pub(crate) const MAX_EFFECTS: usize = 1_024;
+/// The maximum number of effects of one command or timeout.
+pub(crate) const MAX_NEW_EFFECTS: usize = 10_000;
+/// The maximum number of waiting effects, including the new ones, before [`LOSSLESS_SINCE`].
+pub(crate) const FORMER_MAX_EFFECTS: usize = 256;
 /// The maximum total size of an agent's waiting effects.
 pub(crate) const MAX_EFFECT_BYTES: usize = 1 << 20;
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
-/// The maximum number of dead letters (permanently failed effects) per agent. At this limit, a new dead letter evicts
-/// the oldest one.
-const MAX_DEAD: usize = 256;
-/// The maximum total size of an agent's dead letters. The newest letter is kept even if it is larger.
-const MAX_DEAD_BYTES: usize = 1 << 20;
-/// The maximum number of dead letters while log entries have a version below [`KEEPS_LETTERS_SINCE`]. It applies
-/// instead of [`MAX_DEAD`].
+/// The maximum number of dead letters before [`KEEPS_LETTERS_SINCE`].
 const FORMER_MAX_DEAD: usize = 16;
-/// Starting with this version of `AgentCell` (the stored agent), an agent keeps up to [`MAX_DEAD`] dead letters. It
-/// also keeps them after it has ended, that is, after its state was removed.
+/// Starting with this version of `AgentCell` (the stored agent), an agent keeps more dead letters. It also keeps them
+/// after it has ended, that is, after its state was removed.
 pub(crate) const KEEPS_LETTERS_SINCE: u32 = 4;
-/// How long an agent that has ended keeps its dead letters.
-pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// Starting with this version of `AgentCell`, the rules in `dead_letter.rs` apply, and serial numbers contain a time
+/// (see [`SERIALS_PER_HOUR`]). In earlier versions, each new letter evicts the oldest one if there is no room.
+pub(crate) const LOSSLESS_SINCE: u32 = 5;
+/// The serial number of an effect also stores when the effect was made: in the n-th hour of an epoch, the numbers are
+/// above `n * SERIALS_PER_HOUR`. An effect with a number below this constant is from before [`LOSSLESS_SINCE`].
+const SERIALS_PER_HOUR: u64 = 10_000_000_000;
+const HOUR_MILLIS: u64 = 3_600_000;
 /// Marks an outbox as *held*: its effects wait until a restore from a backup ends (`restoring.rs`). A held outbox has
 /// this value in `OutboxEpoch::index`. That field normally contains the index of a command, which is never this high.
 const HELD_INDEX: u64 = u64::MAX;
 /// In a held outbox, the effects from the backup have serial numbers up to this value. Newer effects have higher ones.
-const LAST_SAVED_SERIAL: u64 = MAX_EFFECTS as u64;
+/// If the backup has more effects, the remaining ones share this number until the hold ends.
+const LAST_SAVED_SERIAL: u64 = 256;
 /// The failure reason that is recorded when an effect from a backup becomes a dead letter.
 const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
 
 rafted_value::messages! {
     /// The effects of an agent. An agent without effects has no outbox, which saves memory for idle agents.
     pub(crate) struct Outbox {
-        /// Effects get consecutive serial numbers. A new *epoch* begins whenever this numbering restarts from 1. The
+        /// Effects get rising serial numbers. A new *epoch* begins whenever this numbering restarts. The
         /// agent's id, the epoch and the serial number together identify an effect uniquely.
         pub(crate) epoch: OutboxEpoch,
         next_serial: u64,
@@ -57,7 +62,7 @@ rafted_value::messages! {
         pub(crate) dead: Vec<DeadLetter>,
     }
 
-    /// Identifies the command at which an outbox started numbering its effects from 1.
+    /// Identifies the command at which an outbox started numbering its effects.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
     pub(crate) struct OutboxEpoch { pub(crate) log_time: u64, pub(crate) index: u64 }
 
@@ -74,9 +79,18 @@ rafted_value::messages! {
         pub(crate) kind: EffectKind,
     }
 
-    /// An effect that can never be carried out.
-    #[derive(Eq)]
-    pub(crate) struct DeadLetter { pub(crate) kind: EffectKind, pub(crate) reason: String }
+    /// The result of turning failed effects into dead letters.
+    #[derive(Default, Eq)]
+    pub(crate) struct Buried {
+        /// The number of new letters, including routine refusals.
+        pub(crate) letters: u64,
+        /// The number of new letters that are routine refusals.
+        pub(crate) routine: u64,
+        /// The number of routine refusals that were dropped to make room.
+        pub(crate) dropped: u64,
+        /// The effects that still wait, because their letters have no room.
+        pub(crate) without_room: Vec<u64>,
+    }
 }
 
 /// The error when new effects would exceed [`MAX_EFFECTS`] or [`MAX_EFFECT_BYTES`].
@@ -92,6 +106,55 @@ impl OutboxEpoch {
     fn of(context: &Context<'_>) -> Self {
         Self { log_time: context.log_time().as_millis(), index: context.index() }
     }
+
+    /// Returns a name that is unique for this epoch of the agent `sender`.
+    pub(crate) fn name(self, sender: &str) -> String {
+        let text = format!("{sender} {} {}", self.log_time, self.index);
+        // Combine two 64-bit fingerprints, so that a collision is practically impossible.
+        let (first, second) = (fingerprint(text.as_bytes()), fingerprint(format!("effects of {text}").as_bytes()));
+        format!("{first:016x}{second:016x}")
+    }
+}
+
+impl EffectId {
+    /// Returns the id that sinks and operators see.
+    pub(crate) fn name(self, sender: &str) -> String {
+        format!("{}:{}", self.epoch.name(sender), self.serial)
+    }
+
+    /// Returns the position by which a target detects duplicates, or `None` for an effect from before
+    /// [`LOSSLESS_SINCE`].
+    pub(crate) fn position(self) -> Option<Position> {
+        let Self { epoch: OutboxEpoch { log_time, index }, serial } = self;
+        let hours = (serial / SERIALS_PER_HOUR).checked_sub(1)?;
+        Some(Position { epoch: [log_time, index], serial, since: LogTime::from_millis(log_time + hours * HOUR_MILLIS) })
+    }
+}
+
+/// Returns an error if the effects of one handler would not even fit into an empty outbox.
+pub(crate) fn check_size(context: &Context<'_>, effects: &[EffectKind]) -> Result<(), String> {
+    let (count, bytes) = (effects.len(), effects.iter().map(EffectKind::bytes).sum::<usize>());
+    let (most, until) = match written_version(context) >= LOSSLESS_SINCE {
+        true => (MAX_NEW_EFFECTS, ""),
+        false => (FORMER_MAX_EFFECTS, " until the upgrade is released"),
+    };
+    if count > most {
+        return Err(format!(
+            "the handler returned {count} effects, and at most {most} are allowed{until}: send the rest from a timeout"
+        ));
+    }
+    if bytes > MAX_EFFECT_BYTES {
+        return Err(format!(
+            "the handler's effects have {bytes} bytes, and at most {MAX_EFFECT_BYTES} are allowed: send less, and let \
+             the receiver query the rest"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns an error if an effect is at the end of too long a chain.
+pub(crate) fn check_hops(hops: u8) -> Result<(), String> {
+    if hops > MAX_HOPS { Err(format!("it is at the end of a chain of more than {MAX_HOPS} effects")) } else { Ok(()) }
 }
 
 impl Outbox {
@@ -107,61 +170,134 @@ impl Outbox {
             return Ok(before.cloned().map(Box::new));
         }
         let new = || Self { epoch: OutboxEpoch::of(context), next_serial: 1, waiting: Vec::new(), dead: Vec::new() };
+        let mut outbox = before.cloned().unwrap_or_else(new);
+        let waited = outbox.waiting.len();
+        outbox.append(context, effects, hops);
+        let has_room = match outbox.is_lossless(context) {
+            true => waited < MAX_EFFECTS,
+            false => outbox.waiting.len() <= FORMER_MAX_EFFECTS,
+        };
+        if has_room && outbox.waiting_bytes() <= MAX_EFFECT_BYTES {
+            Ok(Some(Box::new(outbox)))
+        } else {
+            Err(OutboxFull)
+        }
+    }
+
+    /// Whether the rules of [`LOSSLESS_SINCE`] apply. Once they do, they also apply to commands from older programs.
+    pub(crate) fn is_lossless(&self, context: &Context<'_>) -> bool {
+        written_version(context) >= LOSSLESS_SINCE || self.was_lossless()
+    }
+
+    /// Adds waiting effects, without checking the limits.
+    fn append(&mut self, context: &Context<'_>, effects: Vec<EffectKind>, hops: u8) {
+        let is_lossless = self.is_lossless(context);
         // If no effects are waiting, restart the serial numbers in a new epoch. A delayed `Settle` for the previous
         // effects may still arrive. It names the old epoch, so it cannot remove new effects that have the same serial
         // numbers.
-        let mut outbox = before.cloned().map_or_else(new, |before| {
-            match before.waiting.is_empty() && before.held_since().is_none() {
-                true => Self { dead: before.dead, ..new() },
-                false => before,
-            }
-        });
+        if self.waiting.is_empty() && self.held_since().is_none() && !effects.is_empty() {
+            (self.epoch, self.next_serial) = (OutboxEpoch::of(context), 1);
+        }
+        if is_lossless {
+            let hour = context.log_time().as_millis().saturating_sub(self.epoch.log_time) / HOUR_MILLIS + 1;
+            self.next_serial = self.next_serial.max(hour * SERIALS_PER_HOUR + 1);
+        }
         for kind in effects {
-            if hops > MAX_HOPS {
-                let reason = format!("it is at the end of a chain of more than {MAX_HOPS} effects");
-                outbox.add_dead_letter(context, kind, reason);
+            // Under the lossless rules, such an effect waits, and fails in its turn like any other effect.
+            if !is_lossless && let Err(reason) = check_hops(hops) {
+                self.force_letter(context, DeadLetter { kind, reason });
                 continue;
             }
-            outbox.waiting.push(PendingEffect { serial: outbox.next_serial, hops, kind });
-            outbox.next_serial += 1;
+            self.waiting.push(PendingEffect { serial: self.next_serial, hops, kind });
+            self.next_serial += 1;
         }
-        let bytes: usize = outbox.waiting.iter().map(|waiting| waiting.kind.bytes()).sum();
-        let fits = outbox.waiting.len() <= MAX_EFFECTS && bytes <= MAX_EFFECT_BYTES;
-        if fits { Ok(Some(Box::new(outbox))) } else { Err(OutboxFull) }
     }
 
     /// Removes the effects in `done`, and turns the effects in `dead` into dead letters. Both lists identify effects by
-    /// serial number. Returns the new outbox, or `None` if it is empty.
-    pub(crate) fn settled(&self, context: &Context<'_>, done: &[u64], dead: Vec<(u64, String)>) -> Option<Box<Self>> {
-        let mut left = self.clone();
+    /// serial number. The returned outbox is `None` if it is empty.
+    pub(crate) fn settled(
+        &self,
+        context: &Context<'_>,
+        done: &[u64],
+        dead: Vec<(u64, String)>,
+    ) -> (Option<Box<Self>>, Buried) {
+        let (mut left, mut buried) = (self.clone(), Buried::default());
         for (serial, reason) in dead {
-            if let Some(at) = left.waiting.iter().position(|waiting| waiting.serial == serial) {
-                let PendingEffect { kind, .. } = left.waiting.remove(at);
-                left.add_dead_letter(context, kind, reason);
+            let Some(at) = left.waiting.iter().position(|waiting| waiting.serial == serial) else { continue };
+            let letter = DeadLetter { kind: left.waiting[at].kind.clone(), reason };
+            buried.routine += u64::from(letter.is_routine());
+            if !self.is_lossless(context) {
+                left.force_letter(context, letter);
+            } else if let Some(dropped) = dead_letter::add(&mut left.dead, letter) {
+                buried.dropped += dropped;
+            } else {
+                buried.without_room.push(serial);
+                continue;
             }
+            left.waiting.remove(at);
+            buried.letters += 1;
         }
-        left.waiting.retain(|waiting| !done.contains(&waiting.serial));
-        left.unless_empty()
+        let mut done = done.to_vec();
+        done.sort_unstable();
+        left.waiting.retain(|waiting| done.binary_search(&waiting.serial).is_err());
+        (left.unless_empty(), buried)
     }
 
-    /// Turns the dead letters into waiting effects, oldest first. Letters that do not fit among the waiting effects
-    /// stay dead letters.
-    pub(crate) fn with_letters_sent(&self, context: &Context<'_>) -> Option<Box<Self>> {
-        let mut bytes: usize = self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum();
+    /// Turns the waiting effect with the [name](EffectId::name) `id` into a dead letter. Returns `None` if there is no
+    /// such effect.
+    pub(crate) fn given_up(
+        &self,
+        context: &Context<'_>,
+        sender: &str,
+        id: &str,
+    ) -> Option<(Option<Box<Self>>, Buried)> {
+        let effect = EffectId { epoch: self.epoch, serial: id.split_once(':')?.1.parse().ok()? };
+        let is_found = self.has_effects_to_send() && self.waits(effect) && effect.name(sender) == id;
+        is_found.then(|| self.settled(context, &[], vec![(effect.serial, GIVEN_UP.to_owned())]))
+    }
+
+    /// Returns the number of letters that can be sent again now. Under the lossless rules, all letters can. Otherwise,
+    /// an agent whose effects wait for room among the letters could only be freed by dropping letters.
+    pub(crate) fn sendable_letters(&self, context: &Context<'_>) -> usize {
+        if self.is_lossless(context) {
+            return self.dead.len();
+        }
+        let mut bytes = self.waiting_bytes();
         let fits = |letter: &&DeadLetter| {
             bytes += letter.kind.bytes();
             bytes <= MAX_EFFECT_BYTES
         };
-        let count = self.dead.iter().take(MAX_EFFECTS.saturating_sub(self.waiting.len())).take_while(fits).count();
-        let mut left = self.clone();
-        let sent = left.dead.drain(..count).map(|letter| letter.kind).collect();
-        // The letters fit, so the outbox cannot be full.
-        Self::with(Some(&left), context, sent, 1).unwrap_or_else(|OutboxFull| Some(Box::new(self.clone())))
+        self.dead.iter().take(FORMER_MAX_EFFECTS.saturating_sub(self.waiting.len())).take_while(fits).count()
     }
 
-    /// Drops the dead letters. Returns the new outbox, or `None` if it is empty.
-    pub(crate) fn without_letters(&self) -> Option<Box<Self>> {
-        Self { dead: Vec::new(), waiting: self.waiting.clone(), ..*self }.unless_empty()
+    /// Removes these letters. With `send`, they become waiting effects. Returns `None` if the outbox is then empty.
+    pub(crate) fn without_letters(
+        &self,
+        context: &Context<'_>,
+        letters: Range<usize>,
+        send: bool,
+    ) -> Option<Box<Self>> {
+        let mut left = self.clone();
+        let removed = left.dead.drain(letters).map(|letter| letter.kind).collect();
+        if send {
+            left.append(context, removed, 1);
+        }
+        left.unless_empty()
+    }
+
+    /// Returns the letters that stay until an operator removes them.
+    pub(crate) fn kept_letters(&self) -> impl Iterator<Item = &DeadLetter> {
+        self.dead.iter().filter(|letter| !letter.is_routine())
+    }
+
+    /// Whether the outbox must be kept without a time limit.
+    pub(crate) fn must_stay(&self, context: &Context<'_>) -> bool {
+        !self.waiting.is_empty() || (self.is_lossless(context) && self.kept_letters().next().is_some())
+    }
+
+    /// Whether the outbox has routine refusals, and nothing else.
+    pub(crate) fn has_only_refusals(&self) -> bool {
+        self.was_lossless() && self.waiting.is_empty() && !self.dead.is_empty() && self.kept_letters().next().is_none()
     }
 
     /// Whether this effect still waits to be carried out.
@@ -192,9 +328,10 @@ impl Outbox {
     pub(crate) fn held(saved: Option<Box<Self>>, context: &Context<'_>) -> Box<Self> {
         let (waiting, dead) = saved.map(|saved| (saved.waiting, saved.dead)).unwrap_or_default();
         let epoch = OutboxEpoch { index: HELD_INDEX, ..OutboxEpoch::of(context) };
-        let mut held = Self { epoch, next_serial: LAST_SAVED_SERIAL + 1, waiting, dead };
+        let last = if written_version(context) >= LOSSLESS_SINCE { SERIALS_PER_HOUR } else { LAST_SAVED_SERIAL };
+        let mut held = Self { epoch, next_serial: last + 1, waiting, dead };
         held.give_up(context, |effect| matches!(effect.kind, EffectKind::Deliver { .. }));
-        held.waiting.iter_mut().zip(1..).for_each(|(effect, serial)| effect.serial = serial);
+        held.waiting.iter_mut().zip(1..).for_each(|(effect, serial)| effect.serial = LAST_SAVED_SERIAL.min(serial));
         Box::new(held)
     }
 
@@ -202,12 +339,21 @@ impl Outbox {
     /// restore. If `sends_saved` is `false`, the effects from the backup become dead letters.
     pub(crate) fn released(mut self, context: &Context<'_>, sends_saved: bool) -> Option<Box<Self>> {
         self.give_up(context, |effect| !sends_saved && effect.serial <= LAST_SAVED_SERIAL);
+        if self.is_lossless(context) {
+            self.waiting.iter_mut().zip(SERIALS_PER_HOUR + 1..).for_each(|(effect, serial)| effect.serial = serial);
+            self.next_serial = SERIALS_PER_HOUR + 1 + self.waiting.len() as u64;
+        }
         Self { epoch: OutboxEpoch::of(context), ..self }.unless_empty()
     }
 
     /// If the outbox is held, returns the time at which it was restored.
     pub(crate) fn held_since(&self) -> Option<LogTime> {
         (self.epoch.index == HELD_INDEX).then(|| LogTime::from_millis(self.epoch.log_time))
+    }
+
+    /// Whether this outbox has numbered effects by the lossless rules, which older programs do not know.
+    pub(crate) fn was_lossless(&self) -> bool {
+        self.next_serial > SERIALS_PER_HOUR
     }
 
     pub(crate) fn has_effects_to_send(&self) -> bool {
@@ -217,100 +363,31 @@ impl Outbox {
     /// Turns the chosen effects from a backup into dead letters.
     fn give_up(&mut self, context: &Context<'_>, is_chosen: impl Fn(&PendingEffect) -> bool) {
         let chosen: Vec<PendingEffect> = self.waiting.extract_if(.., |effect| is_chosen(effect)).collect();
-        chosen
-            .into_iter()
-            .for_each(|effect| self.add_dead_letter(context, effect.kind, SAVED_WHILE_WAITING.to_owned()));
+        for PendingEffect { kind, .. } in chosen {
+            self.force_letter(context, DeadLetter { kind, reason: SAVED_WHILE_WAITING.to_owned() });
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum::<usize>() + self.dead_bytes()
+        self.waiting_bytes() + self.dead.iter().map(DeadLetter::bytes).sum::<usize>()
     }
 
-    fn dead_bytes(&self) -> usize {
-        self.dead.iter().map(|letter| letter.kind.bytes() + letter.reason.len()).sum()
+    fn waiting_bytes(&self) -> usize {
+        self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum()
     }
 
-    fn add_dead_letter(&mut self, context: &Context<'_>, kind: EffectKind, reason: String) {
-        self.dead.push(DeadLetter { kind, reason });
+    /// Adds a letter even if there is no room. Before [`LOSSLESS_SINCE`], this evicts the oldest letters.
+    fn force_letter(&mut self, context: &Context<'_>, letter: DeadLetter) {
+        self.dead.push(letter);
         let is_over_limit = |outbox: &Self| match written_version(context) >= KEEPS_LETTERS_SINCE {
-            true => outbox.dead.len() > MAX_DEAD || (outbox.dead.len() > 1 && outbox.dead_bytes() > MAX_DEAD_BYTES),
+            true => !dead_letter::fit(&outbox.dead),
             false => outbox.dead.len() == FORMER_MAX_DEAD + 1,
         };
-        while is_over_limit(self) {
+        while !self.is_lossless(context) && is_over_limit(self) {
             self.dead.remove(0);
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use rafted_value::LogTime;
-
-    use super::*;
-
-    fn at(index: u64) -> Context<'static> {
-        Context::new(LogTime::from_millis(7), index, None).with_version(KEEPS_LETTERS_SINCE)
-    }
-
-    fn effects(count: usize) -> Vec<EffectKind> {
-        (0..count).map(|n| EffectKind::Deliver { sink: "s".into(), payload: vec![n as u8] }).collect()
-    }
-
-    fn serials(outbox: &Outbox) -> Vec<u64> {
-        outbox.waiting.iter().map(|waiting| waiting.serial).collect()
-    }
-
-    #[test]
-    fn effects_keep_their_serial_numbers_until_they_are_settled() {
-        let first = Outbox::with(None, &at(1), effects(3), 1).unwrap().unwrap();
-        let more = Outbox::with(Some(&first), &at(2), effects(1), 1).unwrap().unwrap();
-        assert_eq!((more.epoch.index, serials(&more)), (1, vec![1, 2, 3, 4]));
-        let less = more.settled(&at(3), &[1, 3, 99], Vec::new()).unwrap();
-        assert_eq!(serials(&less), [2, 4]);
-        assert_eq!(less.settled(&at(3), &[2, 4], Vec::new()), None);
-        let dead = less.settled(&at(3), &[2], vec![(4, "no".into())]).unwrap();
-        assert_eq!((serials(&dead), dead.dead.len()), (vec![], 1));
-        let renewed = Outbox::with(Some(&dead), &at(9), effects(1), 1).unwrap().unwrap();
-        assert_eq!((renewed.epoch.index, serials(&renewed), renewed.dead.len()), (9, vec![1], 1));
-        assert_eq!(Outbox::with(None, &at(1), Vec::new(), 1), Ok(None));
-    }
-
-    #[test]
-    fn waiting_effects_of_a_backup_become_dead_letters() {
-        let saved = Outbox::with(None, &at(1), effects(3), 1).unwrap().unwrap();
-        let restored = saved.restored(&at(2)).unwrap();
-        assert_eq!((restored.waiting.len(), restored.dead.len()), (0, 3));
-        let next = Outbox::with(Some(&restored), &at(9), effects(1), 1).unwrap().unwrap();
-        assert_eq!(next.epoch.index, 9, "the restored outbox gets a new epoch");
-    }
-
-    #[test]
-    fn the_outbox_enforces_its_limits() {
-        let full = Outbox::with(None, &at(1), effects(MAX_EFFECTS), 1).unwrap().unwrap();
-        assert_eq!(Outbox::with(Some(&full), &at(2), effects(1), 1), Err(OutboxFull));
-        let large = vec![EffectKind::Deliver { sink: "s".into(), payload: vec![0; MAX_EFFECT_BYTES] }];
-        assert_eq!(Outbox::with(None, &at(1), large, 1), Err(OutboxFull));
-        let endless = Outbox::with(None, &at(1), effects(300), MAX_HOPS + 1).unwrap().unwrap();
-        assert_eq!((endless.waiting.len(), endless.dead.len()), (0, MAX_DEAD));
-    }
-
-    #[test]
-    fn dead_letters_are_limited_in_size_and_are_sent_as_far_as_there_is_room() {
-        let large = |count| vec![EffectKind::Deliver { sink: "s".into(), payload: vec![0; 300 << 10] }; count];
-        let dead = Outbox::with(None, &at(1), large(5), MAX_HOPS + 1).unwrap().unwrap();
-        assert_eq!(dead.dead.len(), 3);
-        let one_waits = Outbox::with(Some(&dead), &at(2), large(1), 1).unwrap().unwrap();
-        let sent = one_waits.with_letters_sent(&at(3)).unwrap();
-        assert_eq!((serials(&sent), sent.dead.len()), (vec![1, 2, 3], 1));
-        assert_eq!(sent.added_since(Some(&one_waits)).len(), 2);
-        assert_eq!(sent.without_letters().map(|left| (left.waiting.len(), left.dead.len())), Some((3, 0)));
-        assert_eq!(dead.without_letters(), None);
-    }
-
-    #[test]
-    fn log_entries_of_the_first_releases_keep_16_dead_letters() {
-        let former = at(1).with_version(KEEPS_LETTERS_SINCE - 1);
-        let dead = Outbox::with(None, &former, effects(40), MAX_HOPS + 1).unwrap().unwrap();
-        assert_eq!(dead.dead.iter().map(|letter| letter.kind.clone()).collect::<Vec<_>>(), effects(40)[24..]);
-    }
-}
+mod tests;

@@ -37,6 +37,7 @@
 //! state (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an
 //! older program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForms, Outcome};
@@ -44,13 +45,13 @@ use rafted_value::{Context, LogTime};
 
 use super::feed::{Feed, Position};
 use super::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Outgoing, Refusal, SAVED_VERSION,
-    TYPE_NAME,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Outgoing, Refusal, Repair,
+    SAVED_VERSION, TYPE_NAME,
 };
 use super::module_registry::Registry;
 use super::results::{
-    find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided, run_handled,
-    unknown_module,
+    check_growth, find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided,
+    run_handled, unknown_module,
 };
 use super::saved_cell::SavedCell;
 use super::sender::Call;
@@ -63,8 +64,8 @@ impl KeyedValue for AgentCell {
     const NAME: &'static str = TYPE_NAME;
     /// Version 3 is the format of the first two releases of dist-agent. In version 4, handlers normally run only on the
     /// leader, and commands name their callers. The constants whose names end in `_SINCE` describe the other changes in
-    /// version 4.
-    const VERSION: u32 = 4;
+    /// versions 4 and 5.
+    const VERSION: u32 = 5;
     type Command = AgentCommand;
     type Reply = AgentReply;
     type Query = AgentQuery;
@@ -73,6 +74,7 @@ impl KeyedValue for AgentCell {
     fn version_in(forms: u32) -> u32 {
         match forms {
             ..=2 => SAVED_VERSION,
+            3 => 4,
             _ => Self::VERSION,
         }
     }
@@ -80,6 +82,7 @@ impl KeyedValue for AgentCell {
     fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
         match version {
             SAVED_VERSION => forms.form::<SavedCell>(),
+            4 => forms.form::<Self>(),
             _ => forms.unknown(),
         }
     }
@@ -87,8 +90,8 @@ impl KeyedValue for AgentCell {
     /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
     /// large because JSON grows when it is encoded.
     fn may_be_large(command: &AgentCommand) -> bool {
-        use AgentCommand::{From, FromProgram, Restore, RestoreHeld, User};
-        matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. })
+        use AgentCommand::{From, FromProgram, Restore, RestoreHeld, User, WithoutGrowth};
+        matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. })
     }
 
     fn shares_entries(_: u32) -> bool {
@@ -96,6 +99,11 @@ impl KeyedValue for AgentCell {
     }
 
     const DECIDES: bool = true;
+    const DECIDES_SINCE: u32 = 4;
+
+    fn is_failure(reply: &AgentReply) -> bool {
+        !matches!(reply, AgentReply::Ran { .. })
+    }
 
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {
         decision::decide(deciding, key, command)
@@ -165,6 +173,10 @@ impl KeyedValue for AgentCell {
                 let told = self.feed().map(|feed| Box::new(feed.after(Position { epoch: after.0, number: after.1 })));
                 return told.map_or(AgentAnswer::NotFound { newer: false }, AgentAnswer::Told);
             }
+            AgentQuery::EffectFailures => {
+                let failures = context.environment::<Registry>().map(|known| known.effect_health.failures_of(key));
+                return AgentAnswer::EffectFailures(failures.unwrap_or_default());
+            }
             AgentQuery::Effects => {
                 return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
             }
@@ -208,8 +220,11 @@ impl KeyedValue for AgentCell {
         (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + self.feed().map_or(0, Feed::bytes)) as u64
     }
 
+    /// The leader carries out waiting effects, and reports dead letters.
     fn has_work(&self) -> bool {
-        self.outbox.as_ref().is_some_and(|outbox| outbox.has_effects_to_send())
+        self.outbox
+            .as_ref()
+            .is_some_and(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -224,7 +239,9 @@ impl KeyedValue for AgentCell {
         let moment = current.moment(context);
         let outcome = match current.schedule {
             _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
-            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => Outcome::remove(()),
+            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
+                settling::expire(context, key, current)
+            }
             Schedule::Deactivate { due, .. } if due <= moment.tick() => {
                 current.end_agent(context, Outgoing::of(current), ())
             }
@@ -259,16 +276,26 @@ fn run(
         },
         AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
         AgentCommand::Claim(request) => settling::claim(context, current, *request),
-        AgentCommand::DeadLetters { incarnation, send } => settling::dead_letters(context, current, incarnation, send),
+        AgentCommand::DeadLetters { incarnation, send } => {
+            let repair = if send { Repair::Send } else { Repair::Drop };
+            settling::repair(context, (key, current), incarnation, (repair, None))
+        }
+        AgentCommand::Repair { incarnation, repair, id } => {
+            settling::repair(context, (key, current), incarnation, (repair, Some(&id)))
+        }
         AgentCommand::Restore(saved) => restoring::restore(context, current, &saved, false),
         AgentCommand::RestoreHeld(saved) => restoring::restore(context, current, &saved, true),
         AgentCommand::Release { sends_effects } => {
             restoring::release(context, current, sends_effects, AgentReply::Released)
         }
         AgentCommand::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
-        AgentCommand::User(_) | AgentCommand::FromProgram(_) | AgentCommand::From { .. } => {
+        AgentCommand::User(_)
+        | AgentCommand::FromProgram(_)
+        | AgentCommand::From { .. }
+        | AgentCommand::WithoutGrowth { .. } => {
+            let may_grow = command.may_grow();
             let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
-            let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call);
+            let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call, may_grow);
             match call.answers {
                 None => run(current),
                 Some(effect) => settling::answer(context, current, (effect, call.command.incarnation), run),
@@ -277,11 +304,15 @@ fn run(
     }
 }
 
-/// Reports the targets of the agent's new effects to the task that carries effects out.
+/// Reports the targets of the agent's new effects to the task that carries effects out. Also reports if the agent
+/// has taken or freed its slot, because the shard's number of keys does not show that.
 fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &str, next: &Next<AgentCell>) {
-    if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next
+    if let Next::Set(cell @ AgentCell { outbox: Some(outbox), .. }) = next
         && let Some(registry) = context.environment::<Registry>()
     {
+        if before.is_some_and(|before| before.takes_slot() != cell.takes_slot()) {
+            registry.effect_health.slot_changes.fetch_add(1, Ordering::Relaxed);
+        }
         let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
         registry.new_effects.report(key, added.iter().map(|effect| effect.kind.target()));
     }
@@ -292,6 +323,7 @@ fn run_user_command(
     current: Option<&AgentCell>,
     key: &str,
     Call { caller, command, .. }: &Call,
+    may_grow: bool,
 ) -> Outcome<AgentCell, AgentReply> {
     if let Some(refusal) = find_refusal(context, current, command) {
         return refuse(refusal);
@@ -305,6 +337,7 @@ fn run_user_command(
     let outcome =
         module.command(moment, &id, known.and_then(AgentCell::stored), (command.version, &command.command), caller);
     let outcome = outcome.and_then(|outcome| outcome.check_format(context));
+    let outcome = check_growth(may_grow, known, outcome);
     report_on_replica(context, &id, &outcome);
     match &outcome {
         // Let the command fail without stopping the replica. The command has this program's module version, so all

@@ -16,7 +16,7 @@ use super::message::{
     RETRIES_TIMEOUTS_SINCE, Refusal, StateName, TELLS_SINCE, UserCommand,
 };
 use super::module_registry::{HandlerOutcome, Module, Registry};
-use super::outbox::{Outbox, OutboxFull};
+use super::outbox::{LOSSLESS_SINCE, Outbox, OutboxFull, check_size};
 use super::stored_state::{HandlerError, StoredState};
 use super::timers::Schedule;
 use super::{Moment, StateChange, patch};
@@ -106,8 +106,16 @@ pub(crate) fn run_handled(
     outcome: Result<HandlerOutcome, HandlerError>,
     name: u64,
 ) -> Outcome<AgentCell, AgentReply> {
+    let is_lossless = written_version(context) >= LOSSLESS_SINCE;
+    let is_effect = is_lossless && command.origin.is_some_and(|origin| origin.hops > 0);
     let mut handled = match outcome {
         Ok(handled) => handled,
+        Err(HandlerError::OutboxFull) => return refuse(Refusal::TooManyEffects),
+        Err(HandlerError::WouldGrow) => return refuse(Refusal::WouldGrow),
+        // The effect becomes a dead letter, so a delayed copy must not run later.
+        Err(HandlerError::Malformed(reason)) if is_effect => {
+            return Outcome::keep(AgentReply::Refused(Refusal::Malformed(reason)));
+        }
         Err(HandlerError::Malformed(reason)) => return refuse(Refusal::Malformed(reason)),
         Err(HandlerError::Failed(reason) | HandlerError::OtherFormat(reason) | HandlerError::Unable(reason)) => {
             return Outcome::keep(AgentReply::Failed(reason));
@@ -117,6 +125,8 @@ pub(crate) fn run_handled(
             return Outcome::keep(AgentReply::Failed(reason));
         }
     };
+    let is_refusal = matches!(handled.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
+    let declined = (is_effect && is_refusal).then(|| handled.reply.clone());
     // If the handler refuses a command, the command's idempotency key is normally not remembered, so a retry runs the
     // handler again. In two cases the key must be remembered, so the refusal is treated as `Keep`.
     //
@@ -134,16 +144,38 @@ pub(crate) fn run_handled(
     if let Some(reason) = too_large(context, known.and_then(AgentCell::stored), &handled) {
         return Outcome::keep(AgentReply::Failed(reason));
     }
+    if is_lossless && let Err(reason) = check_size(context, &handled.effects) {
+        return Outcome::keep(AgentReply::Failed(reason));
+    }
+    let needs_slot = matches!(handled.next, StateChange::Set(_)) || !handled.effects.is_empty();
     let hops = command.origin.map_or(0, |origin| origin.hops).saturating_add(1);
     let Ok(outgoing) = take_outgoing(context, known, &mut handled, hops) else {
         return refuse(Refusal::TooManyEffects);
     };
     let moment = moment(context, Duration::from_millis(command.tick_millis));
     let ran = command.origin.is_some() || !matches!(handled.next, StateChange::SetAndRefuse(_));
-    match known {
+    let mut outcome = match known.filter(|cell| !needs_slot || cell.takes_slot()) {
         Some(cell) => Outcome { ran, ..change(context, cell, (handled, outgoing), command, moment, name) },
         None => activate(context, (handled, outgoing), command, moment, name),
+    };
+    if let Some(reply) = declined.filter(|_| outcome.ran) {
+        outcome.reply = AgentReply::Declined(reply);
     }
+    outcome
+}
+
+/// Unless the agent `may_grow`, replaces an outcome that adds data with an error.
+pub(crate) fn check_growth(
+    may_grow: bool,
+    cell: Option<&AgentCell>,
+    outcome: Result<HandlerOutcome, HandlerError>,
+) -> Result<HandlerOutcome, HandlerError> {
+    let grows = |handled: &HandlerOutcome| {
+        let before = cell.and_then(AgentCell::stored).map(|state| state.bytes.len());
+        let is_larger = matches!(&handled.next, StateChange::Set(next) if Some(next.len()) > before);
+        is_larger || !handled.effects.is_empty() || handled.told.is_some()
+    };
+    if !may_grow && outcome.as_ref().is_ok_and(grows) { Err(HandlerError::WouldGrow) } else { outcome }
 }
 
 /// Returns an error message if the next state is too large to send to another node or to store in a backup. A state

@@ -1,5 +1,5 @@
-//! The format in which the first two releases of dist-agent stored an agent. Backups, and messages between nodes, still
-//! use this format.
+//! The formats in which earlier releases of dist-agent stored an agent. Backups, and messages between nodes, still use
+//! the format of the first two releases, [`SavedCell`].
 
 use raft_kv::OlderForm;
 use rafted_value::{WireError, decode, encode_to_vec};
@@ -61,6 +61,7 @@ impl OlderForm<AgentCell> for SavedCell {
     fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
         use AgentCommand::*;
         match command {
+            _ if restores_lossless_outbox(command) => None,
             User(_) | Drop { .. } | Settle { .. } | Restore(_) => Some(command.clone()),
             From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
             FromProgram(command) | From { command, .. } => Some(User(command.clone())),
@@ -70,7 +71,38 @@ impl OlderForm<AgentCell> for SavedCell {
             | DeadLetters { .. }
             | RestoreHeld(_)
             | Release { .. }
-            | RequireNewestFormat => None,
+            | RequireNewestFormat
+            | Repair { .. }
+            | WithoutGrowth { .. } => None,
         }
     }
+}
+
+/// Version 4 has the same layout as the current version. It has fewer commands, and other rules (`outbox.rs`).
+impl OlderForm<AgentCell> for AgentCell {
+    type Command = AgentCommand;
+    const IS_WRITTEN: bool = true;
+
+    fn upgrade(self) -> Self {
+        self
+    }
+
+    fn downgrade(value: &Self) -> Option<Self> {
+        Some(value.clone())
+    }
+
+    fn upgrade_command(command: AgentCommand) -> AgentCommand {
+        command
+    }
+
+    fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
+        let is_new = matches!(command, AgentCommand::Repair { .. } | AgentCommand::WithoutGrowth { .. });
+        (!is_new && !restores_lossless_outbox(command)).then(|| command.clone())
+    }
+}
+
+/// Whether the command restores an outbox that an older program would treat differently than this program.
+fn restores_lossless_outbox(command: &AgentCommand) -> bool {
+    let (AgentCommand::Restore(saved) | AgentCommand::RestoreHeld(saved)) = command else { return false };
+    AgentCell::from_saved(&saved.cell).is_ok_and(|cell| cell.outbox.is_some_and(|outbox| outbox.was_lossless()))
 }

@@ -33,6 +33,21 @@ impl From<Call> for AgentCommand {
     }
 }
 
+impl AgentCommand {
+    /// Converts a command for a handler to [`AgentCommand::WithoutGrowth`].
+    pub(crate) fn without_growth(self) -> Self {
+        match self {
+            Self::From { sender, command } => Self::WithoutGrowth { sender: Box::new(Some(*sender)), command },
+            Self::FromProgram(command) | Self::User(command) => Self::WithoutGrowth { sender: Box::new(None), command },
+            other => other,
+        }
+    }
+
+    pub(crate) fn may_grow(&self) -> bool {
+        !matches!(self, Self::WithoutGrowth { .. })
+    }
+}
+
 impl TryFrom<AgentCommand> for Call {
     type Error = AgentCommand;
 
@@ -49,6 +64,10 @@ impl TryFrom<AgentCommand> for Call {
                     let known = ROLES.get(usize::from(role));
                     (known.map_or(Caller::Unknown, |&role| Caller::Client { name, role }), None, command)
                 }
+            },
+            AgentCommand::WithoutGrowth { sender, command } => match *sender {
+                Some(sender) => return Self::try_from(AgentCommand::From { sender: Box::new(sender), command }),
+                None => (Caller::Program, None, command),
             },
             other => return Err(other),
         };

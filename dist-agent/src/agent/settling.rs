@@ -7,7 +7,8 @@
 use raft_kv::{Next, Outcome};
 use rafted_value::Context;
 
-use super::message::{AgentCell, AgentReply, Claim, ClaimRequest, Extras, Outgoing, Refusal};
+use super::message::{AgentCell, AgentReply, Claim, ClaimRequest, Extras, Outgoing, Refusal, Repair};
+use super::module_registry::Registry;
 use super::outbox::{EffectId, Outbox, OutboxEpoch};
 use super::results::refuse;
 
@@ -23,8 +24,10 @@ pub(super) fn settle(
     let Some((cell, before)) = outbox.filter(|(_, outbox)| outbox.epoch == epoch) else {
         return Outcome::keep(AgentReply::Settled { all: true });
     };
-    let outbox = before.settled(context, done, dead);
-    let reply = AgentReply::Settled { all: outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty()) };
+    let buries = !dead.is_empty() && before.is_lossless(context);
+    let (outbox, buried) = before.settled(context, done, dead);
+    let all = outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty());
+    let reply = if buries { AgentReply::Buried { all, buried: Box::new(buried) } } else { AgentReply::Settled { all } };
     store(context, with_outbox(cell, outbox), reply)
 }
 
@@ -43,7 +46,7 @@ pub(super) fn answer(
     if !outbox.waits(effect) {
         return refuse(Refusal::TooLate);
     }
-    let settled = with_outbox(cell, outbox.settled(context, &[effect.serial], Vec::new()));
+    let settled = with_outbox(cell, outbox.settled(context, &[effect.serial], Vec::new()).0);
     // The agent's quota (tenant) was deleted and created again. The answer must not create an agent in the new quota.
     if cell.activation.incarnation < incarnation {
         return store(context, settled, AgentReply::Refused(Refusal::TooLate));
@@ -73,25 +76,53 @@ pub(super) fn claim(
     Outcome::set(AgentCell { extras, ..cell.clone() }, AgentReply::Claimed(true))
 }
 
-/// Turns dead letters into waiting effects again if `send` is `true`. Otherwise, drops the dead letters.
-pub(super) fn dead_letters(
+/// Applies an operator's change to the effect or letter `id` of the agent `key`. Without an id, sends or drops all
+/// letters.
+pub(super) fn repair(
     context: &Context<'_>,
-    current: Option<&AgentCell>,
+    (key, current): (&str, Option<&AgentCell>),
     incarnation: u64,
-    send: bool,
+    (repair, id): (Repair, Option<&str>),
 ) -> Outcome<AgentCell, AgentReply> {
     if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
         return refuse(Refusal::OldIncarnation);
     }
-    let known = current.filter(|cell| cell.activation.incarnation == incarnation);
-    let outbox = known.and_then(|cell| Some((cell, cell.outbox.as_deref()?)));
-    let Some((cell, before)) = outbox.filter(|(_, outbox)| !outbox.dead.is_empty()) else {
-        return Outcome::keep(AgentReply::DeadLetters { removed: 0, left: 0 });
+    let repaired = || {
+        let cell = current.filter(|cell| cell.activation.incarnation == incarnation)?;
+        let before = cell.outbox.as_deref()?;
+        let letters = match (repair, id) {
+            (Repair::GiveUp, id) => {
+                let (outbox, buried) = before.given_up(context, key, id?)?;
+                return Some((with_outbox(cell, outbox), AgentReply::Buried { all: false, buried: Box::new(buried) }));
+            }
+            _ if before.dead.is_empty() => return None,
+            (_, Some(id)) => before.dead.iter().position(|letter| letter.id() == id).map(|at| at..at + 1)?,
+            (Repair::Send, None) => 0..before.sendable_letters(context),
+            (Repair::Drop, None) => 0..before.dead.len(),
+        };
+        let (removed, left) = (letters.len() as u64, (before.dead.len() - letters.len()) as u64);
+        let outbox = before.without_letters(context, letters, repair == Repair::Send);
+        Some((with_outbox(cell, outbox), AgentReply::DeadLetters { removed, left }))
     };
-    let outbox = if send { before.with_letters_sent(context) } else { before.without_letters() };
-    let left = outbox.as_ref().map_or(0, |outbox| outbox.dead.len());
-    let reply = AgentReply::DeadLetters { removed: (before.dead.len() - left) as u64, left: left as u64 };
-    store(context, with_outbox(cell, outbox), reply)
+    match repaired() {
+        Some((cell, reply)) => store(context, cell, reply),
+        None => Outcome::keep(AgentReply::DeadLetters { removed: 0, left: 0 }),
+    }
+}
+
+/// Deletes the cell of an ended agent, whose time has run out. An earlier release may have set that time for dead
+/// letters that must now be kept.
+pub(super) fn expire(context: &Context<'_>, key: &str, cell: &AgentCell) -> Outcome<AgentCell, ()> {
+    match (cell.outbox.as_deref(), context.environment::<Registry>()) {
+        (Some(outbox), _) if outbox.is_lossless(context) && outbox.must_stay(context) => {
+            return store(context, cell.clone(), ());
+        }
+        (Some(outbox), Some(registry)) => {
+            registry.effect_health.count_refusals(key, 0, outbox.dead.len() as u64, context.log_time());
+        }
+        _ => {}
+    }
+    Outcome::remove(())
 }
 
 /// Copies the cell, and replaces the copy's outbox with `outbox`. The copy keeps only the claims on effects that are

@@ -28,17 +28,24 @@ rafted_value::messages! {
         Unable(String),
         /// The state has an older version, which this program no longer reads.
         Outdated(String),
+        /// The handler's effects have no room now. Only decisions contain this error.
+        OutboxFull,
+        /// The handler's outcome would add data while a node is full.
+        WouldGrow,
     }
 }
 
 impl std::fmt::Display for HandlerError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (Self::Malformed(reason)
-        | Self::Failed(reason)
-        | Self::OtherFormat(reason)
-        | Self::Unable(reason)
-        | Self::Outdated(reason)) = self;
-        f.write_str(reason)
+        f.write_str(match self {
+            Self::Malformed(reason)
+            | Self::Failed(reason)
+            | Self::OtherFormat(reason)
+            | Self::Unable(reason)
+            | Self::Outdated(reason) => reason,
+            Self::OutboxFull => "the agent has too many effects waiting",
+            Self::WouldGrow => "the agent would grow while a node is full",
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Agents, malformed, unexpected_answer};
 use crate::agent::effect::EffectKind;
-use crate::agent::message::{AgentCell, AgentCommand, AgentReply, Refusal, Restore, Restored};
+use crate::agent::message::{AgentCell, AgentCommand, AgentReply, LOSSLESS_FORMS, Refusal, Restore, Restored};
 use crate::agent::message::{MAX_SENT_BYTES, SAVED_VERSION};
 use crate::agent::module_registry::Registry;
 use crate::error::AgentError;
@@ -82,6 +82,9 @@ impl Agents {
             released.map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
         }
         let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
+        if cell.outbox.as_ref().is_some_and(|outbox| outbox.was_lossless()) {
+            published.check_forms(LOSSLESS_FORMS, "an agent with effects from a newer cluster")?;
+        }
         let found = cell.version;
         let known = published.known(id.module()).map_or(0, |known| known.newest.0);
         if known == 0 {

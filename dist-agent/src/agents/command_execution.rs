@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use raft_kv::{CommandRequest, HashRange, KvError, fingerprint};
+use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, fingerprint};
 use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
@@ -12,7 +12,8 @@ use tracing::{Instrument as _, debug_span};
 use super::replies::replied;
 use super::{Inner, as_not_happened};
 use crate::agent::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, LOSSLESS_FORMS, MAX_SENT_BYTES, Origin, Refusal,
+    UserCommand,
 };
 use crate::agent::module_registry::Module;
 use crate::agent::outbox::EffectId;
@@ -52,7 +53,9 @@ pub(super) struct CommandExecution<'a> {
     tick_millis: u64,
     key: Option<IdempotencyKey>,
     caller: Caller,
-    effect: Option<EffectName>,
+    effect: Option<Box<SentEffect>>,
+    /// While a node is full, the error for this command in case it would add data.
+    full: Option<Box<AgentError>>,
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
     began: Instant,
@@ -67,21 +70,30 @@ pub(super) struct CommandExecution<'a> {
     backoff: Backoff,
 }
 
-/// The idempotency key and the deadline of an effect (a command from another agent). The target agent uses the key to
-/// detect duplicates, and rejects the effect after the deadline.
-#[derive(Debug, Clone)]
-pub(super) struct EffectName {
-    /// The first part of the idempotency key; `serial` is the second part. The first part is derived from the sending
-    /// agent's id and from the *epoch* of its outbox. The outbox stores the agent's effects, and gives them serial
-    /// numbers. A new epoch begins whenever this numbering restarts.
-    pub(super) client: String,
-    pub(super) serial: u64,
-    pub(super) origin: Origin,
+/// A command from another agent.
+struct SentEffect {
+    /// The target agent uses this id to detect duplicates.
+    id: EffectId,
+    origin: Origin,
+    end: EffectEnd,
+}
+
+/// How an effect has ended at its target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum EffectEnd {
+    Ran,
+    /// The handler has refused the effect with this reply.
+    Refused(Vec<u8>),
+    /// An earlier attempt was refused or has failed, with a reply that was too large to keep.
+    FailedBefore,
+    /// The target cannot tell whether an earlier attempt has run.
+    Forgotten,
 }
 
 /// The result of one attempt.
 enum Attempt {
     Replied(Vec<u8>),
+    EffectEnded(EffectEnd),
     /// The quota was deleted and created again.
     QuotaChanged,
     /// The command would create the agent, and needs a slot. `log_time` is the time on the shard's own clock in ms, or
@@ -115,6 +127,7 @@ impl<'a> CommandExecution<'a> {
             key,
             caller: Caller::Program,
             effect: None,
+            full: None,
             answers: None,
             began,
             timeout,
@@ -131,11 +144,19 @@ impl<'a> CommandExecution<'a> {
         self
     }
 
-    /// Marks the command as an effect of the agent `sender`. `version` is the module version in which the command is
+    /// Runs the command as an effect of the agent `sender`. `version` is the module version in which the command is
     /// encoded.
-    pub(super) fn into_effect(self, sender: &AgentId, version: u32, name: EffectName) -> Self {
-        let (fingerprint, caller) = (fingerprint(&self.command), Caller::Agent(sender.clone()));
-        Self { version, fingerprint, caller, effect: Some(name), ..self }
+    pub(super) async fn run_as_effect(
+        mut self,
+        (sender, id): (&AgentId, EffectId),
+        version: u32,
+        origin: Origin,
+    ) -> Result<EffectEnd, AgentError> {
+        (self.version, self.fingerprint) = (version, fingerprint(&self.command));
+        self.caller = Caller::Agent(sender.clone());
+        self.effect = Some(Box::new(SentEffect { id, origin, end: EffectEnd::Ran }));
+        self.run().await?;
+        Ok(self.effect.map_or(EffectEnd::Ran, |effect| effect.end))
     }
 
     /// Marks the command as the answer of a sink (an external system) to one of the agent's effects. The command runs
@@ -199,6 +220,12 @@ impl<'a> CommandExecution<'a> {
             let slot = self.slot(incarnation, range, given.take());
             match self.send(incarnation, range, slot).await? {
                 Attempt::Replied(reply) => return Ok(reply),
+                Attempt::EffectEnded(end) => {
+                    if let Some(effect) = &mut self.effect {
+                        effect.end = end;
+                    }
+                    return Ok(Vec::new());
+                }
                 Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
                 Attempt::NeedsSlot { log_time } => {
                     given = Box::pin(self.request_slot(self.pool(incarnation, range), log_time, &mut why)).await?;
@@ -239,16 +266,21 @@ impl<'a> CommandExecution<'a> {
         Ok(None)
     }
 
-    /// Refuses the command if its module needs data formats that the cluster does not write yet, or if a node is *full*
-    /// (at its data limit).
-    async fn check_cluster(&self) -> Result<(), AgentError> {
+    /// Refuses the command if its module needs data formats that the cluster does not write yet. If a node is *full*
+    /// (at its data limit), prevents the command from adding data.
+    async fn check_cluster(&mut self) -> Result<(), AgentError> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
         let Err(full) = nodes.published().check_room() else { return Ok(()) };
         // An effect (a command from another agent) runs even while a node is full. The effect may be a retry of one
         // that has already run, and the target agent detects such duplicates for only a day. If the retries were
-        // refused for that long, the effect could run twice.
+        // refused for that long, the effect's outcome would become unknown.
         if self.is_from_effect() || self.module.runs_when_full(&self.command) {
+            return Ok(());
+        }
+        let published = nodes.published();
+        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || published.has_room_for_records()) {
+            self.full = Some(Box::new(full));
             return Ok(());
         }
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.
@@ -348,18 +380,12 @@ impl<'a> CommandExecution<'a> {
         drop(turn);
         let ran = match ran {
             Ok(ran) => ran,
-            // For an effect, each of these errors means that the effect has already run. `IdempotencyConflict` means
-            // that the key was used before, and no other effect has this key. `SerialTooOld` means that the target has
-            // since received later effects from the same sender. Those are sent only after this effect has finished.
-            Err(
-                KvError::AlreadyDone { .. }
-                | KvError::SerialTooOld { .. }
-                | KvError::IdempotencyConflict { .. }
-                | KvError::Unknown(UnknownOutcome::ReplyGone),
-            ) if self.effect.is_some() => return Ok(Attempt::Replied(Vec::new())),
             Err(error) => {
                 if !error.is_unknown() {
                     put_back(slot);
+                }
+                if let Some(end) = self.effect.as_ref().and_then(|effect| earlier_end(effect.id, &error)) {
+                    return Ok(Attempt::EffectEnded(end));
                 }
                 return Err(Box::pin(refused(error, self.key.as_ref(), (self.agents, self.id), self.left())).await);
             }
@@ -385,20 +411,31 @@ impl<'a> CommandExecution<'a> {
             command: self.command.clone(),
         };
         let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
+        let command = if self.full.is_some() { command.without_growth() } else { command };
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(key) = &self.key {
             // The fingerprint (the command's hash) leaves out the slot, because a retry that adds a slot must still
             // count as the same request.
             request = key.name(request, self.fingerprint);
         }
-        if let Some(EffectName { client, serial, .. }) = &self.effect {
-            request = request.idempotency(client, *serial, self.fingerprint);
+        if let (Some(SentEffect { id, .. }), Caller::Agent(sender)) = (self.effect.as_deref(), &self.caller) {
+            let sender = sender.as_stored();
+            request = match id.position() {
+                Some(position) => request.in_sequence(sender, position),
+                None => {
+                    request.idempotency(&format!("{PROGRAM}{}", id.epoch.name(sender)), id.serial, self.fingerprint)
+                }
+            };
         }
         request
     }
 
     fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, AgentError> {
+        if let (AgentReply::Refused(Refusal::WouldGrow), Some(full)) = (&reply, &self.full) {
+            return Err((**full).clone());
+        }
         match reply {
+            AgentReply::Declined(reply) => Ok(Attempt::EffectEnded(EffectEnd::Refused(reply))),
             AgentReply::Refused(Refusal::NeedsSlot) => {
                 self.agents.recent.remove(self.hash);
                 Ok(Attempt::NeedsSlot { log_time: 0 })
@@ -413,6 +450,9 @@ impl<'a> CommandExecution<'a> {
                         metrics::counter!("dist_agent_activations_total").increment(1);
                     }
                     self.agents.recent.insert(self.hash);
+                    if self.effect.is_some() {
+                        return Ok(Attempt::EffectEnded(EffectEnd::Ran));
+                    }
                 }
                 replied(self.id, self.module, reply).map(Attempt::Replied)
             }
@@ -469,6 +509,25 @@ impl super::Agents {
     /// Identifies the shard of an agent by the start of its hash range, according to the cached routing data.
     pub(crate) fn shard_of(&self, id: &AgentId) -> Option<raft_kv::KeyHash> {
         self.inner.keyspace.range_of(id.as_stored()).map(|range| range.lower())
+    }
+}
+
+/// If `error` means that the target has seen this effect before, returns how the effect has ended.
+fn earlier_end(effect: EffectId, error: &KvError) -> Option<EffectEnd> {
+    match (error, effect.position()) {
+        (KvError::AlreadyDone { .. }, _) => Some(EffectEnd::Ran),
+        (KvError::SerialTooOld { .. }, Some(_)) => Some(EffectEnd::Forgotten),
+        (KvError::IdempotencyConflict { .. }, Some(_)) => Some(EffectEnd::FailedBefore),
+        // An effect without a position has an idempotency key. `IdempotencyConflict` then means that the key was used
+        // before, and no other effect has this key. `SerialTooOld` means that the target has since received later
+        // effects from the same sender. Those are sent only after this effect has finished.
+        (
+            KvError::SerialTooOld { .. }
+            | KvError::IdempotencyConflict { .. }
+            | KvError::Unknown(UnknownOutcome::ReplyGone),
+            None,
+        ) => Some(EffectEnd::Ran),
+        _ => None,
     }
 }
 

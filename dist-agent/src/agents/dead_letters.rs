@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use raft_kv::{KvError, fingerprint};
+use rafted_value::LogTime;
 use tokio::time::Instant;
 
 use super::command_execution::refused;
 use super::{Agents, as_not_happened, unexpected_answer};
+use crate::agent::dead_letter::DeadLetter;
 use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery, AgentReply, OUTGOING_FORMS, Refusal};
-use crate::agent::outbox::DeadLetter;
+use crate::agent::outbox::{Buried, Outbox};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 
@@ -54,21 +56,17 @@ pub struct DeadLetterSummary {
 pub struct LettersSent {
     /// The number of dead letters that were queued for delivery again.
     pub sent: u64,
-    /// The number of dead letters that are left, because the agent has no room for more waiting effects.
+    /// The number of dead letters that are left, because the agent has no room for more waiting effects. Letters
+    /// are left only while the cluster can be rolled back to an earlier release.
     pub left: u64,
 }
 
 impl Agents {
-    /// Lists an agent's dead letters, oldest first. A dead letter is an effect that has failed permanently. An agent
-    /// keeps its last 256 dead letters, up to 1 MiB. If the agent ends, its dead letters are kept for seven more days.
+    /// Lists an agent's dead letters, oldest first. A dead letter is an effect that has failed permanently. It stays until
+    /// you send or drop it, even if its agent ends. [`Agent::KEEPS_REFUSED_EFFECTS`](crate::Agent::KEEPS_REFUSED_EFFECTS)
+    /// describes the exception.
     pub async fn dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<Vec<DeadEffect>, AgentError> {
-        let (_, left) = self.incarnation(id.quota(), timeout).await?;
-        let answer = self.inner.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await;
-        let dead = match answer {
-            Ok(AgentAnswer::Effects { outbox: Some(outbox), .. }) => outbox.dead,
-            Ok(_) | Err(KvError::KeyNotFound { .. }) => Vec::new(),
-            Err(error) => return Err(error.into()),
-        };
+        let dead = self.outbox(id, timeout).await?.map(|outbox| outbox.dead).unwrap_or_default();
         let letter = |letter: DeadLetter| DeadEffect { effect: letter.kind.to_string(), reason: letter.reason };
         Ok(dead.into_iter().map(letter).collect())
     }
@@ -83,15 +81,12 @@ impl Agents {
         limit: u32,
         timeout: Duration,
     ) -> Result<DeadLetterPage, AgentError> {
-        let deadline = rafted_value::deadline_in(timeout);
-        let page = self.list(quota, module, after, limit, timeout).await?;
-        let summary = |id: AgentId| async move {
-            let mut dead = self.dead_letters(&id, deadline.saturating_duration_since(Instant::now())).await?;
-            let letters = dead.len() as u64;
-            Ok::<_, AgentError>(dead.pop().map(|last| DeadLetterSummary { id, letters, last_reason: last.reason }))
+        let summary = |id, mut outbox: Outbox| {
+            let letters = outbox.dead.len() as u64;
+            outbox.dead.pop().map(|last| DeadLetterSummary { id, letters, last_reason: last.reason })
         };
-        let found: Vec<_> = stream::iter(page.agents).map(summary).buffered(READS_AT_ONCE).try_collect().await?;
-        Ok(DeadLetterPage { agents: found.into_iter().flatten().collect(), next: page.next })
+        let (agents, next) = self.search_outboxes((quota, module), (after, limit), timeout, summary).await?;
+        Ok(DeadLetterPage { agents, next })
     }
 
     /// Queues an agent's dead letters for delivery again, oldest first. Each one becomes a new effect, so a sink gets
@@ -118,23 +113,85 @@ impl Agents {
     ) -> Result<(u64, u64), AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         self.inner.nodes.require_forms(OUTGOING_FORMS, "sending or dropping dead letters", timeout).await?;
+        // The string literals below must never change. A shard recognizes a retry by the hash of the literal, and the
+        // retry may arrive after an upgrade.
+        let request = if send { "send the letters\n" } else { "drop the letters\n" };
+        let command = |incarnation| AgentCommand::DeadLetters { incarnation, send };
+        match self.change_outbox(id, command, (key, request), deadline).await? {
+            AgentReply::DeadLetters { removed, left } => Ok((removed, left)),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Sends an operator's command. `command` gets the incarnation of the quota. `request` is a text that differs for
+    /// different commands, so that a shard detects a reused idempotency key.
+    pub(crate) async fn change_outbox(
+        &self,
+        id: &AgentId,
+        command: impl Fn(u64) -> AgentCommand,
+        (key, request): (Option<IdempotencyKey>, &str),
+        deadline: Instant,
+    ) -> Result<AgentReply, AgentError> {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let (incarnation, left) = self.incarnation(id.quota(), left).await.map_err(as_not_happened)?;
-            let command = AgentCommand::DeadLetters { incarnation, send };
-            let mut request = self.inner.keyspace.command(id.as_stored(), command).timeout(left);
+            let mut sent = self.inner.keyspace.command(id.as_stored(), command(incarnation)).timeout(left);
             if let Some(key) = &key {
-                // The string literals below must never change. A shard recognizes a retry by the hash of the literal,
-                // and the retry may arrive after an upgrade.
-                request =
-                    key.name(request, fingerprint(if send { b"send the letters\n" } else { b"drop the letters\n" }));
+                sent = key.name(sent, fingerprint(request.as_bytes()));
             }
-            match request.await {
-                Ok(AgentReply::DeadLetters { removed, left }) => return Ok((removed, left)),
+            match sent.await {
                 Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.inner.quotas.forget(id.quota()),
-                Ok(_) => return Err(unexpected_answer()),
+                Ok(reply) => return Ok(reply),
                 Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await),
             }
+        }
+    }
+
+    /// Reads an agent's waiting effects and dead letters linearizably.
+    pub(crate) async fn outbox(&self, id: &AgentId, timeout: Duration) -> Result<Option<Outbox>, AgentError> {
+        let (_, left) = self.incarnation(id.quota(), timeout).await?;
+        match self.inner.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await {
+            Ok(AgentAnswer::Effects { outbox, .. }) => Ok(outbox.map(|outbox| *outbox)),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the targets to which an agent's effects are being retried, each with the reason. The list is empty if
+    /// the leader does not answer, or runs an older program.
+    #[cfg(feature = "node")]
+    pub(crate) async fn effect_failures(&self, id: &AgentId, timeout: Duration) -> Vec<(String, String)> {
+        match self.inner.keyspace.query(id.as_stored(), AgentQuery::EffectFailures).timeout(timeout).await {
+            Ok(AgentAnswer::EffectFailures(failures)) => failures,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Calls `summary` for each agent with an outbox in one page of [`Agents::list`]. Also returns the next cursor.
+    pub(crate) async fn search_outboxes<T>(
+        &self,
+        (quota, module): (&str, Option<&str>),
+        (after, limit): (Option<&str>, u32),
+        timeout: Duration,
+        summary: fn(AgentId, Outbox) -> Option<T>,
+    ) -> Result<(Vec<T>, Option<String>), AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        let page = self.list(quota, module, after, limit, timeout).await?;
+        let read = |id: AgentId| async move {
+            let outbox = self.outbox(&id, deadline.saturating_duration_since(Instant::now())).await?;
+            Ok::<_, AgentError>(outbox.and_then(|outbox| summary(id, outbox)))
+        };
+        let found: Vec<_> = stream::iter(page.agents).map(read).buffered(READS_AT_ONCE).try_collect().await?;
+        Ok((found.into_iter().flatten().collect(), page.next))
+    }
+
+    /// Adds an agent's new dead letters to this node's metrics and health.
+    pub(crate) fn count_letters(&self, id: &AgentId, buried: &Buried) {
+        if buried.letters > 0 {
+            metrics::counter!("dist_agent_dead_letters_total").increment(buried.letters - buried.routine);
+            let (registry, agent) = (&self.inner.registry, id.as_stored());
+            let now = registry.query_time(LogTime::default());
+            registry.effect_health.count_refusals(agent, buried.routine, buried.dropped, now);
         }
     }
 }

@@ -6,31 +6,23 @@
 //! carries them out. The effects of one agent to one target form a *lane*, and a *turn* is one attempt to carry out a
 //! lane's effects.
 //!
-//! A target agent deduplicates effects by idempotency key, in the same way as it deduplicates HTTP requests. A key
-//! consists of a client name and a serial number. The outbox numbers its effects from 1. Each time it starts at 1
-//! again, a new *epoch* begins. The client name is derived from the sender and from the epoch, so the same key is never
-//! used for two effects. The target keeps a record for each client name, and *forgets* a sender by deleting that
-//! record.
-//!
-//! A former leader may still send an effect that the new leader has already recorded as done. If the target had
-//! forgotten the sender by then, the effect would run twice. To prevent this, an effect expires [`EFFECT_LIFETIME`]
-//! after it was read from the outbox. The target keeps its record for [`FORGET_AFTER`], which is longer.
+//! A lane to an agent is a *sequence* of raft-kv: the target detects duplicates with one record per sender.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use raft_kv::{BeingRead, Kv, LedShard, run_blocking};
-use rafted_value::LogTime;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::effect_schedule::{EffectSchedule, LaneId, TurnEnd};
-use super::effect_turn::{EFFECT_LIFETIME, TurnReport, client_name, run_turns};
+use super::effect_turn::{TurnReport, run_turns};
+use super::former_records::TargetRecords;
 use super::{Agents, Inner};
+use crate::agent::effect_health::{EffectHealth, KeptLetters};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
-use crate::agent::outbox::OutboxEpoch;
 use crate::config::AgentsConfig;
 
 /// How often a node searches its shards for waiting effects. A new effect is normally reported immediately. The search
@@ -41,15 +33,6 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const SEARCH_DELAY_PER_LANE: Duration = Duration::from_micros(20);
 /// The number of search results that are added to the schedule before other tasks may run.
 const LANES_PER_STEP: usize = 1_024;
-/// How long a target keeps its record of a sender, counted from when the sender's last effect was done. This duration
-/// exceeds [`EFFECT_LIFETIME`] by more than the expected clock skew.
-const FORGET_AFTER: Duration = EFFECT_LIFETIME.saturating_mul(2);
-/// The maximum number of records in each of the two lists of [`TargetRecords`]. If a list is full, a new record is not
-/// tracked, so its target is never asked to delete it. Such a record expires once its sender has sent no effects for a
-/// day.
-const MAX_TO_FORGET: usize = 65_536;
-/// The maximum number of targets that are asked to forget a sender at the same time.
-const MAX_FORGETTING: usize = 256;
 /// The minimum time between two warnings about the same sink.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -64,43 +47,24 @@ pub(super) struct EffectSender {
     schedule: EffectSchedule,
     turns: JoinSet<()>,
     records: TargetRecords,
-    forgetting: JoinSet<()>,
+    health: Arc<EffectHealth>,
     /// The sinks whose failure was logged recently, each with the time of that warning.
     warned: BTreeMap<Arc<str>, Instant>,
-}
-
-/// Tracks the deduplication records that target agents keep about the sending agents on this node.
-#[derive(Default)]
-struct TargetRecords {
-    /// The records that may still be needed. The value is the time at which the last effect sent to that target
-    /// expires. It is in *log time*, the cluster's own clock.
-    needed: BTreeMap<RecordId, u64>,
-    /// The records of finished epochs, ordered by the time at which their targets may delete them.
-    to_forget: VecDeque<Forget>,
-}
-
-/// The sender, the epoch of its outbox, and the target.
-type RecordId = (Arc<str>, OutboxEpoch, Arc<str>);
-
-struct Forget {
-    due: Instant,
-    target: Arc<str>,
-    client: String,
-    use_by: u64,
 }
 
 impl EffectSender {
     pub(super) fn new(agents: Weak<Inner>, kv: Kv, config: AgentsConfig) -> Self {
         let (schedule, config) = (EffectSchedule::new(config.clone()), Arc::new(config));
-        let (turns, forgetting) = (JoinSet::new(), JoinSet::new());
+        let health = agents.upgrade().map(|agents| agents.registry.effect_health.clone()).unwrap_or_default();
+        health.failures.lock().clear();
         Self {
             agents,
             kv,
             config,
             schedule,
-            turns,
+            turns: JoinSet::new(),
             records: TargetRecords::default(),
-            forgetting,
+            health,
             warned: BTreeMap::new(),
         }
     }
@@ -111,7 +75,11 @@ impl EffectSender {
         // This channel needs no limit, because each running turn sends only one report.
         let (report, mut reports) = mpsc::unbounded_channel();
         let (results, mut searched) = mpsc::channel(1);
-        let mut searching = std::pin::pin!(search_forever(self.kv.clone(), results));
+        let mut searching = std::pin::pin!(search_forever(self.kv.clone(), self.health.clone(), results));
+        // Publish the counters at 0, so that an alert sees their first increase.
+        metrics::counter!("dist_agent_dead_letters_total").increment(0);
+        metrics::counter!("dist_agent_routine_refusals_total").increment(0);
+        metrics::counter!("dist_agent_dropped_refusals_total").increment(0);
         let mut next_summary = Instant::now();
         loop {
             let next_turn = self.schedule.next_due(Instant::now().into_std()).map(Instant::from_std);
@@ -129,7 +97,7 @@ impl EffectSender {
                         std::panic::resume_unwind(panic);
                     }
                 }
-                Some(_) = self.forgetting.join_next() => {}
+                Some(_) = self.records.forgetting.join_next() => {}
                 () = sleep_until(next_turn.map_or(next_summary, |next| next.min(next_summary))) => {}
             }
             let Some(inner) = self.agents.upgrade() else { return };
@@ -138,7 +106,7 @@ impl EffectSender {
                 self.warned.retain(|_, warned| warned.elapsed() < WARNING_INTERVAL);
                 next_summary = Instant::now() + SEARCH_INTERVAL;
             }
-            self.forget(&inner);
+            self.records.forget(&inner.keyspace);
             self.begin(&Agents { inner }, &report);
         }
     }
@@ -181,9 +149,12 @@ impl EffectSender {
 
     fn ended(&mut self, TurnReport { lane, end, record, over_before }: TurnReport) {
         let (now, agent) = (Instant::now(), lane.agent.clone());
-        if let Some((epoch, use_by)) = record.filter(|_| self.records.needed.len() < MAX_TO_FORGET) {
-            self.records.needed.insert((agent.clone(), epoch, lane.target.clone()), use_by);
-        }
+        let failed_lane = (agent.clone(), lane.target.clone());
+        match &end {
+            TurnEnd::Failed(reason) => self.health.failures.lock().insert(failed_lane, reason.clone()),
+            _ => self.health.failures.lock().remove(&failed_lane),
+        };
+        self.records.track(&lane, record);
         if let TurnEnd::Failed(reason) = &end
             && lane.is_to_sink()
             && !self.warned.contains_key(&lane.target)
@@ -192,59 +163,16 @@ impl EffectSender {
             tracing::warn!(sink = &*lane.target, agent = &*agent, reason, "a sink has failed; its effects are retried");
         }
         self.schedule.end(lane, end, now.into_std());
-        for ((_, epoch, target), use_by) in self.records.take(&agent, over_before) {
-            if self.records.to_forget.len() < MAX_TO_FORGET {
-                let client = client_name(&agent, epoch);
-                self.records.to_forget.push_back(Forget { due: now + FORGET_AFTER, target, client, use_by });
-            }
-        }
-        // If the agent has no lanes left on this node, stop tracking its remaining records. Do not ask the targets to
-        // delete them, because another node may now lead the agent's shard, and may still need them. The records expire
-        // automatically.
-        if !self.schedule.has_agent(&agent) {
-            self.records.take(&agent, OutboxEpoch::LAST);
-        }
-    }
-
-    /// Asks the targets to delete the records that are due.
-    fn forget(&mut self, agents: &Inner) {
-        let now = Instant::now();
-        while self.forgetting.len() < MAX_FORGETTING
-            && self.records.to_forget.front().is_some_and(|forget| forget.due <= now)
-            && let Some(Forget { target, client, use_by, .. }) = self.records.to_forget.pop_front()
-        {
-            let keyspace = agents.keyspace.clone();
-            self.forgetting.spawn(async move {
-                if let Err(error) = keyspace.forget_client(&target, &client, LogTime::from_millis(use_by)).await {
-                    tracing::debug!(
-                        %target,
-                        %error,
-                        "failed to delete the target's record of an effect sender; the record expires after a day"
-                    );
-                }
-            });
-        }
+        self.records.finish(&agent, over_before, self.schedule.has_agent(&agent));
     }
 }
 
-impl TargetRecords {
-    /// Removes an agent's records from `needed` if their epoch is before `end`. Returns the removed records.
-    fn take(&mut self, agent: &Arc<str>, end: OutboxEpoch) -> Vec<(RecordId, u64)> {
-        let bound = |epoch| (agent.clone(), epoch, Arc::default());
-        let taken = self.needed.range(bound(OutboxEpoch::FIRST)..bound(end));
-        let taken: Vec<_> = taken.map(|(key, use_by)| (key.clone(), *use_by)).collect();
-        for (key, _) in &taken {
-            self.needed.remove(key);
-        }
-        taken
-    }
-}
-
-/// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`.
-async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
+/// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`. Also counts the
+/// dead letters in these shards.
+async fn search_forever(kv: Kv, health: Arc<EffectHealth>, results: mpsc::Sender<Found>) {
     let being_read = BeingRead::default();
     loop {
-        let mut lanes = 0;
+        let (mut lanes, mut kept) = (0, KeptLetters::default());
         for shard in kv.led_shards::<AgentCell>(AGENTS_KEYSPACE) {
             let being_read = being_read.clone();
             // A shard cannot be read while it runs a slow command. After a timeout, skip such a shard. The blocked read
@@ -252,7 +180,9 @@ async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
             // on the same shard.
             let copy = move || being_read.read(shard.group(), || copy_if_busy(&shard)).flatten();
             let Ok(Some((group, copy))) = timeout(SEARCH_INTERVAL, run_blocking(copy)).await else { continue };
-            let mut found = run_blocking(move || lanes_in(&group, &copy)).await.into_iter();
+            let found;
+            (found, kept) = run_blocking(move || (search(&group, &copy, &mut kept), kept)).await;
+            let mut found = found.into_iter();
             lanes += found.len();
             while found.len() > 0 {
                 // The receiver exists as long as this future.
@@ -260,25 +190,34 @@ async fn search_forever(kv: Kv, results: mpsc::Sender<Found>) {
                 tokio::task::yield_now().await;
             }
         }
+        lanes += kept.agents as usize;
+        metrics::gauge!("dist_agent_kept_dead_letters").set(kept.letters as f64);
+        *health.kept.lock() = kept;
         let delay = SEARCH_DELAY_PER_LANE.saturating_mul(u32::try_from(lanes).unwrap_or(u32::MAX));
         tokio::time::sleep(SEARCH_INTERVAL + delay).await;
     }
 }
 
-/// If the shard has waiting effects, returns its Raft group and a copy of the shard. The copy is cheap, because it
+/// If the shard has waiting effects or dead letters, returns its Raft group and a copy. The copy is cheap, because it
 /// shares its data with the shard. Searching the copy does not block the shard's commands.
 fn copy_if_busy(shard: &LedShard<AgentCell>) -> Option<(Arc<str>, raft_kv::Shard<AgentCell>)> {
     let copy = shard.read(|shard, _| (!shard.with_work(1).is_empty()).then(|| shard.clone()))??;
     Some((shard.group().into(), copy))
 }
 
-fn lanes_in(group: &Arc<str>, shard: &raft_kv::Shard<AgentCell>) -> Found {
+/// Returns the lanes of a shard, and adds its dead letters to `kept`.
+fn search(group: &Arc<str>, shard: &raft_kv::Shard<AgentCell>, kept: &mut KeptLetters) -> Found {
     let mut found = Vec::new();
     for agent in shard.with_work(usize::MAX) {
-        let outbox = shard.value(&agent).and_then(|cell| cell.outbox.as_deref());
-        let targets: BTreeSet<String> =
-            outbox.iter().flat_map(|outbox| &outbox.waiting).map(|effect| effect.kind.target()).collect();
-        found.extend(targets.iter().map(|target| (LaneId::new(&agent, target), group.clone())));
+        let Some(outbox) = shard.value(&agent).and_then(|cell| cell.outbox.as_deref()) else { continue };
+        if outbox.has_effects_to_send() {
+            let targets: BTreeSet<String> = outbox.waiting.iter().map(|effect| effect.kind.target()).collect();
+            found.extend(targets.iter().map(|target| (LaneId::new(&agent, target), group.clone())));
+        }
+        if let Some((newest, letters)) = outbox.kept_letters().zip(1..).last() {
+            (kept.agents, kept.letters) = (kept.agents + 1, kept.letters + letters);
+            kept.example.get_or_insert_with(|| (agent, newest.reason.clone()));
+        }
     }
     found
 }

@@ -10,6 +10,7 @@
 //! call. So the calling node first stores a *claim* on the effect. The new leader waits until the effect is done, the
 //! claim has expired, or the calling node has died.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,21 +19,22 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use raft_fleet::Fleet;
 use raft_fleet::batched_comm::PeerState;
-use raft_kv::{KvError, LedShard, PROGRAM, fingerprint, run_blocking};
+use raft_kv::{KvError, LedShard, run_blocking};
 use rafted_value::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Agents;
-use super::command_execution::{CommandExecution, EffectName};
+use super::command_execution::{CommandExecution, EffectEnd};
 use super::effect_schedule::{LaneId, TurnEnd};
 use super::replies::TOO_MANY_EFFECTS;
+use crate::agent::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
 use crate::agent::effect::{Delivery, EffectKind, EncodedCommand, NotDelivered, SINK_TRAIT_PATIENCE};
 use crate::agent::message::{
     AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, OUTGOING_FORMS, Origin, Process,
 };
-use crate::agent::module_registry::panic_message;
-use crate::agent::outbox::{EffectId, OutboxEpoch, PendingEffect};
+use crate::agent::module_registry::{Module, panic_message};
+use crate::agent::outbox::{Buried, EffectId, OutboxEpoch, PendingEffect, check_hops};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -48,12 +50,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
 /// other lanes go first.
 const TURN_LENGTH: Duration = Duration::from_secs(1);
-/// Limits the number of effects in a turn, once one of them has failed permanently.
-///
-/// The failure is stored only when the turn ends. After a crash before that point, the failed effect is sent again, and
-/// the target must repeat its error. But a target remembers only the latest `WINDOW` effects of a sender, and reports
-/// older ones as successful. So the turn must end while the target still remembers the failed effect.
-const MAX_EFFECTS_WITH_FAILURE: usize = raft_kv::WINDOW / 2;
 /// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between the attempts to store a sink's *answer*, the command that the sink returns for the sending agent.
@@ -68,7 +64,7 @@ const MAX_REASON_CHARS: usize = 1_000;
 pub(super) struct TurnReport {
     pub(super) lane: LaneId,
     pub(super) end: TurnEnd,
-    /// Set if the target may now keep a record of the sender, to detect duplicate effects. The first value is the
+    /// Set if the target may now keep a record that must be deleted later (`former_records.rs`). The first value is the
     /// *epoch* of the sender's outbox, which changes whenever the numbering of its effects restarts. The second value
     /// is the last log time at which the target accepts the effects of this turn.
     pub(super) record: Option<(OutboxEpoch, u64)>,
@@ -98,13 +94,9 @@ struct Sender<'a> {
 struct Unsettled {
     report: TurnReport,
     done: Vec<u64>,
-    dead: Vec<(u64, String)>,
-}
-
-impl Unsettled {
-    fn has(&self, serial: u64) -> bool {
-        self.done.contains(&serial) || self.dead.iter().any(|(dead, _)| *dead == serial)
-    }
+    /// The effect that has failed permanently, with the reason. A failure ends the turn, because it must be stored
+    /// before the next effect is sent: a target reports all but the last effect of a sender as successful.
+    dead: Option<(u64, String)>,
 }
 
 /// Runs one turn of each lane, and sends one report for each. All lanes must belong to the same agent.
@@ -118,7 +110,7 @@ pub(super) async fn run_turns(
     // Ignore the error: without a receiver, the node is stopping.
     let report = |report| drop(reports.send(report));
     let Some(agent) = lanes.first().map(|lane| lane.agent.clone()) else { return };
-    let (sender, mut waiting) = match Sender::read(&agents, &config, shard, &agent).await {
+    let (sender, waiting) = match Sender::read(&agents, &config, shard, &agent).await {
         Ok(read) => read,
         Err((end, over_before)) => {
             return lanes
@@ -127,12 +119,14 @@ pub(super) async fn run_turns(
         }
     };
     let (ended, mut unsettled) = mpsc::unbounded_channel();
+    let mut by_target = BTreeMap::<String, Vec<PendingEffect>>::new();
+    waiting.into_iter().for_each(|effect| by_target.entry(effect.kind.target()).or_default().push(effect));
     let turn = |lane: LaneId| {
-        let effects = waiting.extract_if(.., |effect| effect.kind.has_target(&lane.target)).collect();
+        let effects = by_target.remove(&*lane.target).unwrap_or_default();
         sender.run_turn(lane, effects)
     };
     let turns: FuturesUnordered<_> = lanes.into_iter().map(turn).collect();
-    drop(waiting);
+    drop(by_target);
     let sending = turns.for_each(move |turn| {
         // This cannot fail, because `settling` receives until `ended` is dropped.
         let _ = ended.send(turn);
@@ -187,7 +181,7 @@ impl<'a> Sender<'a> {
     /// Carries out the effects of one lane, in order.
     async fn run_turn(&self, lane: LaneId, effects: Vec<PendingEffect>) -> Unsettled {
         let report = TurnReport { over_before: self.epoch, ..TurnReport::new(lane, TurnEnd::Finished) };
-        let mut turn = Unsettled { report, done: Vec::new(), dead: Vec::new() };
+        let mut turn = Unsettled { report, done: Vec::new(), dead: None };
         let Some(first) = effects.first().map(|effect| self.effect_id(effect.serial)) else { return turn };
         // Claiming the first effect is enough, because another node would begin with that effect, too.
         let is_claimed = match self.claim(&turn.report.lane, first).await {
@@ -197,11 +191,11 @@ impl<'a> Sender<'a> {
                 return turn;
             }
         };
-        turn.report.record = (!turn.report.lane.is_to_sink()).then_some((self.epoch, self.use_by));
+        turn.report.record =
+            (!turn.report.lane.is_to_sink() && first.position().is_none()).then_some((self.epoch, self.use_by));
         let began = Instant::now();
         for effect in effects {
-            let must_settle = !turn.dead.is_empty() && turn.dead.len() + turn.done.len() >= MAX_EFFECTS_WITH_FAILURE;
-            if must_settle || began.elapsed() >= TURN_LENGTH {
+            if began.elapsed() >= TURN_LENGTH {
                 turn.report.end = TurnEnd::More;
                 break;
             }
@@ -223,14 +217,7 @@ impl<'a> Sender<'a> {
                 // more. Leave the next effect to a new turn, which takes a new claim.
                 Ok(()) => turn.report.end = TurnEnd::More,
                 Err(NotDelivered::Never(reason)) => {
-                    let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
-                    tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
-                    turn.dead.push((serial, reason));
-                    // Continue if the lane needs no claim, or if the claim on the first effect still exists. That claim
-                    // exists until the first effect is settled.
-                    if !is_claimed || turn.has(first.serial) {
-                        continue;
-                    }
+                    turn.dead = Some((serial, reason.chars().take(MAX_REASON_CHARS).collect()));
                     turn.report.end = TurnEnd::More;
                 }
                 Err(NotDelivered::Later(reason)) => {
@@ -238,7 +225,7 @@ impl<'a> Sender<'a> {
                     // If the turn's first effect is finished but not yet settled, the claim is on that effect, and
                     // settling will remove it. Otherwise, the claim is on the effect that has just failed, so release
                     // it here.
-                    if is_claimed && !turn.has(first.serial) {
+                    if is_claimed && !turn.done.contains(&first.serial) {
                         self.release(self.effect_id(serial)).await;
                     }
                     turn.report.end = TurnEnd::Failed(reason.chars().take(MAX_REASON_CHARS).collect());
@@ -299,20 +286,37 @@ impl<'a> Sender<'a> {
     /// Carries out an effect. Returns the sink's answer, if there is one.
     async fn carry_out(&self, effect: PendingEffect) -> Result<Option<EncodedCommand>, NotDelivered> {
         let PendingEffect { serial, hops, kind } = effect;
-        let client = client_name(self.id.as_stored(), self.epoch);
+        check_hops(hops).map_err(NotDelivered::Never)?;
         match kind {
             EffectKind::Command { quota, module, key, version, command } => {
                 let id = AgentId::new(quota, module, key).map_err(|error| NotDelivered::Never(error.to_string()))?;
                 let module = self.agents.inner.registered(&id).map_err(not_delivered)?;
-                let name = EffectName { client, serial, origin: Origin { hops, use_by: self.use_by } };
                 let sending = CommandExecution::new(&self.agents.inner, (&id, module), command, None, COMMAND_TIMEOUT);
-                sending.into_effect(&self.id, version, name).run().await.map(|_| None).map_err(not_delivered)
+                let origin = Origin { hops, use_by: self.use_by };
+                let end = sending.run_as_effect((&self.id, self.effect_id(serial)), version, origin).await;
+                Err(NotDelivered::Never(match end.map_err(not_delivered)? {
+                    EffectEnd::Ran => return Ok(None),
+                    EffectEnd::Refused(reply) => self.refusal(module, reply),
+                    EffectEnd::FailedBefore => {
+                        "it was refused or has failed; the reply was too large to keep".to_owned()
+                    }
+                    EffectEnd::Forgotten => FORGOTTEN.to_owned(),
+                }))
             }
             EffectKind::Deliver { sink, payload } => {
-                let id = format!("{}:{serial}", client.trim_start_matches(PROGRAM));
+                let id = self.effect_id(serial).name(self.id.as_stored());
                 self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await
             }
         }
+    }
+
+    /// Returns the reason for an effect that an agent of the module `target` has refused with `reply`.
+    fn refusal(&self, target: &dyn Module, reply: Vec<u8>) -> String {
+        let registry = &self.agents.inner.registry;
+        let reply = target.read_reply(reply.clone()).unwrap_or(reply);
+        let json = registry.shown_replies.get(target.name()).and_then(|show| show(&reply));
+        let is_kept = registry.module(self.id.module()).is_none_or(Module::keeps_refused_effects);
+        DeadLetter::refusal(&json.unwrap_or_else(|| format!("the bytes \"{}\"", reply.escape_ascii())), is_kept)
     }
 
     /// Calls a sink, and returns its answer.
@@ -373,7 +377,7 @@ impl<'a> Sender<'a> {
     /// The answer removes only the effect `serial` from the outbox. Without this call, the earlier effects would still
     /// be there, and would be sent again after a crash. The sink would then get them out of order.
     async fn settle_before(&self, turn: &mut Unsettled, serial: u64) -> Result<(), NotDelivered> {
-        if turn.done.is_empty() && turn.dead.is_empty() {
+        if turn.done.is_empty() {
             return Ok(());
         }
         // The turn's claim is on its first effect, and settling removes it. So first claim the effect `serial`. Ignore
@@ -386,20 +390,31 @@ impl<'a> Sender<'a> {
     /// Removes the finished effects of these turns from the outbox, and updates the turns' reports.
     async fn settle(&self, turns: &mut [Unsettled]) {
         let done: Vec<u64> = turns.iter_mut().flat_map(|turn| std::mem::take(&mut turn.done)).collect();
-        let dead: Vec<(u64, String)> = turns.iter_mut().flat_map(|turn| std::mem::take(&mut turn.dead)).collect();
+        let dead: Vec<(u64, String)> = turns.iter().filter_map(|turn| turn.dead.clone()).collect();
         if done.is_empty() && dead.is_empty() {
             return;
         }
-        metrics::counter!("dist_agent_dead_letters_total").increment(dead.len() as u64);
+        let letters = dead.len() as u64;
         let settle = AgentCommand::Settle { epoch: self.epoch, done, dead };
         let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
-        for Unsettled { report, .. } in turns {
-            match &settled {
-                Ok(AgentReply::Settled { all: true }) => {
-                    report.over_before = OutboxEpoch { index: self.epoch.index + 1, ..self.epoch }
-                }
-                Ok(_) => {}
-                Err(error) => report.end = TurnEnd::Failed(error.to_string()),
+        let (all, buried) = match settled {
+            Ok(AgentReply::Buried { all, buried }) => (all, *buried),
+            Ok(reply) => (reply == AgentReply::Settled { all: true }, Buried { letters, ..Buried::default() }),
+            Err(error) => {
+                return turns.iter_mut().for_each(|turn| turn.report.end = TurnEnd::Failed(error.to_string()));
+            }
+        };
+        self.agents.count_letters(&self.id, &buried);
+        for Unsettled { report, dead, .. } in turns {
+            if all {
+                report.over_before = OutboxEpoch { index: self.epoch.index + 1, ..self.epoch };
+            }
+            let Some((serial, reason)) = dead.take() else { continue };
+            if buried.without_room.contains(&serial) {
+                report.end = TurnEnd::Failed(format!("{NO_ROOM}. This effect has failed, too: {reason}"));
+            } else if buried.letters > buried.routine {
+                let (agent, target) = (self.id.as_stored(), &*report.lane.target);
+                tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
             }
         }
     }
@@ -431,14 +446,6 @@ fn is_permanent(error: &AgentError) -> bool {
 
 fn not_delivered(error: AgentError) -> NotDelivered {
     if is_permanent(&error) { NotDelivered::Never(error.to_string()) } else { NotDelivered::Later(error.to_string()) }
-}
-
-/// Returns the client name that targets use to deduplicate the effects from one outbox.
-pub(super) fn client_name(sender: &str, epoch: OutboxEpoch) -> String {
-    let text = format!("{sender} {} {}", epoch.log_time, epoch.index);
-    // Combine two 64-bit fingerprints, so that a collision is practically impossible.
-    let (first, second) = (fingerprint(text.as_bytes()), fingerprint(format!("effects of {text}").as_bytes()));
-    format!("{PROGRAM}{first:016x}{second:016x}")
 }
 
 fn millis(time: Duration) -> u64 {

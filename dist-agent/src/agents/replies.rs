@@ -13,15 +13,16 @@ const EFFECTS_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The suffix of the `reason` in [`AgentError::Overloaded`] if a command would give its agent too many undelivered
 /// effects.
-pub(super) const TOO_MANY_EFFECTS: &str = "has too many effects waiting: at most 256 are allowed, and 1 MiB in total";
+pub(super) const TOO_MANY_EFFECTS: &str =
+    "has too many effects waiting (the limits are 1,024 effects and 1 MiB): `ctl effects` shows why they wait";
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
 /// unless room is reserved in the tenant's quota. The calling code then reserves room, and sends the command again.
 pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> Result<Vec<u8>, AgentError> {
     match reply {
-        AgentReply::Ran { reply, .. } => module.read_reply(reply).map_err(|error| AgentError::Unknown {
-            reason: format!("the command ran, but its reply cannot be read: {error}"),
+        AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => module.read_reply(reply).map_err(|error| {
+            AgentError::Unknown { reason: format!("the command ran, but its reply cannot be read: {error}") }
         }),
         AgentReply::Failed(reason) => Err(AgentError::AgentFailed { reason }),
         AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
@@ -49,6 +50,9 @@ pub(crate) fn answered(
         AgentAnswer::OtherVersion { known } => Err(other_version(id, version, known)),
         AgentAnswer::Malformed(reason) => Err(malformed(id, reason)),
         AgentAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
-        AgentAnswer::Cell { .. } | AgentAnswer::Told(_) | AgentAnswer::UnknownModule => Err(unexpected_answer()),
+        AgentAnswer::Cell { .. }
+        | AgentAnswer::Told(_)
+        | AgentAnswer::EffectFailures(_)
+        | AgentAnswer::UnknownModule => Err(unexpected_answer()),
     }
 }

@@ -8,14 +8,14 @@
 
 use std::time::Duration;
 
-use raft_kv::{Once, Remembered, ScanCursor, fingerprint};
+use raft_kv::{Once, PROGRAM, Remembered, ScanCursor, fingerprint};
 use rafted_value::decode;
 
-use super::effect_turn::client_name;
 use super::{Agents, unexpected_answer};
+use crate::agent::dead_letter::{DeadLetter, FORGOTTEN};
 use crate::agent::effect::EffectKind;
 use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
-use crate::agent::outbox::{Outbox, PendingEffect};
+use crate::agent::outbox::{EffectId, Outbox, PendingEffect};
 use crate::error::AgentError;
 use crate::id::AgentId;
 
@@ -60,8 +60,14 @@ impl Agents {
         let mut have_run = found.iter().map(has_run);
         for (bytes, mut cell) in senders {
             for outbox in cell.outbox.iter_mut() {
-                let is_command = |effect: &PendingEffect| matches!(effect.kind, EffectKind::Command { .. });
-                outbox.waiting.retain(|effect| !(is_command(effect) && have_run.next() == Some(true)));
+                for effect in std::mem::take(&mut outbox.waiting) {
+                    let is_command = matches!(effect.kind, EffectKind::Command { .. });
+                    match if is_command { have_run.next().flatten() } else { Some(false) } {
+                        Some(true) => {}
+                        Some(false) => outbox.waiting.push(effect),
+                        None => outbox.dead.push(DeadLetter { kind: effect.kind, reason: FORGOTTEN.to_owned() }),
+                    }
+                }
             }
             *bytes = encoded(&cell)?;
         }
@@ -107,17 +113,20 @@ fn encoded(cell: &AgentCell) -> Result<Vec<u8>, AgentError> {
 /// if the target is a sink (an external system).
 fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(String, Once)> {
     let EffectKind::Command { command, .. } = &effect.kind else { return None };
-    let (client, serial) = (client_name(sender, outbox.epoch), effect.serial);
-    Some((effect.kind.target(), Once { client, serial, fingerprint: fingerprint(command) }))
+    let (epoch, serial) = (outbox.epoch, effect.serial);
+    let former =
+        || Once { client: format!("{PROGRAM}{}", epoch.name(sender)), serial, fingerprint: fingerprint(command) };
+    let once = EffectId { epoch, serial }.position().map_or_else(former, |position| position.to_once(sender));
+    Some((effect.kind.target(), once))
 }
 
-/// Whether the target has run the effect. If the target's handler has failed, the effect has changed nothing, and does
-/// not count as run. The effect then stays in the backup. If it fails again after a restore, the sender records the
-/// failure as a *dead letter*.
-fn has_run(remembered: &Remembered) -> bool {
+/// Whether the target has run the effect; `None` if the target no longer remembers. If the target's handler has failed
+/// or refused, the effect has changed nothing, and does not count as run. The effect then stays in the backup. If it
+/// fails again after a restore, the sender records the failure as a *dead letter*.
+fn has_run(remembered: &Remembered) -> Option<bool> {
     match remembered {
-        Remembered::No => false,
-        Remembered::Reply(reply) => !matches!(decode(reply), Ok(AgentReply::Failed(_))),
-        Remembered::WithoutReply => true,
+        Remembered::No => Some(false),
+        Remembered::Reply(reply) => decode(reply).ok().map(|reply| matches!(reply, AgentReply::Ran { .. })),
+        Remembered::WithoutReply => Some(true),
     }
 }

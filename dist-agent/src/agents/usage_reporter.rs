@@ -21,15 +21,17 @@ mod survey;
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::IntoFuture as _;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_kv::{Keyspace, Kv, LedShard, Tenure, run_blocking};
+use raft_kv::{Accounts, Keyspace, Kv, LedShard, Tenure, run_blocking};
 use rafted_value::Context;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::survey::Survey;
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, AgentCommand};
+use crate::agent::module_registry::Registry;
 use crate::quotas::client::Quotas;
 use crate::quotas::state::PendingWork;
 
@@ -176,7 +178,10 @@ fn check_shards(
             // A shard's *tenure* is the range of keys that it owns, with a number that changes when the shard gains or
             // loses a part of its range. Skip the shard if its tenure has changed since `led` was built.
             (cells.tenure() == Some(tenure)).then(|| {
-                let accounts = cells.accounts(context).filter(|accounts| seen.is_due(accounts.index, &accounts.counts));
+                let accounts = cells
+                    .accounts(context)
+                    .map(|accounts| with_slot_changes(accounts, context))
+                    .filter(|accounts| seen.is_due(accounts.index, &accounts.counts));
                 let survey = accounts.map(|accounts| (Survey::of(cells.iter(), context, seen), accounts.counts));
                 ShardCheck { needs_entry: seen.waits_for_an_entry(context, log_time), survey }
             })
@@ -218,6 +223,15 @@ impl ReportState {
         let is_reported = self.reported.as_ref().is_some_and(|(index, _)| *index == context.index());
         use_bys.any(passes) || (!self.pending.deleted.is_empty() && is_reported)
     }
+}
+
+/// A shard is counted again when its numbers of keys change. An agent can also take or free a slot while its key stays.
+/// So add the number of such events, under a name that no quota has.
+fn with_slot_changes(mut accounts: Accounts, context: &Context<'_>) -> Accounts {
+    let changes =
+        context.environment::<Registry>().map(|known| known.effect_health.slot_changes.load(Ordering::Relaxed));
+    accounts.counts.extend(changes.filter(|changes| *changes > 0).map(|changes| (String::new(), changes)));
+    accounts
 }
 
 fn tenure(shard: &LedShard<AgentCell>) -> Option<Tenure> {

@@ -18,8 +18,11 @@ use crate::blob::Blob;
 use crate::quotas::state::QuotaGroup;
 
 /// Pairs of a data format version ("forms") and samples that were stored in that version.
-const STORED: [(u32, &str); 2] =
-    [(Forms::FIRST, include_str!("first_forms.txt")), (2, include_str!("second_forms.txt"))];
+const STORED: [(u32, &str); 3] = [
+    (Forms::FIRST, include_str!("first_forms.txt")),
+    (2, include_str!("second_forms.txt")),
+    (3, include_str!("third_forms.txt")),
+];
 
 /// Decodes a stored snapshot or command, and encodes it again.
 fn again<V: Value>(forms: u32, kind: &str, version: u32, mut pieces: IntoIter<Vec<u8>>) -> Vec<Vec<u8>> {

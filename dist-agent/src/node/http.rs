@@ -184,8 +184,14 @@ pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
         .route("/v1/agents/{quota}/{module}/{key}/listen", get(agents::listen))
         .route(
             "/v1/agents/{quota}/{module}/{key}/dead_letters",
-            get(agents::dead_letters::list).post(agents::dead_letters::send).delete(agents::dead_letters::delete),
+            get(agents::effects::list_letters).post(agents::effects::send).delete(agents::effects::delete),
         )
+        .route(
+            "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}",
+            post(agents::effects::send_one).delete(agents::effects::delete_one),
+        )
+        .route("/v1/agents/{quota}/{module}/{key}/effects", get(agents::effects::list))
+        .route("/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", post(agents::effects::give_up))
         .route("/v1/query_all/{quota}/{module}", post(agents::query_all))
         .route("/v1/quotas", get(quotas::list))
         .route("/v1/quotas/{quota}", get(quotas::read).put(quotas::put).delete(quotas::delete))

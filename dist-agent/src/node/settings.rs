@@ -34,8 +34,8 @@ pub(crate) use self::http::{CredentialArgs, HttpArgs};
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
-    AgentArgs, DeadLetterArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MAX_BATCH_COMMANDS, MAX_BODY_BYTES,
-    MaxAgeArgs, OnceArgs, QueryAllArgs, Unsure, ValueArgs,
+    AgentArgs, DeadLetterArgs, EffectArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MAX_BATCH_COMMANDS,
+    MAX_BODY_BYTES, MaxAgeArgs, OnceArgs, QueryAllArgs, Unsure, ValueArgs,
 };
 pub(crate) use self::seeds::SeedArgs;
 pub(crate) use self::sink_url::SinkUrl;
@@ -270,6 +270,8 @@ pub(crate) enum CtlCommand {
     Listen(ListenArgs),
     /// Lists dead letters (effects that have failed permanently), sends them again, or drops them
     DeadLetters(DeadLetterArgs),
+    /// Lists the effects that wait to be carried out, or gives one up
+    Effects(EffectArgs),
     /// Ends an agent: deletes its state, its timeout and its pending effects
     End {
         /// The quota (tenant) that the agent belongs to

@@ -16,7 +16,7 @@ use crate::agent::message::{
     AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, SlotGrant, UserCommand, UserQuery,
 };
 use crate::agent::module_registry::{InUse, Module, RegisterError, Registry};
-use crate::agent::outbox::PendingEffect;
+use crate::agent::outbox::{PendingEffect, check_hops};
 use crate::agent::sender::Call;
 use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
@@ -125,7 +125,15 @@ impl TestShard {
         let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
         let command =
             UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
-        replied(id, module, self.run(id.as_stored(), Call { caller, answers: None, command }.into())?)
+        let sender = if let Caller::Agent(sender) = &caller { sender.module() } else { "" };
+        let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
+        let is_kept = sender.is_some_and(Module::keeps_refused_effects);
+        match self.run(id.as_stored(), Call { caller, answers: None, command }.into())? {
+            AgentReply::Declined(_) if is_kept => {
+                Err(AgentError::AgentFailed { reason: "its target refused it".to_owned() })
+            }
+            reply => replied(id, module, reply),
+        }
     }
 
     #[track_caller]
@@ -145,10 +153,10 @@ impl TestShard {
         let mut refused = 0;
         while let Some(key) = self.senders.pop_front() {
             let Some(outbox) = self.agents.get(&key).and_then(|agent| agent.outbox.clone()) else { continue };
-            if let Some(letter) = outbox.dead.first() {
-                panic!("an effect of agent {key} cannot be carried out: {}: {}", letter.kind, letter.reason);
-            }
             let Some(PendingEffect { serial, hops, kind }) = outbox.waiting.first().cloned() else { continue };
+            if let Err(reason) = check_hops(hops) {
+                panic!("an effect of agent {key} cannot be carried out: {kind}: {reason}");
+            }
             match self.carry_out(&key, kind.clone(), hops) {
                 Ok(()) => {
                     let settled = AgentCommand::Settle { epoch: outbox.epoch, done: vec![serial], dead: Vec::new() };

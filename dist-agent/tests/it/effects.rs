@@ -1,5 +1,8 @@
 //! Tests that each effect of a command happens exactly once, even if nodes fail. Also tests watches and rate limits.
 
+mod over_http;
+mod refusals;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,7 +60,7 @@ impl Agent for Account {
                 set(cents).effect(Effect::command::<Account>("small", "k", &AccountCommand::Deposit(1)))
             }
             AccountCommand::Flood => {
-                (0..257).fold(set(cents), |outcome, _| outcome.effect(Effect::deliver("mail", "x")))
+                (0..10_001).fold(set(cents), |outcome, _| outcome.effect(Effect::deliver("mail", "x")))
             }
             AccountCommand::PingPong { other } => {
                 let back = AccountCommand::PingPong { other: id.key().to_owned() };
@@ -191,7 +194,7 @@ async fn effects_of_an_ended_agent_run_and_impossible_ones_become_dead_letters()
     })
     .await;
     let flood = command(node, "waster", AccountCommand::Flood).await;
-    assert!(matches!(flood, Err(AgentError::Overloaded { .. })), "{flood:?}");
+    assert!(matches!(flood, Err(AgentError::AgentFailed { .. })), "{flood:?}");
 
     command(node, "ping", AccountCommand::PingPong { other: "pong".into() }).await.unwrap();
     eventually("32 chained effects run", 33, async || balance(node, "ping").await + balance(node, "pong").await).await;
@@ -261,7 +264,7 @@ async fn an_agent_is_watched_from_any_node_and_answers_no_faster_than_its_rate()
 
 messages! { pub struct Heartbeat { beats: u64 } }
 
-/// Sends an effect at each tick.
+/// Sends eight effects at each tick.
 impl Agent for Heartbeat {
     const MODULE: &'static str = "heartbeat";
     type Command = ();
@@ -280,7 +283,7 @@ impl Agent for Heartbeat {
 
     fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
         let next = Outcome::set(Self { beats: self.beats + 1 }, ()).on_tick(OnTick::Timeout { ticks: 1 });
-        next.effect(Effect::deliver("web", "beat"))
+        (0..8).fold(next, |next, _| next.effect(Effect::deliver("web", "beat")))
     }
 }
 
@@ -298,7 +301,7 @@ impl Sink for Web {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_timer_outlives_a_sink_that_is_down_until_its_agent_has_no_room_for_effects() {
-    const ROOM: u64 = 256;
+    const ROOM: u64 = 1_024 / 8;
     let (site, web) = (Site::new(1, 1), Web::default());
     let mut registry = Registry::new();
     registry.register::<Heartbeat>().unwrap();

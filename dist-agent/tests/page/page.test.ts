@@ -24,7 +24,7 @@ void describe("the page", () => {
     [browser, nodes, secure] = await Promise.all([
       // Chromium's sandbox does not work for root.
       chromium.launch({ executablePath: process.env["CHROMIUM"] ?? "", args: process.getuid?.() === 0 ? ["--no-sandbox"] : [] }),
-      Nodes.start(program),
+      Nodes.start(program, "--sink"),
       Nodes.start(program, "--secure"),
     ]);
     proxy = await Proxy.start(nodes.known.nodes[0] ?? "");
@@ -208,6 +208,25 @@ void describe("the page", () => {
     await page.keyboard.type("n2");
     await page.keyboard.press("Enter");
     await page.getByRole("heading", { name: "n2" }).waitFor();
+    await page.context().close();
+  });
+
+  test("an admin reads a dead letter, sends it again, and drops it", async () => {
+    const body = JSON.stringify({ after: { ticks: 1, note: "<b>tea</b>", sink: "refusing" } });
+    assert.ok((await fetch(`${proxy?.page}v1/agents/acme/timer/late/command`, { method: "POST", body })).ok);
+    const page = await open("#/agents/acme/timer/late");
+    const letter = page.locator("tr", { hasText: "the sink answered" });
+    await letter.getByText('"<b>tea</b>"').waitFor();
+    const problem = page.getByText("dist-agent ctl dead-letters acme timer", { exact: true });
+    await problem.waitFor();
+    for (const verb of ["Resend", "Drop"]) {
+      await page.waitForResponse(async (answer) => answer.url().endsWith("/effects") && (await answer.text()).includes("answered"));
+      await letter.getByRole("button", { name: verb }).click();
+      await page.getByRole("button", { name: `${verb} this effect` }).click();
+      await page.getByRole("dialog").waitFor({ state: "hidden" });
+    }
+    await page.getByText("No such agent").waitFor();
+    await problem.waitFor({ state: "hidden" });
     await page.context().close();
   });
 

@@ -546,7 +546,7 @@ fn an_agent_with_effects_has_these_bytes() {
     let context = Context::new(LogTime::from_millis(5), 6, None);
     let epoch = OutboxEpoch { log_time: 5, index: 6 };
     let outbox = Outbox::with(None, &context, vec![deliver(), command, deliver()], 1).unwrap();
-    let outbox = outbox.unwrap().settled(&context, &[1], vec![(2, "gone".into())]);
+    let outbox = outbox.unwrap().settled(&context, &[1], vec![(2, "gone".into())]).0;
     let activation = Activation { incarnation: 1, reservation: 2 };
     let schedule = Schedule::Timeout { due: 9 };
     let cell = AgentCell {

@@ -90,7 +90,8 @@ impl Key {
 
     fn check_out(&mut self) -> EffectId {
         self.run(CartCommand::CheckOut, None);
-        EffectId { epoch: self.cell.as_ref().unwrap().outbox.as_ref().unwrap().epoch, serial: 1 }
+        let outbox = self.cell.as_ref().unwrap().outbox.as_ref().unwrap();
+        EffectId { epoch: outbox.epoch, serial: outbox.waiting[0].serial }
     }
 
     fn fail(&mut self, EffectId { epoch, serial }: EffectId) {
@@ -104,15 +105,19 @@ fn user(command: &CartCommand) -> UserCommand {
 }
 
 #[test]
-fn an_ended_agent_keeps_its_dead_letters_for_a_week_except_in_an_old_log() {
-    let (mut old, mut new) = (Key::new(SAVED_VERSION), Key::new(AgentCell::VERSION));
-    for key in [&mut old, &mut new] {
+fn the_dead_letters_of_an_ended_agent_expire_only_in_the_logs_of_earlier_releases() {
+    let [first, mut third, mut upgraded, mut new] = [SAVED_VERSION, 4, 4, AgentCell::VERSION].map(|version| {
+        let mut key = Key::new(version);
         let effect = key.check_out();
         key.fail(effect);
-    }
-    assert_eq!(old.cell, None);
-    new.run(CartCommand::Look, None);
-    assert!(new.is_kept_after(7 * DAY - 1_000) && !new.is_kept_after(3_000));
+        key.run(CartCommand::Look, None);
+        key
+    });
+    assert_eq!(first.cell, None);
+    assert!(third.is_kept_after(7 * DAY - 1_000) && !third.is_kept_after(3_000));
+    upgraded.version = AgentCell::VERSION;
+    assert!(upgraded.is_kept_after(8 * DAY) && new.is_kept_after(400 * DAY));
+    assert_eq!(upgraded.cell.unwrap().deadline(), None);
 }
 
 #[test]
@@ -124,7 +129,7 @@ fn an_ended_agent_keeps_its_messages_for_a_minute_and_its_successor_does_not_inh
     key.run(CartCommand::Add, None);
     assert!(key.is_kept_after(DAY));
     let effect = key.check_out();
-    key.apply(AgentCommand::Settle { epoch: effect.epoch, done: vec![1], dead: Vec::new() });
+    key.apply(AgentCommand::Settle { epoch: effect.epoch, done: vec![effect.serial], dead: Vec::new() });
     assert_eq!(key.cell, None, "the cell is removed once its messages are a minute old");
 }
 

@@ -54,7 +54,7 @@ impl Survey {
                 survey.to_drop.push((key.to_owned(), activation.incarnation));
             }
             let used = survey.used.entry((quota.to_owned(), activation.incarnation)).or_default();
-            used.count += 1;
+            used.count += u64::from(cell.takes_slot());
             let is_new = activation.reservation > seen.pending.last_reservation;
             if is_new || pending.contains(&activation.reservation) {
                 *used.spent.entry(activation.reservation).or_default() += 1;

@@ -5,7 +5,7 @@ mod agent_requests;
 mod restore;
 mod backup;
 mod credentials;
-mod dead_letters;
+mod effects;
 mod watch_keys;
 mod query_all;
 mod events;
@@ -210,7 +210,8 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
-        CtlCommand::DeadLetters(letters) => dead_letters::run(client, letters),
+        CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
+        CtlCommand::Effects(args) => effects::waiting(client, args),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
         CtlCommand::Get { keyspace, key, age } => return keys::print(client, keyspace, key, *age).map(|()| None),
         CtlCommand::Put { keyspace, key, value, expires, once } => {

@@ -2,7 +2,7 @@
 //! tenant, and a *module* is an agent type.
 
 mod batch;
-pub(super) mod dead_letters;
+pub(super) mod effects;
 mod inspecting;
 mod listening;
 mod query_all;
@@ -120,6 +120,9 @@ pub(super) struct AgentListQuery {
     /// Whether to list only the agents that have dead letters.
     #[serde(default)]
     dead_letters: bool,
+    /// Whether to list only the agents that have waiting effects.
+    #[serde(default)]
+    effects_waiting: bool,
 }
 
 pub(super) async fn list(
@@ -132,6 +135,16 @@ pub(super) async fn list(
     let (after, limit) = (page.after()?, page.limit()?);
     let module = listed.module.as_deref();
     let agents = &shared.serving()?.agents;
+    if listed.effects_waiting {
+        if listed.dead_letters {
+            return Err(ApiError::invalid("dead_letters and effects_waiting are both set: send two requests"));
+        }
+        module.map(|module| codec(&shared, module)).transpose()?;
+        let page = (after.as_deref(), limit);
+        let (rows, next) =
+            agents.search_outboxes((&quota, module), page, options.timeout(), effects::waiting_summary).await?;
+        return Ok(paged(json!({"agents": rows}), next.map(|next| cursor(&next))));
+    }
     if listed.dead_letters {
         module.map(|module| codec(&shared, module)).transpose()?;
         let found = agents.with_dead_letters(&quota, module, after.as_deref(), limit, options.timeout()).await?;

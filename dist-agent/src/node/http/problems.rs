@@ -2,6 +2,8 @@
 //! the cluster-wide problems. Some problems are known only to the node that has them: those with its disk, its
 //! memory, its certificates and its agents' effects (outgoing messages).
 
+mod effects;
+
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +20,6 @@ use super::state::Serving;
 use super::upgrade;
 use crate::agent::failed_timeouts::FailedTimeout;
 use crate::agent::message::TIMEOUT_RETRY_AFTER;
-use crate::agents::StuckEffects;
 use crate::agents::data_limit::{FullNode, Size, full_nodes};
 use crate::agents::node_versions::modules_of;
 use crate::node::measuring::Measurements;
@@ -146,7 +147,7 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Ve
     let disk = measurements.usage().disk.and_then(|disk| full_disk(node, disk));
     let memory = low_memory(node, &measurements.usage());
     let slow = slow_disk(node, &measurements.sync_times());
-    let effects = serving.agents.stuck_effects().map(|stuck| stuck_effects(node, &stuck, now));
+    let effects = effects::of_this_node(serving, now);
     let timeouts = failed_timeouts(node, &serving.agents.failed_timeouts());
     let forms = changed_forms(node, &serving.agents.registry().other_forms.modules_since(LogTime::default()));
     let certificates = measurements.certificates();
@@ -154,8 +155,8 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Ve
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
-    let single = [disk, memory, slow, effects, timeouts, forms, replicas].into_iter().flatten();
-    single.chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
+    let single = [disk, memory, slow, timeouts, forms, replicas].into_iter().flatten();
+    single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
 /// The problems of this node's replicas. They are known even before the node serves requests.
@@ -352,13 +353,6 @@ fn slow_disk(node: &str, syncs: &TimeCounts) -> Option<Problem> {
          that it leads: find out what else uses its disk"
     );
     Some(Problem::new(Severity::Warning, "disk_slow", node, message))
-}
-
-fn stuck_effects(node: &str, stuck: &StuckEffects, now: SystemTime) -> Problem {
-    let StuckEffects { agents, first, waited, reason } = stuck;
-    let message = format!("the effects of {agents} agents cannot be delivered (for example, {first}: {reason})");
-    let problem = Problem::new(Severity::Warning, "effects_stuck", node, message);
-    problem.since(now.checked_sub(*waited).unwrap_or(UNIX_EPOCH))
 }
 
 fn failed_timeouts(node: &str, failed: &BTreeMap<String, FailedTimeout>) -> Option<Problem> {

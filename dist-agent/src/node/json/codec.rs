@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::losses;
 pub(crate) use super::losses::Integers;
 use crate::agent::Agent;
-use crate::agent::conversions::read;
+use crate::agent::conversions::{read, read_command};
 use crate::agent::feed::Told;
 use crate::agent::stored_state::StoredState;
 use crate::agent::telling::{self, Tells};
@@ -62,6 +62,8 @@ pub(crate) trait Codec: Send + Sync {
     /// The module's version. Commands are encoded in this version.
     fn version(&self) -> u32;
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
+    /// A stored command of this version as JSON text, or `None` if this program cannot read it.
+    fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String>;
     /// The reply as JSON text.
     fn reply(&self, bytes: &[u8]) -> Result<String, CodecError>;
     fn query(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
@@ -120,6 +122,10 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
 
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
         from_json::<A::Command>(json, integers)
+    }
+
+    fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String> {
+        serde_json::to_string(&read_command::<A>(version, bytes).ok()?).ok()
     }
 
     fn reply(&self, bytes: &[u8]) -> Result<String, CodecError> {
@@ -185,7 +191,7 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
 }
 
 /// Converts stored bytes to JSON text. It does not return a [`Value`], because a `Value` holds only 64-bit numbers.
-fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<String, CodecError> {
+pub(crate) fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<String, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
     serde_json::to_string(&value).map_err(error)
 }

@@ -12,7 +12,7 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 
 use super::{After, Pending, Timer, TimerCommand};
 use crate::agent::effect::Effect;
-use crate::agent::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS};
+use crate::agent::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome};
 use crate::id::{AgentId, check_name};
@@ -24,7 +24,7 @@ const MAX_NOTE_BYTES: usize = 64 << 10;
 /// The maximum number of notes that one timeout sends to sinks. The other due notes wait for the next tick. The notes
 /// of one tick fill at most half of the agent's queue of outgoing messages. So the notes of the next tick fit, too,
 /// even if the previous ones are still being delivered.
-const MAX_NOTES_PER_TICK: usize = MAX_EFFECTS / 2;
+const MAX_NOTES_PER_TICK: usize = FORMER_MAX_EFFECTS / 2;
 
 /// Like [`MAX_NOTES_PER_TICK`], but for the size of the notes.
 const MAX_BYTES_PER_TICK: usize = MAX_EFFECT_BYTES / 2;

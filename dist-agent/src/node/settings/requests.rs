@@ -71,11 +71,28 @@ pub(crate) struct DeadLetterArgs {
     #[arg(long, conflicts_with = "agent_module")]
     pub(crate) module: Option<String>,
     /// Send the letters again. Each gets a new idempotency key
-    #[arg(long)]
+    #[arg(long, group = "change")]
     pub(crate) send: bool,
     /// Delete the letters
-    #[arg(long, conflicts_with = "send")]
+    #[arg(long, group = "change")]
     pub(crate) drop: bool,
+    /// Send or drop only one letter, which has this id
+    #[arg(long, requires = "key", requires = "change")]
+    pub(crate) id: Option<String>,
+}
+
+/// The arguments of `ctl effects`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct EffectArgs {
+    /// The quota (tenant) whose agents have sent the effects
+    pub(crate) quota: String,
+    /// Only the agents of this module. The default is all modules
+    pub(crate) module: Option<String>,
+    /// Only the agent with this key. Each of its waiting effects and dead letters is listed
+    pub(crate) key: Option<String>,
+    /// Turn the waiting effect with this id into a dead letter, so that the effects behind it are sent
+    #[arg(long, value_name = "ID", requires = "key")]
+    pub(crate) give_up: Option<String>,
 }
 
 /// A query to all agents of one module.

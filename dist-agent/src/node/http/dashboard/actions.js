@@ -139,6 +139,24 @@ export const quotaAction = ({ quota = "", limit: old = "", rate_limit: most = ""
 		},
 	}));
 
+/** For each change to an effect: its HTTP method, its path, its `ctl` command and flags, and its result. */
+const REPAIRS = {
+	"Give up": ["POST", "effects/ID/give_up", "effects", "--give-up", "It becomes a dead letter. It may have run."],
+	Resend: ["POST", "dead_letters/ID", "dead-letters", "--send --id", "It is sent as a new effect."],
+	Drop: ["DELETE", "dead_letters/ID", "dead-letters", "--drop --id", "It is deleted permanently."],
+};
+
+export const effectAction = (verb, names, { id, effect, reason }) => action(verb, async () => {
+	const [method, route, command, flags, result] = REPAIRS[verb];
+	const headers = { "Idempotency-Key": `page-${Math.random()}` };
+	return {
+		title: `${verb} ${effect}?`,
+		verb: `${verb} this effect`,
+		tell: () => ({ lines: [reason, result], same: ctl(`${command} ${names.map(word).join(" ")} ${flags} ${id}`) }),
+		act: () => ask(`v1/agents/${path(...names)}/${route.replace("ID", id)}`, { method, headers }).then(() => result),
+	};
+});
+
 const EXAMPLES = {
 	counter: ['{"add": 1}', '"get"'],
 	register: ['{"set": "here"}', '"get"'],

@@ -1,6 +1,6 @@
 /** The views of the page. Each requests its data from the node. */
 
-import { nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
+import { effectAction, nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
 import { h } from "./dom.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
@@ -155,10 +155,27 @@ function ofQuota(quota, type) {
 	];
 }
 
-const agent = (...names) => h("div.pair", card("State", "", known(`v1/agents/${path(...names)}`, (its) => [
+function effects(title, rows, names, verbs) {
+	const columns = [
+		text("effect"),
+		text("payload", (row) => h("div.long", { tabindex: 0 }, row.payload ?? row.payload_base64 ?? "for admins only")),
+		text("reason", ({ reason }) => h("div.long", { tabindex: 0 }, reason)),
+		text("", (row) => verbs.map((verb) => [" ", effectAction(verb, names, row)])),
+	];
+	// Equal letters have the same id.
+	const named = rows.map((row, place) => ({ ...row, name: `${row.effect} ${row.reason} ${place}` }));
+	return rows.length > 0 && card(title, "", table(title, columns, named));
+}
+
+const agent = (...names) => [agentState(names), known(`v1/agents/${path(...names)}/effects`, (its) => [
+	effects("Dead letters", its.dead_letters, names, ["Resend", "Drop"]),
+	effects("Waiting effects", its.waiting, names, ["Give up"]),
+])];
+
+const agentState = (names) => h("div.pair", card("State", "", known(`v1/agents/${path(...names)}`, (its) => [
 	its.active
 		? "state" in its ? h("pre", { tabindex: 0 }, n.pretty(its.state)) : note(its.state_missing)
-		: note("No such agent. A command can create it."),
+		: note(`${its.dead_letters || its.effects_waiting ? "This agent has ended" : "No such agent"}. A command can create it.`),
 	p.facts({
 		...(its.active && { size: n.bytes(its.bytes), changed: `${since(its.changed_at)} ago` }),
 		"next timeout": its.next_timeout ? `in ${since(its.next_timeout)}` : "none",

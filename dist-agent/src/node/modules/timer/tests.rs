@@ -31,7 +31,7 @@ fn a_note_goes_to_its_sink_or_to_the_fired_notes() {
 
 #[test]
 fn many_or_large_notes_all_get_out_in_order_and_the_timer_then_ends() {
-    for (count, padding) in [(MAX_EFFECTS + 10, 0), (20, MAX_NOTE_BYTES - 10)] {
+    for (count, padding) in [(FORMER_MAX_EFFECTS + 10, 0), (20, MAX_NOTE_BYTES - 10)] {
         let agents = TestAgents::new().with::<SinkTimer>();
         let timer = agents.agent::<SinkTimer>("q", "t");
         let notes: Vec<Value> = (0..count).map(|number| json!([number, " ".repeat(padding)])).collect();

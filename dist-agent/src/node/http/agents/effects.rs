@@ -1,0 +1,175 @@
+//! The routes for an agent's *effects* (outgoing messages): those that wait, and the *dead letters*, which have failed
+//! permanently.
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+use axum::response::Json;
+use base64::Engine as _;
+use serde_json::{Value, json};
+
+use crate::agent::dead_letter::NO_ROOM;
+use crate::agent::effect::EffectKind;
+use crate::agent::message::{AgentCommand, AgentReply, LOSSLESS_FORMS, Repair};
+use crate::agent::outbox::{EffectId, Outbox, PendingEffect};
+use crate::caller::{Caller, Role};
+use crate::error::AgentError;
+use crate::id::AgentId;
+use crate::node::http::Shared;
+use crate::node::http::error::{ApiError, Code};
+use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, Options};
+
+/// The quota, module and key of an agent, and the id of one of its effects or letters.
+type EffectPath = (String, String, String, String);
+
+/// No id of an effect or a letter is longer.
+const MAX_ID_BYTES: usize = 64;
+
+/// Lists the waiting effects and the dead letters, both as of the same moment.
+pub(in crate::node::http) async fn list(
+    State(shared): State<Shared>,
+    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiCaller(caller): ApiCaller,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    let (serving, id) = (shared.serving()?, id?);
+    let agents = &serving.agents;
+    let (outbox, failures) =
+        tokio::join!(agents.outbox(&id, options.timeout()), agents.effect_failures(&id, options.timeout()));
+    let Some(outbox) = outbox? else { return Ok(Json(json!({"waiting": [], "dead_letters": []}))) };
+    let mut reasons = BTreeMap::from_iter(failures);
+    let waiting = |PendingEffect { serial, kind, .. }: &PendingEffect| {
+        let first = reasons.insert(kind.target(), "an earlier effect to this target goes first".to_owned());
+        let reason = match outbox.held_since() {
+            Some(_) => "the restore of a backup has not ended",
+            None => first.as_deref().unwrap_or("it is being sent, or waits for its turn"),
+        };
+        row(&shared, &caller, &EffectId { epoch: outbox.epoch, serial: *serial }.name(id.as_stored()), kind, reason)
+    };
+    let waiting: Vec<Value> = outbox.waiting.iter().map(waiting).collect();
+    Ok(Json(json!({"waiting": waiting, "dead_letters": letters(&shared, &caller, &outbox)})))
+}
+
+pub(in crate::node::http) async fn list_letters(
+    State(shared): State<Shared>,
+    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiCaller(caller): ApiCaller,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    let id = id?;
+    let outbox = shared.serving()?.agents.outbox(&id, options.timeout()).await?;
+    Ok(Json(json!({"dead_letters": outbox.map(|outbox| letters(&shared, &caller, &outbox)).unwrap_or_default()})))
+}
+
+fn letters(shared: &Shared, caller: &Caller, outbox: &Outbox) -> Vec<Value> {
+    outbox.dead.iter().map(|letter| row(shared, caller, &letter.id(), &letter.kind, &letter.reason)).collect()
+}
+
+/// Describes an effect. Only an admin gets its payload, which may contain secrets that no query reveals.
+fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &str) -> Value {
+    let mut row = json!({"id": id, "effect": kind.to_string(), "reason": reason});
+    if !matches!(caller, Caller::Client { role: Role::Admin, .. }) {
+        return row;
+    }
+    let (text, bytes) = match kind {
+        EffectKind::Command { module, version, command, .. } => {
+            (shared.codecs.get(module).and_then(|codec| codec.stored_command(*version, command)), command)
+        }
+        EffectKind::Deliver { payload, .. } => (str::from_utf8(payload).ok().map(str::to_owned), payload),
+    };
+    match text {
+        Some(text) => row["payload"] = text.into(),
+        None => row["payload_base64"] = base64::engine::general_purpose::STANDARD.encode(bytes).into(),
+    }
+    row
+}
+
+/// The row of an agent in the list of agents with waiting effects.
+pub(super) fn waiting_summary(id: AgentId, outbox: Outbox) -> Option<Value> {
+    let oldest = outbox.waiting.first()?.kind.to_string();
+    Some(json!({"module": id.module(), "key": id.key(), "waiting": outbox.waiting.len(), "oldest": oldest}))
+}
+
+pub(in crate::node::http) async fn give_up(
+    State(shared): State<Shared>,
+    ApiPath(path): ApiPath<EffectPath>,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    repair(&shared, path, (Repair::GiveUp, "given_up"), options).await
+}
+
+pub(in crate::node::http) async fn send_one(
+    State(shared): State<Shared>,
+    ApiPath(path): ApiPath<EffectPath>,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    repair(&shared, path, (Repair::Send, "sent"), options).await
+}
+
+pub(in crate::node::http) async fn delete_one(
+    State(shared): State<Shared>,
+    ApiPath(path): ApiPath<EffectPath>,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    repair(&shared, path, (Repair::Drop, "dropped"), options).await
+}
+
+/// Changes one effect or letter. `done` is the field of the answer.
+async fn repair(
+    shared: &Shared,
+    (quota, module, key, id): EffectPath,
+    (repair, done): (Repair, &str),
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    let (serving, agent) = (shared.serving()?, AgentId::new(quota, module, key).map_err(AgentError::from)?);
+    super::codec(shared, agent.module())?;
+    if id.len() > MAX_ID_BYTES {
+        let message = format!("the id has {} bytes, and ids have at most {MAX_ID_BYTES}: see `ctl effects`", id.len());
+        return Err(ApiError::invalid(message));
+    }
+    let (agents, deadline) = (&serving.agents, rafted_value::deadline_in(options.timeout()));
+    agents.nodes().require_forms(LOSSLESS_FORMS, "changing a single effect", options.timeout()).await?;
+    let command = |incarnation| AgentCommand::Repair { incarnation, repair, id: id.clone() };
+    match agents.change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline).await? {
+        AgentReply::Buried { buried, .. } if buried.letters == 0 => {
+            return Err(ApiError::new(Code::WRONG_STATE, NO_ROOM));
+        }
+        AgentReply::Buried { buried, .. } => agents.count_letters(&agent, &buried),
+        AgentReply::DeadLetters { removed: 1, .. } => {}
+        _ => {
+            let kind = if repair == Repair::GiveUp { "effect that is being sent" } else { "dead letter" };
+            let message = format!("the agent {agent} has no {kind} with the id {id:?}: `ctl effects` lists the ids");
+            return Err(ApiError::new(Code::NOT_FOUND, message));
+        }
+    }
+    Ok(Json(json!({done: 1})))
+}
+
+pub(in crate::node::http) async fn send(
+    State(shared): State<Shared>,
+    ApiPath(path): ApiPath<AgentPath>,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    let (sent, left) = remove(&shared, path, true, options).await?;
+    Ok(Json(json!({"sent": sent, "left": left})))
+}
+
+pub(in crate::node::http) async fn delete(
+    State(shared): State<Shared>,
+    ApiPath(path): ApiPath<AgentPath>,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    let (dropped, _) = remove(&shared, path, false, options).await?;
+    Ok(Json(json!({"dropped": dropped})))
+}
+
+async fn remove(
+    shared: &Shared,
+    AgentPath(id): AgentPath,
+    send: bool,
+    options: Options,
+) -> Result<(u64, u64), ApiError> {
+    let (serving, id, timeout) = (shared.serving()?, id?, options.timeout());
+    super::codec(shared, id.module())?;
+    Ok(serving.agents.remove_dead_letters(&id, send, options.idempotency, timeout).await?)
+}

@@ -1,0 +1,90 @@
+//! Tests how an operator finds and repairs failed effects, with a real node that runs the example `bank`.
+
+use serde_json::{Value, json};
+
+use crate::support::{Cluster, START, example, run, until};
+
+fn bank() -> Cluster {
+    let cluster = Cluster::of(&example("bank"), 1, false, &[]);
+    cluster.client(0).post("/v1/upgrade/release", "").expect(200);
+    cluster.client(0).put_quota("q", "2");
+    cluster.client(0).command("account/ann", r#"{"credit": 5000}"#).expect(200);
+    cluster.client(0).command("account/bob", r#""close""#).expect(200);
+    cluster
+}
+
+/// Sends a transfer from Ann, and returns the HTTP status.
+fn transfer(cluster: &Cluster, to: &str, cents: u32) -> u16 {
+    cluster.client(0).command("account/ann", &json!({"transfer": {"to": to, "cents": cents}}).to_string()).status
+}
+
+fn ctl(cluster: &Cluster, line: &str) -> (i32, String) {
+    let url = format!("http://{}", cluster.client(0).address);
+    run(&["ctl", "--http", &url].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+}
+
+/// Waits until the reason of one of Ann's effects contains `reason`, and returns that effect.
+fn effect(cluster: &Cluster, pointer: &str, reason: &str) -> Value {
+    until(START, reason, || {
+        let effect = cluster.client(0).get("/v1/agents/q/account/ann/effects").json().pointer(pointer)?.clone();
+        effect["reason"].as_str()?.contains(reason).then_some(effect)
+    })
+}
+
+fn wait_for_health(cluster: &Cluster, has_letters: bool) {
+    until(START, "health shows whether there are dead letters", || {
+        let health = cluster.client(0).get("/v1/health").json();
+        let mut problems = health["problems"].as_array()?.iter();
+        (problems.any(|problem| problem["code"] == "dead_letters") == has_letters).then_some(())
+    });
+}
+
+fn wait_for_bob(cluster: &Cluster, cents: u64) {
+    let balance = || cluster.client(0).query("account/bob", "null").json()["answer"].take();
+    until(START, "Bob has the money", || (balance() == cents).then_some(()));
+}
+
+#[test]
+fn an_operator_sees_each_effect_and_sends_drops_or_gives_up_a_single_one() {
+    let mut cluster = bank();
+    assert_eq!([("bob", 30), ("bob", 7), ("eve", 1)].map(|(to, cents)| transfer(&cluster, to, cents)), [200; 3]);
+    let refused = effect(&cluster, "/dead_letters/1", "the target replied false");
+    assert_eq!(refused["payload"], r#"{"credit":7}"#);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_until_ready();
+    wait_for_health(&cluster, true);
+
+    let waiting = effect(&cluster, "/waiting/0", "quota");
+    assert!(ctl(&cluster, "effects q").1.contains("a command to q/account/eve"));
+    let (id, table) = (waiting["id"].as_str().unwrap(), ctl(&cluster, "effects q account ann").1);
+    assert!(table.contains(id) && table.contains(r#"{"credit":30}"#), "{table}");
+    let give_up = format!("effects q account ann --give-up {id}");
+    assert_eq!([(); 2].map(|()| ctl(&cluster, &give_up).0), [0, 1]);
+
+    cluster.client(0).command("account/bob", r#""reopen""#).expect(200);
+    for (letter, flag) in [(effect(&cluster, "/dead_letters/2", "may have run"), "--drop"), (refused, "--send")] {
+        let line = format!("dead-letters q account ann {flag} --id {}", letter["id"].as_str().unwrap());
+        assert_eq!([(); 2].map(|()| ctl(&cluster, &line).0), [0, 1], "{line}");
+    }
+    wait_for_bob(&cluster, 7);
+    assert_eq!(ctl(&cluster, "dead-letters q --send"), (0, "1 dead letter is sent again\n".to_owned()));
+    wait_for_bob(&cluster, 37);
+    wait_for_health(&cluster, false);
+}
+
+#[test]
+#[ignore = "long"]
+fn when_the_letters_are_full_effects_wait_and_then_commands_are_refused() {
+    let cluster = bank();
+    (0..257).for_each(|_| assert_eq!(transfer(&cluster, "bob", 1), 200));
+    effect(&cluster, "/waiting/0", "no room for more dead letters");
+    (1..1_024).for_each(|_| assert_eq!(transfer(&cluster, "bob", 1), 200));
+    assert_eq!(transfer(&cluster, "bob", 1), 429);
+    cluster.client(0).command("account/bob", r#""reopen""#).expect(200);
+    assert_eq!(ctl(&cluster, "dead-letters q --send").1, "256 dead letters are sent again\n");
+    // The effect that waited for room was refused, too.
+    effect(&cluster, "/dead_letters/0", "the target replied false");
+    assert_eq!(ctl(&cluster, "dead-letters q --send").0, 0);
+    wait_for_bob(&cluster, 256 + 1_024);
+}
