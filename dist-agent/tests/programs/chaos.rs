@@ -1,10 +1,13 @@
-//! The node that `cargo xtask chaos` runs. It has the built-in modules, the example `raffle`, and live workers that
-//! count requests.
+//! The node that `cargo xtask chaos` runs. It has the built-in modules, the examples `bank` and `raffle`, and live
+//! workers that count requests.
 //!
 //! `POST /count/{mode}/{name}/{start}` adds 1 to the count of the worker `name`, in the registry with this `mode`
 //! (`consistent` or `available`). If the name is free, the request first starts a worker whose count is `start`. The
 //! answer's header `X-Counted` has the three numbers of [`Counted`].
 
+#[allow(dead_code, reason = "nothing calls its `main`")]
+#[path = "../../examples/bank.rs"]
+mod bank;
 #[allow(dead_code, reason = "nothing calls its `main`")]
 #[path = "../../examples/raffle.rs"]
 mod raffle;
@@ -113,7 +116,7 @@ fn main() -> ExitCode {
     let registries = Arc::new(OnceLock::new());
     let routes = Router::new().route("/count/{mode}/{name}/{start}", post(count)).with_state(registries.clone());
     let node = Node::builder().built_in_modules().agent::<Raffle>().show_state::<Raffle>().router(|_| routes);
-    let node = node.workers(|node| async move {
+    let node = node.agent::<bank::Account>().workers(|node| async move {
         let (fleet, store) = (node.fleet(), node.state_store("counters")?);
         let workers = Workers::builder().fleet(fleet).kind::<Counter>().start().await?;
         let consistent = workers.registry(fleet, "consistent").consistent().state_store(store.clone()).await?;

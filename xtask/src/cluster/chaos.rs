@@ -3,7 +3,7 @@
 //! ```text
 //! counting clients  Each client increments its own counters, writes and reads its own keys, and checks every reply.
 //! history clients   They share registers, counters and keys. Their recorded operations must be linearizable.
-//! workloads         Clients of raffles, budgets, expiring keys, watches, listeners, sinks and live workers.
+//! workloads         Clients of raffles, transfers, budgets, expiring keys, watches, listeners, sinks and live workers.
 //! faults            Kills, pauses, partitions, joins, drains, wipes, full disks, clock skew, splits and merges of
 //!                   shards, rolling restarts, upgrades and rollbacks. Several faults can be active at the same time.
 //! final checks      All nodes run, and each Raft group has the right replicas and the right leader. No more

@@ -10,6 +10,7 @@ mod large_values;
 mod raffles;
 mod sinks;
 mod streams;
+mod transfers;
 mod workers;
 
 mod run;
@@ -38,7 +39,7 @@ enum Needs {
     ChaosProgram,
 }
 
-const WORKLOADS: [Workload; 10] = [
+const WORKLOADS: [Workload; 11] = [
     Workload { name: "large values", run: large_values::run, needs: Needs::AnyVersion },
     Workload { name: "budgets", run: budgets::run, needs: Needs::NewVersion },
     Workload { name: "expiring keys", run: expiry::run, needs: Needs::NewVersion },
@@ -47,6 +48,7 @@ const WORKLOADS: [Workload; 10] = [
     Workload { name: "listener", run: streams::listen, needs: Needs::NewVersion },
     Workload { name: "sinks", run: sinks::run, needs: Needs::NewVersion },
     Workload { name: "raffles", run: raffles::run, needs: Needs::ChaosProgram },
+    Workload { name: "transfers", run: transfers::run, needs: Needs::ChaosProgram },
     Workload { name: "consistent workers", run: workers::consistent, needs: Needs::ChaosProgram },
     Workload { name: "available workers", run: workers::available, needs: Needs::ChaosProgram },
 ];
