@@ -160,3 +160,18 @@ groups:
           description: >-
             The agent's state is unchanged, and the client got the error 500 `agent_failed`. The panic message is in
             the nodes' logs.
+
+      - alert: DistAgentDeadLetters
+        expr: sum by (job) (max_over_time(dist_agent_kept_dead_letters[2m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Effects of agents have failed permanently"
+          description: "`ctl status` names an agent and the reason. Send or drop the letters with `ctl dead-letters`."
+
+      # Remove this rule if your agents are refused routinely, and if these effects may be lost.
+      - alert: DistAgentEffectsRefused
+        expr: sum by (job) (increase(dist_agent_routine_refusals_total[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Agents have refused the effects of other agents"
+          description: "The effects are dead letters, and the oldest ones make room. See `ctl dead-letters`."

@@ -150,3 +150,17 @@ tests:
           - { value: 1, labels: '{alertname="DistAgentDiskFailed", node="n2"}' }
           - { value: 1, labels: '{alertname="DistAgentDiskHung", node="n3"}' }
           - { value: 1, labels: '{alertname="DistAgentNodeRestarts", instance="n2:8101"}' }
+
+  - name: dead letters and refused effects fire alerts
+    interval: 1m
+    input_series:
+      - series: 'dist_agent_kept_dead_letters{job="dist-agent", instance="n1:8101"}'
+        values: 0 0 1x5
+      - series: 'dist_agent_routine_refusals_total{job="dist-agent", instance="n1:8101"}'
+        values: 0 0 1x5
+    promql_expr_test:
+      - expr: sum by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { value: 1, labels: '{alertname="DistAgentDeadLetters"}' }
+          - { value: 1, labels: '{alertname="DistAgentEffectsRefused"}' }
