@@ -149,8 +149,8 @@ fn a_command_that_fails_changes_nothing() {
     assert!(reason(ann.command(DiaryCommand::Tear)).contains("torn"));
     assert!(reason(ann.command(DiaryCommand::Fill(7 << 20))).contains("bytes, and at most"));
     let to = vec!["bob".to_owned()];
-    let full = ann.command(DiaryCommand::Send { to: to.clone(), count: 257 });
-    assert!(matches!(full, Err(AgentError::Overloaded { .. })), "{full:?}");
+    let full = ann.command(DiaryCommand::Send { to: to.clone(), count: 10_001 });
+    assert!(matches!(full, Err(AgentError::AgentFailed { .. })), "{full:?}");
     assert_eq!((ann.state(), agents.agent::<Diary>(QUOTA, "bob").state()), (before, None));
     assert_eq!(ann.command(DiaryCommand::Send { to, count: 256 }), Ok(1));
     assert_eq!(agents.agent::<Diary>(QUOTA, "bob").query(()), Ok(256));
@@ -169,14 +169,14 @@ fn effects_arrive_in_order() {
 #[test]
 fn an_effect_is_retried_if_its_target_has_too_many_pending_effects() {
     let agents = diaries();
-    agents.agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { count: 200 }).unwrap();
-    assert_eq!(agents.agent::<Diary>(QUOTA, "eve").query(()), Ok(400));
+    agents.agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { count: 1_030 }).unwrap();
+    assert_eq!(agents.agent::<Diary>(QUOTA, "eve").query(()), Ok(2_060));
 }
 
 #[test]
-#[should_panic(expected = "a command to acme/diary/bob: the agent acme/diary/bob has too many effects waiting")]
+#[should_panic(expected = "the handler returned 10001 effects")]
 fn an_effect_that_is_never_carried_out_fails_the_test() {
-    let _ = diaries().agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { count: 257 });
+    let _ = diaries().agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { count: 10_001 });
 }
 
 #[test]

@@ -201,7 +201,7 @@ async fn a_full_follower_makes_a_client_refuse_commands_until_an_agent_is_ended(
     lead(&nodes, 1).await;
     room(&app, "timer").command(RoomCommand::Invite).await.unwrap();
     room(&app, "large").command(RoomCommand::Fill(1 << 20)).await.unwrap();
-    let is_refused = async || match room(&app, "small").command(RoomCommand::Fill(1)).await {
+    let is_refused = async || match room(&app, &rand::random::<u64>().to_string()).command(RoomCommand::Fill(1)).await {
         Err(AgentError::Overloaded { reason, .. }) => reason.starts_with("n1 is full"),
         other => other.map(|()| false).unwrap(),
     };

@@ -173,13 +173,14 @@ fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
     for node in &cluster.nodes {
         let message = until(TIMEOUT, "the node refuses writes", || refusal(&node.client));
         assert!(message.contains(&format!("{name} is full")) && message.contains("--max-data is 2.0 MiB"), "{message}");
-        node.client.command("counter/a", r#"{"add": 1}"#).expect_error(429, "overloaded");
+        node.client.command("counter/new", r#"{"add": 1}"#).expect_error(429, "overloaded");
+        node.client.command("counter/a", r#"{"add": 1}"#).expect(200);
         node.client.query("counter/a", r#""get""#).expect(200);
         node.client.get("/v1/kv/data/k0").expect(200);
     }
     send_once();
     once("PUT", "/v1/kv/data/new", "").expect_error(429, "overloaded");
-    client.command("budget/b", r#"{"take": {"a": 1}}"#).expect_error(429, "overloaded");
+    client.command("budget/b", r#"{"set": {"new": {"units": 9}}}"#).expect_error(429, "overloaded");
     client.command("budget/b", r#"{"settle": {"units": {"a": 1}}}"#).expect(200);
     let block = client.get("/v1/backup").expect(200).body;
     client.post("/v1/restore", &block).expect_error(429, "overloaded");

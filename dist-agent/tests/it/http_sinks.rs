@@ -236,7 +236,8 @@ fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_down() {
     let urls = [format!("mail=http://{}", sink.address), format!("down=http://{}", down.local_addr().unwrap())];
     let cluster = start_node(&["--sink", &urls[0], "--sink", &urls[1]]);
     let client = cluster.client(0);
-    let limit = |sink| json!({"units": 10, "notify": {"sink": sink, "at_percent": [80]}});
+    let percents = |sink: &str| if sink == "down" { vec![50, 60, 70, 80] } else { vec![80] };
+    let limit = |sink| json!({"units": 10, "notify": {"sink": sink, "at_percent": percents(sink)}});
     let take = |key: &str, units: Value, limits: Value| {
         let command = json!({"take": {"units": units, "limits": limits}}).to_string();
         assert!(client.command(&format!("budget/{key}"), &command).expect(200).json()["reply"]["taken"].is_object());

@@ -60,7 +60,7 @@ impl Agent for Clerk {
             ClerkCommand::Note(text) => {
                 assert_ne!(text, "poison");
                 if text == "flood" {
-                    return (0..256).fold(Outcome::keep(()), |outcome, _| outcome.effect(Effect::deliver("model", "")));
+                    return Outcome::keep(()).effect(Effect::deliver("model", vec![0; (1 << 20) - "model".len()]));
                 }
                 let mut notes = state.map(|clerk| clerk.notes.clone()).unwrap_or_default();
                 notes.push(format!("{text} from {caller}"));
@@ -220,7 +220,7 @@ async fn an_answer_whose_effects_never_fit_becomes_a_dead_letter() {
     let letters = nodes[0].agents.dead_letters(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
     assert!(letters[0].reason.contains("too many effects") && model.calls().len() == 2, "{letters:?}");
 
-    // Bob already has one pending effect. The sink's answer would add 256 more, which exceeds the limit. The pending
+    // Bob already has one pending effect. The sink's answer would add 1 MiB, which exceeds the limit. The pending
     // effect may still be delivered and make room, so the sink is called again.
     nodes[0].agents.quotas().put("late", Some(0), TIMEOUT).await.unwrap();
     clerk(&nodes[0], "bob").command(ClerkCommand::Leave { count: 1 }).await.unwrap();

@@ -60,7 +60,7 @@ impl Agent for Purse {
             PurseCommand::Rest => Outcome::keep(coins).on_tick(OnTick::None),
             PurseCommand::End => Outcome::remove(coins).effect(put("a", coins)),
             PurseCommand::Panic => panic!("{text} has {coins}"),
-            PurseCommand::Flood => (0..257).fold(set(coins), |outcome, _| outcome.effect(put("a", 1))),
+            PurseCommand::Flood => (0..10_001).fold(set(coins), |outcome, _| outcome.effect(put("a", 1))),
             PurseCommand::Fill(bytes) => Outcome::set(Purse { text: "x".repeat(bytes as usize), ..purse }, coins),
         }
     }

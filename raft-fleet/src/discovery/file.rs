@@ -81,7 +81,7 @@ fn read_text(path: &Path, bytes: &[u8]) -> (Vec<Seed>, Vec<DiscoveryError>) {
 
 fn read_lines(path: &Path, text: &str) -> (Vec<Seed>, Vec<DiscoveryError>) {
     let (mut seeds, mut problems) = (Vec::new(), Vec::new());
-    for (at, line) in text.lines().enumerate() {
+    for (at, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
             continue;

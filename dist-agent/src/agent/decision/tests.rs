@@ -271,9 +271,12 @@ fn a_handler_that_fails_or_returns_too_much_changes_nothing() {
     let failed = |end: End, why: &str| matches!(&end, End::Failed(reason) if reason.contains(why));
     assert!(failed(replica.run(&NoiseCommand::Panic), "planned"));
     assert!(failed(replica.run(&NoiseCommand::Make(100_000)), "at most 83616 are allowed"));
-    assert_eq!(replica.run(&NoiseCommand::Send(257)), End::Refused(Refusal::TooManyEffects));
+    assert!(
+        matches!(replica.run(&NoiseCommand::Send(10_001)), End::Failed(reason) if reason.contains("10001 effects"))
+    );
     assert_eq!(replica.cell, before);
-    assert_eq!(replica.run(&NoiseCommand::Send(256)), End::Ran);
+    assert_eq!(replica.run(&NoiseCommand::Send(10_000)), End::Ran);
+    assert_eq!(replica.run(&NoiseCommand::Send(1)), End::Refused(Refusal::TooManyEffects));
 }
 
 #[test]

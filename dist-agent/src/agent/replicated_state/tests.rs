@@ -362,7 +362,8 @@ fn a_timeout_whose_effects_find_no_room_stays_due() {
     key.run(ProbeCommand::Sleep { ticks: 1 });
     let waiting = |count: usize| {
         let effects = vec![EffectKind::Deliver { sink: "s".into(), payload: vec![] }; count];
-        Outbox::with(None, &Context::new(LogTime::from_millis(1), 1, None), effects, 1).unwrap()
+        Outbox::with(None, &Context::new(LogTime::from_millis(1), 1, None).with_version(AgentCell::VERSION), effects, 1)
+            .unwrap()
     };
     key.cell.as_mut().unwrap().state = Some(encode(&Probe { count: REMINDS, timeouts: 0 }).unwrap().to_vec());
     key.cell.as_mut().unwrap().outbox = waiting(crate::agent::outbox::MAX_EFFECTS);
