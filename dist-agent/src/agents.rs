@@ -93,7 +93,7 @@ use crate::quotas::state::{self, QuotaGroup};
 
 #[cfg(feature = "node")]
 pub(crate) use self::backup::{
-    CELL_VERSION, MAX_RESTORED_BYTES, check_readable, other_cell_version, targets_of, too_large,
+    CELL_VERSIONS, MAX_RESTORED_BYTES, cell_version, check_readable, other_cell_version, targets_of, too_large,
 };
 pub use self::dead_letters::{DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent};
 pub use self::listening::{ListenRequest, Listener, Received};

@@ -109,7 +109,7 @@ pub(super) fn store(
 ) -> Result<Outcome<AgentCell, ()>, String> {
     check_size(context, &handled.effects)?;
     let outgoing =
-        take_outgoing(context, Some(cell), &mut handled, 1).map_err(|_| HandlerError::OutboxFull.to_string())?;
+        take_outgoing(context, Some(cell), &mut handled, None).map_err(|_| HandlerError::OutboxFull.to_string())?;
     let schedule = Schedule::after_timeout(handled.on_tick, moment.tick());
     let (version, state, name, form) = match handled.next {
         StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.name, cell.form),

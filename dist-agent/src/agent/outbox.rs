@@ -23,6 +23,9 @@ use crate::agent::effect::EffectKind;
 pub(crate) const MAX_EFFECTS: usize = 1_024;
 /// The maximum number of effects of one command or timeout.
 pub(crate) const MAX_NEW_EFFECTS: usize = 10_000;
+/// Replaces [`MAX_EFFECTS`] for a command whose refusal is final, such as an effect or a sink's answer. The agent's own
+/// effects may be waiting for such a command, so it must have room even after the largest ordinary command.
+pub(crate) const MAX_EFFECTS_FOR_FOLLOW_UPS: usize = MAX_EFFECTS + MAX_NEW_EFFECTS;
 /// The maximum number of waiting effects, including the new ones, before [`LOSSLESS_SINCE`].
 pub(crate) const FORMER_MAX_EFFECTS: usize = 256;
 /// The maximum total size of an agent's waiting effects.
@@ -159,8 +162,9 @@ pub(crate) fn check_hops(hops: u8) -> Result<(), String> {
 
 impl Outbox {
     /// Returns a copy of the outbox `before` with `effects` added, or `None` if there is no outbox and nothing to add.
-    /// `hops` is the length of the chain of effects that led to the new effects.
-    pub(crate) fn with(
+    /// `hops` is the length of the chain of effects that led to the new effects. Fewer than `most` effects may wait.
+    pub(crate) fn with_up_to(
+        most: usize,
         before: Option<&Self>,
         context: &Context<'_>,
         effects: Vec<EffectKind>,
@@ -174,7 +178,7 @@ impl Outbox {
         let waited = outbox.waiting.len();
         outbox.append(context, effects, hops);
         let has_room = match outbox.is_lossless(context) {
-            true => waited < MAX_EFFECTS,
+            true => waited < most,
             false => outbox.waiting.len() <= FORMER_MAX_EFFECTS,
         };
         if has_room && outbox.waiting_bytes() <= MAX_EFFECT_BYTES {

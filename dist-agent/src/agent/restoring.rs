@@ -145,7 +145,7 @@ mod tests {
     fn effects_wait_for_the_release_and_only_saved_ones_can_become_dead_letters() {
         let mut held = stored(restore(&at(5), None, &saved(Schedule::Idle, vec![to_sink(), to_agent("a")]), true));
         held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_agent("new")], 1).unwrap();
-        assert!(!held.has_work());
+        assert!(!held.outbox.as_ref().unwrap().has_effects_to_send());
         let sent = stored(release(&at(7), Some(&held), true, ()));
         assert_eq!(effects(&sent), (vec![to_agent("a"), to_agent("new")], vec![to_sink()]));
         assert!(sent.has_work() && sent.outbox.as_ref().unwrap().epoch.index == 7, "the effects get new names");

@@ -12,11 +12,11 @@ use rafted_value::Context;
 
 use super::feed::Feed;
 use super::message::{
-    Activation, AgentCell, AgentReply, Decision, Extras, MAX_STATE_BYTES, Outgoing, REFUSES_SINCE,
+    Activation, AgentCell, AgentReply, Decision, Extras, MAX_STATE_BYTES, Origin, Outgoing, REFUSES_SINCE,
     RETRIES_TIMEOUTS_SINCE, Refusal, StateName, TELLS_SINCE, UserCommand,
 };
 use super::module_registry::{HandlerOutcome, Module, Registry};
-use super::outbox::{LOSSLESS_SINCE, Outbox, OutboxFull, check_size};
+use super::outbox::{LOSSLESS_SINCE, MAX_EFFECTS, MAX_EFFECTS_FOR_FOLLOW_UPS, Outbox, OutboxFull, check_size};
 use super::stored_state::{HandlerError, StoredState};
 use super::timers::Schedule;
 use super::{Moment, StateChange, patch};
@@ -148,8 +148,7 @@ pub(crate) fn run_handled(
         return Outcome::keep(AgentReply::Failed(reason));
     }
     let needs_slot = matches!(handled.next, StateChange::Set(_)) || !handled.effects.is_empty();
-    let hops = command.origin.map_or(0, |origin| origin.hops).saturating_add(1);
-    let Ok(outgoing) = take_outgoing(context, known, &mut handled, hops) else {
+    let Ok(outgoing) = take_outgoing(context, known, &mut handled, command.origin) else {
         return refuse(Refusal::TooManyEffects);
     };
     let moment = moment(context, Duration::from_millis(command.tick_millis));
@@ -199,10 +198,12 @@ pub(crate) fn take_outgoing(
     context: &Context<'_>,
     cell: Option<&AgentCell>,
     handled: &mut HandlerOutcome,
-    hops: u8,
+    origin: Option<Origin>,
 ) -> Result<Outgoing, OutboxFull> {
     let effects = std::mem::take(&mut handled.effects);
-    let outbox = Outbox::with(cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
+    let (most, hops) =
+        origin.map_or((MAX_EFFECTS, 1), |origin| (MAX_EFFECTS_FOR_FOLLOW_UPS, origin.hops.saturating_add(1)));
+    let outbox = Outbox::with_up_to(most, cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
     // Only the new format of cells has a feed. So if the log entry has an older format, the handler's messages are
     // normally dropped. No listener misses them, because listening is refused until the shard has switched to the new
     // format.

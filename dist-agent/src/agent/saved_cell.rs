@@ -104,5 +104,9 @@ impl OlderForm<AgentCell> for AgentCell {
 /// Whether the command restores an outbox that an older program would treat differently than this program.
 fn restores_lossless_outbox(command: &AgentCommand) -> bool {
     let (AgentCommand::Restore(saved) | AgentCommand::RestoreHeld(saved)) = command else { return false };
-    AgentCell::from_saved(&saved.cell).is_ok_and(|cell| cell.outbox.is_some_and(|outbox| outbox.was_lossless()))
+    has_lossless_outbox(&saved.cell)
+}
+
+pub(crate) fn has_lossless_outbox(saved: &[u8]) -> bool {
+    AgentCell::from_saved(saved).is_ok_and(|cell| cell.outbox.is_some_and(|outbox| outbox.was_lossless()))
 }

@@ -117,7 +117,7 @@ pub(super) fn expire(context: &Context<'_>, key: &str, cell: &AgentCell) -> Outc
         (Some(outbox), _) if outbox.is_lossless(context) && outbox.must_stay(context) => {
             return store(context, cell.clone(), ());
         }
-        (Some(outbox), Some(registry)) => {
+        (Some(outbox), Some(registry)) if outbox.has_only_refusals() => {
             registry.effect_health.count_refusals(key, 0, outbox.dead.len() as u64, context.log_time());
         }
         _ => {}

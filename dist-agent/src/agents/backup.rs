@@ -8,11 +8,13 @@ use crate::agent::effect::EffectKind;
 use crate::agent::message::{AgentCell, AgentCommand, AgentReply, LOSSLESS_FORMS, Refusal, Restore, Restored};
 use crate::agent::message::{MAX_SENT_BYTES, SAVED_VERSION};
 use crate::agent::module_registry::Registry;
+use crate::agent::outbox::LOSSLESS_SINCE;
+use crate::agent::saved_cell::has_lossless_outbox;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// The version of the encoded cells in a backup. Backups with any other version cannot be restored.
-pub(crate) const CELL_VERSION: u32 = SAVED_VERSION;
+/// The versions of encoded cells that can be restored. Both have the same layout; see [`cell_version`].
+pub(crate) const CELL_VERSIONS: [u64; 2] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64];
 
 /// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
 pub(crate) const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
@@ -33,10 +35,16 @@ pub(crate) fn too_large(bytes: usize) -> String {
     }
 }
 
+/// Returns the version of a block of saved agents. If an agent's effects follow rules that older programs do not know,
+/// the version is higher, so that those programs refuse the block.
+pub(crate) fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
+    CELL_VERSIONS[usize::from(agents.iter().any(|(_, cell)| has_lossless_outbox(cell)))]
+}
+
 /// Explains why agents that were saved in this format version cannot be restored.
 pub(crate) fn other_cell_version(version: u64) -> String {
     format!(
-        "the agents were saved in format version {version}, but this program reads only version {CELL_VERSION}: \
+        "the agents were saved in format version {version}, but this program reads only {CELL_VERSIONS:?}: \
          restore them with the program that saved them, and then upgrade"
     )
 }

@@ -172,14 +172,16 @@ impl EffectSender {
 async fn search_forever(kv: Kv, health: Arc<EffectHealth>, results: mpsc::Sender<Found>) {
     let being_read = BeingRead::default();
     loop {
-        let (mut lanes, mut kept) = (0, KeptLetters::default());
+        let (mut lanes, mut kept, mut is_complete) = (0, KeptLetters::default(), true);
         for shard in kv.led_shards::<AgentCell>(AGENTS_KEYSPACE) {
             let being_read = being_read.clone();
             // A shard cannot be read while it runs a slow command. After a timeout, skip such a shard. The blocked read
             // still occupies a thread. `being_read` tracks such reads, so that later searches do not block more threads
             // on the same shard.
-            let copy = move || being_read.read(shard.group(), || copy_if_busy(&shard)).flatten();
-            let Ok(Some((group, copy))) = timeout(SEARCH_INTERVAL, run_blocking(copy)).await else { continue };
+            let copy = move || being_read.read(shard.group(), || copy_if_busy(&shard));
+            let read = timeout(SEARCH_INTERVAL, run_blocking(copy)).await.ok().flatten();
+            is_complete &= read.is_some();
+            let Some((group, copy)) = read.flatten() else { continue };
             let found;
             (found, kept) = run_blocking(move || (search(&group, &copy, &mut kept), kept)).await;
             let mut found = found.into_iter();
@@ -191,8 +193,11 @@ async fn search_forever(kv: Kv, health: Arc<EffectHealth>, results: mpsc::Sender
             }
         }
         lanes += kept.agents as usize;
-        metrics::gauge!("dist_agent_kept_dead_letters").set(kept.letters as f64);
-        *health.kept.lock() = kept;
+        // A skipped shard must not make its letters disappear from health.
+        if is_complete || kept.letters > 0 {
+            metrics::gauge!("dist_agent_kept_dead_letters").set(kept.letters as f64);
+            *health.kept.lock() = kept;
+        }
         let delay = SEARCH_DELAY_PER_LANE.saturating_mul(u32::try_from(lanes).unwrap_or(u32::MAX));
         tokio::time::sleep(SEARCH_INTERVAL + delay).await;
     }

@@ -13,7 +13,7 @@ use rafted_value::{Forms, PieceReader, PieceWriter, Value, decode, encode};
 
 use super::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
 use crate::agent::message::AgentCell;
-use crate::agents::CELL_VERSION;
+use crate::agents::cell_version;
 use crate::blob::Blob;
 use crate::quotas::state::QuotaGroup;
 
@@ -50,7 +50,7 @@ fn backup_again(file: &[u8]) -> Vec<u8> {
         let (bytes, behind) = rest.split_at(BLOCK_HEAD_BYTES + block_bytes(*head).unwrap());
         let mut block = Block::from_bytes(bytes).unwrap();
         if let Block::Agents { version, agents } = &mut block {
-            assert_eq!(*version, u64::from(CELL_VERSION), "the first release must be able to read new backups");
+            assert_eq!(*version, cell_version(agents), "the first release must be able to read new backups");
             for (_, cell) in agents {
                 *cell = AgentCell::from_saved(cell).unwrap().to_saved().unwrap();
             }

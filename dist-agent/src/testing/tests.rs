@@ -16,8 +16,9 @@ crate::messages! {
         NoteLater(u64),
         /// Sends `count` notes to each of the diaries in `to`.
         Send { to: Vec<String>, count: u64 },
-        /// Sends two commands to the diary `bob`. Each makes `bob` send `count` notes to `eve`.
-        SendTwice { count: u64 },
+        /// Sends two commands to the diary `bob`. Each makes `bob` send a note of this size to `eve`.
+        SendTwice { bytes: u32 },
+        SendLong { bytes: u32 },
         /// Sends a note to another diary, which sends one back, and so on.
         Echo { to: String },
         /// Adds a line of this many bytes.
@@ -59,9 +60,13 @@ impl Agent for Diary {
             DiaryCommand::Send { to, count } => (0..count)
                 .flat_map(|number| to.iter().map(move |to| (number, to)))
                 .fold(set(diary), |all, (number, to)| all.effect(Effect::command::<Self>(QUOTA, to, &note(number)))),
-            DiaryCommand::SendTwice { count } => {
-                let effect =
-                    Effect::command::<Self>(QUOTA, "bob", &DiaryCommand::Send { to: vec!["eve".into()], count });
+            DiaryCommand::SendLong { bytes } => set(diary).effect(Effect::command::<Self>(
+                QUOTA,
+                "eve",
+                &DiaryCommand::Note("x".repeat(bytes as usize)),
+            )),
+            DiaryCommand::SendTwice { bytes } => {
+                let effect = Effect::command::<Self>(QUOTA, "bob", &DiaryCommand::SendLong { bytes });
                 set(diary).effect(effect.clone()).effect(effect)
             }
             DiaryCommand::Echo { to } => {
@@ -169,14 +174,14 @@ fn effects_arrive_in_order() {
 #[test]
 fn an_effect_is_retried_if_its_target_has_too_many_pending_effects() {
     let agents = diaries();
-    agents.agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { count: 1_030 }).unwrap();
-    assert_eq!(agents.agent::<Diary>(QUOTA, "eve").query(()), Ok(2_060));
+    agents.agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { bytes: 600_000 }).unwrap();
+    assert_eq!(agents.agent::<Diary>(QUOTA, "eve").query(()), Ok(2));
 }
 
 #[test]
-#[should_panic(expected = "the handler returned 10001 effects")]
+#[should_panic(expected = "bytes, and at most 1048576 are allowed")]
 fn an_effect_that_is_never_carried_out_fails_the_test() {
-    let _ = diaries().agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { count: 10_001 });
+    let _ = diaries().agent::<Diary>(QUOTA, "ann").command(DiaryCommand::SendTwice { bytes: 1 << 20 });
 }
 
 #[test]

@@ -3,6 +3,17 @@
 use super::*;
 use crate::agent::dead_letter::MAX_DEAD;
 
+impl Outbox {
+    pub(crate) fn with(
+        before: Option<&Self>,
+        context: &Context<'_>,
+        effects: Vec<EffectKind>,
+        hops: u8,
+    ) -> Result<Option<Box<Self>>, OutboxFull> {
+        Self::with_up_to(MAX_EFFECTS, before, context, effects, hops)
+    }
+}
+
 fn at(index: u64) -> Context<'static> {
     Context::new(LogTime::from_millis(7), index, None).with_version(KEEPS_LETTERS_SINCE)
 }

@@ -186,3 +186,16 @@ fn each_caller_survives_its_encoding() {
         assert_eq!(Call::try_from(command).ok().map(|call| call.caller), Some(caller));
     }
 }
+
+#[test]
+fn an_answer_may_have_effects_while_thousands_of_effects_wait() {
+    let mut key = Key::new(AgentCell::VERSION);
+    let effect = key.check_out();
+    let cell = key.cell.as_mut().unwrap();
+    let more = vec![Effect::deliver("stock", "tea").0.unwrap(); 2_000];
+    cell.outbox = Outbox::with(cell.outbox.as_deref(), &Context::new(LogTime::default(), 0, None), more, 1).unwrap();
+    assert_eq!(key.run(CartCommand::CheckOut, None), AgentReply::Refused(Refusal::TooManyEffects));
+    let command = UserCommand { origin: Some(agent::message::Origin::FINAL), ..user(&CartCommand::CheckOut) };
+    let reply = key.apply(Call { caller: Caller::Sink("stock".into()), answers: Some(effect), command }.into());
+    assert!(matches!(reply, AgentReply::Ran { .. }), "{reply:?}");
+}

@@ -25,7 +25,7 @@ use super::error::{ApiError, Code};
 use super::quotas::{Limits, read_all};
 use super::request::{ApiQuery, Options, Page, cursor};
 use crate::agent::message::{AGENTS_KEYSPACE, CHECKPOINT_FORMS};
-use crate::agents::CELL_VERSION;
+use crate::agents::cell_version;
 use crate::blob::{Blob, EXPIRY_FORMS};
 use crate::node::backup::{BACK_UP_AGAIN, Block, SavedKey};
 use crate::node::http::state::Serving;
@@ -268,7 +268,7 @@ async fn block(
                 Some(position) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
                 None => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
             };
-            Ok((Block::Agents { version: CELL_VERSION.into(), agents }, Some(next)))
+            Ok((Block::Agents { version: cell_version(&agents), agents }, Some(next)))
         }
     }
 }

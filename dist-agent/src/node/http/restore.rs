@@ -15,7 +15,7 @@ use super::quotas::Limits;
 use super::request::{ApiQuery, Options, from_json};
 use super::{Shared, expiry};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, CHECKPOINT_FORMS, Restored};
-use crate::agents::{CELL_VERSION, other_cell_version};
+use crate::agents::{CELL_VERSIONS, other_cell_version};
 use crate::blob::{Blob, BlobCommand};
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -163,7 +163,7 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
             Ok(()) => counts.restored = keys.len() as u64,
             Err(error) => counts.failed.push(format!("{} keys of {keyspace}: {}", keys.len(), error.message)),
         },
-        Block::Agents { version, agents } if *version != u64::from(CELL_VERSION) => {
+        Block::Agents { version, agents } if !CELL_VERSIONS.contains(version) => {
             counts.failed.push(format!("{} agents: {}", agents.len(), other_cell_version(*version)));
         }
         Block::Agents { agents, .. } => {
@@ -286,7 +286,7 @@ async fn restore_agents(
     how: (bool, bool),
     options: &Options,
 ) -> Result<RestoreCounts, ApiError> {
-    if version != u64::from(CELL_VERSION) {
+    if !CELL_VERSIONS.contains(&version) {
         return Err(ApiError::invalid(other_cell_version(version)));
     }
     let write = |(key, cell): (String, Vec<u8>)| async move {

@@ -80,7 +80,7 @@ async fn commands_and_timeouts_are_decided_in_the_older_version_during_an_upgrad
     let kv = World::new(1).start_with(0, KeyedTypes::new().with::<Versions>()).await;
     eventually("the newest formats", || (kv.fleet().written_forms() == Forms::NEWEST).then_some(())).await;
     kv.follow_ticks(Duration::from_millis(100));
-    kv.put_keyspace::<Versions>("v", Policy::new().with_shards(1..=1).unwrap()).await.unwrap();
+    kv.put_keyspace("v", Versions::NAME, Policy::new().with_shards(1..=1).unwrap()).await.unwrap();
     let keys = kv.keyspace::<Versions>("v");
     keys.command("k", 0).await.unwrap();
     let timed_out = async {

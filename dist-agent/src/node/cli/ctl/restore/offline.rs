@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{Totals, checked, for_each_block};
 use crate::agent::module_registry::Registry;
-use crate::agents::{self, CELL_VERSION};
+use crate::agents::{self, CELL_VERSIONS};
 use crate::id::AgentId;
 use crate::node::backup::Block;
 use crate::node::cli::ctl::{Answer, CtlError};
@@ -27,7 +27,7 @@ pub(in crate::node::cli::ctl) fn check(registry: &Registry, file: &Path) -> Resu
                 totals.expired += expired as u64;
                 count = Some(keys.len() - expired);
             }
-            Block::Agents { version, agents } if *version != u64::from(CELL_VERSION) => {
+            Block::Agents { version, agents } if !CELL_VERSIONS.contains(version) => {
                 totals.failed.push(format!("{} agents: {}", agents.len(), agents::other_cell_version(*version)));
                 count = Some(0);
             }
@@ -114,7 +114,7 @@ mod tests {
         let keys = [Some(1), Some(u64::MAX - 1), None].map(|end| ("k".to_owned(), Vec::new(), end)).to_vec();
         let blocks = [
             Block::Quotas(vec![("q".to_owned(), br#"{"limit": null}"#.to_vec())]),
-            Block::Agents { version: CELL_VERSION.into(), agents },
+            Block::Agents { version: CELL_VERSIONS[0], agents },
             Block::ExpiringKeys { keyspace: "demo".to_owned(), keys },
             Block::End,
         ];
