@@ -17,8 +17,13 @@ use std::process::ExitCode;
 use dist_agent::{Agent, AgentId, Effect, Node, Outcome, messages, versions};
 
 messages! {
-    pub struct Account { cents: u64, #[since(2)] is_closed: bool }
-    pub enum AccountCommand { Credit(u32), Transfer { to: String, cents: u32 }, #[since(2)] Close, #[since(2)] Reopen }
+    pub(crate) struct Account { cents: u64, #[since(2)] is_closed: bool }
+    pub(crate) enum AccountCommand {
+        Credit(u32),
+        Transfer { to: String, cents: u32 },
+        #[since(2)] Close,
+        #[since(2)] Reopen,
+    }
 }
 
 impl Agent for Account {
