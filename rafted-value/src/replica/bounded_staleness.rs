@@ -127,6 +127,12 @@ impl Freshness {
         Ok(())
     }
 
+    /// Returns the age of the latest proof whose entries are applied.
+    pub(crate) fn age(&self, shared: &Shared) -> Duration {
+        let applied = *shared.applied_count().borrow();
+        self.usable_with(applied).map_or(Duration::MAX, |proof| shared.monotonic().saturating_sub(proof.asked_at))
+    }
+
     /// Returns the latest proof whose entries are among the first `applied` entries of the log.
     fn usable_with(&self, applied: u64) -> Option<Proof> {
         let latest = *self.proof.borrow();

@@ -164,15 +164,15 @@ impl UntypedReplica {
     pub fn read_any(&self, query: Bytes) -> impl Future<Output = Result<Bytes, QueryError>> + Send {
         async move {
             let _room = self.reserve_query_bytes(&query).await?;
-            self.answer_any(query).await
+            self.answer_any(query, Duration::MAX).await
         }
         .boxed()
     }
 
     /// Answers a query from the local value. The caller must hold a permit from [`Self::reserve_query_bytes`].
-    async fn answer_any(&self, query: Bytes) -> Result<Bytes, QueryError> {
+    async fn answer_any(&self, query: Bytes, age: Duration) -> Result<Bytes, QueryError> {
         let shared = self.inner.shared.clone();
-        let answer = self.inner.store.threads().run(move || shared.query(&query)).await;
+        let answer = self.inner.store.threads().run(move || shared.query_aged(&query, age)).await;
         self.finish(answer.map_err(|error| NotHappened::stopped(&self.inner.spec.group, error))??).await
     }
 
@@ -231,7 +231,7 @@ impl UntypedReplica {
             let stale = |_| NotHappened::Stale { group: group(), max, waited: timeout };
             let _room = tokio::time::timeout(timeout, proven).await.map_err(stale)??;
             freshness.renew_unless_covered(now.saturating_sub(max / 2));
-            self.answer_any(query).await
+            self.answer_any(query, freshness.age(&self.inner.shared).min(max)).await
         }
         .boxed()
     }

@@ -2,6 +2,7 @@
 //! during that time, and computes its answer later ([`Value::long_query`](crate::Value::long_query)).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -23,9 +24,16 @@ pub(crate) enum Answer {
 impl Shared {
     /// Starts an encoded query on the value. Call this on an apply thread.
     pub(crate) fn query(self: &Arc<Self>, query: &[u8]) -> Result<Answer, QueryError> {
+        self.query_aged(query, Duration::ZERO)
+    }
+
+    /// Like `query`, for a value that may be missing the commands of the last `age`. The query's time is that much
+    /// earlier, so that a lease does not seem expired because its renewal has not arrived.
+    pub(crate) fn query_aged(self: &Arc<Self>, query: &[u8], age: Duration) -> Result<Answer, QueryError> {
+        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let state = self.state.read();
         let requests = QueryRequests::new(&state.sessions);
-        let clock = || self.query_time();
+        let clock = || LogTime::from_millis(self.query_time().as_millis().saturating_sub(age));
         let context = self.context(&state).with_host(&requests).with_clock(&clock);
         let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),

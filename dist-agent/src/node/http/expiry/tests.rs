@@ -217,3 +217,15 @@ async fn an_expired_key_is_missing_for_all_requests_before_it_is_deleted() {
     assert_eq!(keys.put("code", "y").if_version(version).await, Err(KeysError::ConditionFailed { version: None }));
     stop(nodes).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_old_read_judges_the_expiry_by_the_time_of_its_data() {
+    let mut nodes = cluster(false).await;
+    let keys = nodes[0].serving.agents.keys("demo").unwrap().with_max_age(TIMEOUT);
+    keys.put("lock", "x").expires_in(Duration::from_secs(5)).await.unwrap();
+    assert!(keys.get("lock").await.unwrap().is_some());
+    stop(nodes.split_off(1)).await;
+    sleep(Duration::from_secs(6)).await;
+    assert!(keys.get("lock").await.unwrap().is_some(), "the other nodes may have renewed the key");
+    stop(nodes).await;
+}
