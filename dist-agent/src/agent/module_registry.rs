@@ -383,7 +383,7 @@ pub(crate) trait Module: Send + Sync {
         command: (u32, &[u8]),
         caller: &Caller,
     ) -> Result<HandlerOutcome, HandlerError>;
-    /// Converts a command from version `from` to the format of the earlier version `to`.
+    /// Converts a command from version `from` to the format of version `to`, which is usually an earlier one.
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
     /// Converts a command to the oldest format that can represent it. For a given command, the resulting bytes are the
     /// same in every version of the module. Nodes compare a hash of these bytes to recognize a retry of the command.
@@ -512,7 +512,8 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>> {
-        write_command::<A>(to, &read_command::<A>(from, command).ok()?)
+        let command = read_command::<A>(from, command).ok()?;
+        if to == A::VERSION { encode_to_vec(&command).ok() } else { write_command::<A>(to, &command) }
     }
 
     fn oldest_form(&self, command: &[u8]) -> Option<Vec<u8>> {

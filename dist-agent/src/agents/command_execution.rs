@@ -153,6 +153,16 @@ impl<'a> CommandExecution<'a> {
         origin: Origin,
     ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
+        // `Effect::command` uses the previous version of a built-in module, in case of a rollback. Once no rollback is
+        // possible, the target must store its state in the newest version.
+        let (forms, newest) = (self.module.newest_version_forms(), self.module.version());
+        if forms > self.module.forms()
+            && version < newest
+            && self.agents.nodes.published().writes_forms(forms)
+            && let Some(command) = self.module.downgrade(version, newest, &self.command)
+        {
+            (self.version, self.command) = (newest, command);
+        }
         self.caller = Caller::Agent(sender.clone());
         self.effect = Some(Box::new(SentEffect { id, origin, end: EffectEnd::Ran }));
         self.run().await?;

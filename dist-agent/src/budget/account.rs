@@ -32,7 +32,10 @@ impl Account {
         account
     }
 
-    pub(super) fn set(&mut self, limit: Limit, now: u64) {
+    pub(super) fn set(&mut self, limit: Limit, held: u64, now: u64) {
+        if limit.plan && limit != self.limit {
+            self.balance.promise(&self.limit, held, now);
+        }
         let is_other_period = self.balance.change(&self.limit, &limit, now);
         if is_other_period {
             self.changed_at = now;
@@ -64,6 +67,12 @@ impl Account {
         self.balance.advance(&self.limit, now);
         self.balance.charge(&self.limit, units);
         self.mark_active(now);
+    }
+
+    /// Charges a hold that was open until `now`.
+    pub(super) fn charge_hold(&mut self, units: u64, now: u64) {
+        let promised = self.balance.charge_promised(&self.limit, units, now);
+        self.charge(units - promised, now);
     }
 
     /// Corrects a charge that was made at the time `charged_at`. The old amount is `before`, and the new amount is

@@ -16,6 +16,8 @@ rafted_value::messages! {
         pub(super) meter: Meter,
         /// The used units above the limit that an earlier definition allowed.
         pub(super) excused: u64,
+        /// The held units that an earlier plan had granted from its own units. They are excused when they are charged.
+        pub(super) promised: u64,
     }
 }
 
@@ -28,6 +30,25 @@ impl Balance {
 
     pub(super) fn charge(&mut self, limit: &Limit, units: u64) {
         self.meter.charge(self.spending_rule(limit), units);
+    }
+
+    /// Call this before the definition `old` is replaced by a plan, while `held` units are reserved.
+    pub(super) fn promise(&mut self, old: &Limit, held: u64, now: u64) {
+        self.advance(old, now);
+        let own = u64::try_from(self.meter.left(rule(old)) - i128::from(self.meter.added())).unwrap_or(0);
+        self.promised = held.min(self.promised.max(own));
+    }
+
+    /// Charges the part of a hold's `units` that was promised, without spending purchased units. Returns that part.
+    pub(super) fn charge_promised(&mut self, limit: &Limit, units: u64, now: u64) -> u64 {
+        let promised = units.min(self.promised);
+        if promised > 0 {
+            self.advance(limit, now);
+            (self.promised, self.excused) = (self.promised - promised, self.excused.saturating_add(promised));
+            self.charge(limit, promised);
+            self.trim_excused(limit);
+        }
+        promised
     }
 
     pub(super) fn add(&mut self, limit: &Limit, units: u64) {

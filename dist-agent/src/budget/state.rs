@@ -211,11 +211,14 @@ impl Books {
         due.sort_by_key(|(hold, _)| hold.time);
         for (mut hold, at_end) in due {
             if at_end == AtEnd::Charge {
-                hold.shares.iter().for_each(|&(limit, units)| budget.limits[limit].charge(units, hold.time));
+                hold.shares.iter().for_each(|&(limit, units)| budget.limits[limit].charge_hold(units, hold.time));
             }
             hold.shares.iter().for_each(|&(limit, _)| budget.limits[limit].mark_active(hold.time));
             (hold.stage, hold.charged_at) = (Stage::TimedOut(at_end), hold.time);
             budget.holds.store(&hold);
+        }
+        for (account, held) in budget.limits.iter_mut().zip(&held) {
+            account.balance.promised = account.balance.promised.min(*held);
         }
         let idle: Vec<_> = (0..held.len()).filter(|&limit| !has_hold[limit] && is_due(&budget.limits[limit])).collect();
         if !idle.is_empty() {
@@ -249,7 +252,7 @@ impl Books {
         let mut left = Left::new();
         for (name, limit) in limits {
             let position = self.position(&name)?;
-            self.budget.limits[position].set(limit, self.now);
+            self.budget.limits[position].set(limit, self.held[position], self.now);
             left.insert(name, self.left(position));
         }
         Ok(BudgetReply::Changed { left })
@@ -328,11 +331,17 @@ impl Books {
                 BTreeMap::new()
             }
         };
-        if let Stage::Open(_) = hold.stage {
+        let was_open = matches!(hold.stage, Stage::Open(_));
+        if was_open {
             hold.shares.iter().for_each(|&(limit, units)| self.held[limit] = self.held[limit].saturating_sub(units));
         }
         (hold.stage, hold.time, hold.shares) = (Stage::Settled, self.now, Vec::new());
         for (limit, units) in total {
+            if was_open {
+                self.budget.limits[limit].charge_hold(units, self.now);
+                hold.shares.push((limit, units));
+                continue;
+            }
             let before = (charged.get(&limit).copied().unwrap_or(0), hold.charged_at);
             hold.shares.push((limit, self.budget.limits[limit].correct(before, units, self.now)));
         }

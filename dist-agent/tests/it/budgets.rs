@@ -270,3 +270,36 @@ async fn a_refusal_that_causes_a_notice_can_be_retried_with_its_key() {
     }
     stop_all(nodes).await;
 }
+
+dist_agent::messages! { pub struct Biller; }
+
+/// Changes a budget only by effects: it uses much of a limit, lowers the limit, and adds a purchase.
+impl Agent for Biller {
+    const MODULE: &'static str = "biller";
+    type Command = ();
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn handle_command(_: &AgentId, _: Option<&Self>, (): ()) -> Outcome<Self, ()> {
+        let set = |units| json!({"set": {"a": {"units": units, "every_ms": 5_000, "window": "fixed"}}});
+        let all = [set(10_000), json!({"take": {"a": 4_000}}), set(1_000), json!({"add": {"a": 500}})];
+        let effect = |json| Effect::command::<Budget>("default", "acme", &serde_json::from_value(json).unwrap());
+        all.map(effect).into_iter().fold(Outcome::keep(()), Outcome::effect)
+    }
+
+    fn handle_query(&self, _: &AgentId, (): ()) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_an_agent() {
+    let mut registry = registry::<Budget>();
+    registry.register::<Biller>().unwrap();
+    let node = Site::new(1, 1).start(0, registry).await.unwrap();
+    node.kv.fleet().release_upgrade(Duration::from_secs(20)).await.unwrap();
+    node.agents.agent::<Biller>("default", "b").unwrap().command(()).await.unwrap();
+    let budget = node.agents.budget("default", "acme").unwrap();
+    let left = async || budget.usage().await.ok().and_then(|usage| Some(usage.get("a")?.left));
+    eventually("the next window has the purchase", Some(1_500), left).await;
+    node.stop().await;
+}

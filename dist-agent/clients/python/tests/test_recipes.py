@@ -67,7 +67,7 @@ def test_a_stopped_stream_is_charged(recipes: SimpleNamespace) -> None:
 
 
 def test_purchases_outlast_plans_and_the_cut_off_is_noticed(recipes: SimpleNamespace) -> None:
-    recipes.sign_up_or_cancel_plan("shop")
+    recipes.sign_up("shop")
     with pytest.raises(LimitReached):
         recipes.export_report("shop", 1)
     for _ in range(2):
@@ -86,7 +86,7 @@ def test_purchases_outlast_plans_and_the_cut_off_is_noticed(recipes: SimpleNames
     notice = {"budget": "shop", "limit": "credits", "percent": 100, "used": 10, "units": 12, "resets_at_ms": anchor}
     until(lambda: notice | {"refused": True} in [json.loads(mail.body) for mail in recipes.mails])
 
-    recipes.sign_up_or_cancel_plan("shop")
+    recipes.cancel_plan("shop", anchor)
     recipes.paid("shop", "p2", 10)
     assert recipes.export_report("shop", 5) == 7
 

@@ -57,7 +57,7 @@ impl Forms for FirstBudget {
     fn read(Self { holds, limits }: Self) -> Budget {
         let read = |FirstAccount { name, limit, meter, changed_at, notices }| {
             let (limit, notices) = (LimitForms::read(limit), NoticeForms::read(notices));
-            Account { name, limit, balance: Balance { meter, excused: 0 }, changed_at, active_at: 0, notices }
+            Account { name, limit, balance: Balance { meter, ..Balance::default() }, changed_at, active_at: 0, notices }
         };
         Budget { holds, limits: limits.into_iter().map(read).collect() }
     }

@@ -28,6 +28,19 @@ fn a_purchase_after_a_downgrade_is_kept_and_in_a_plan_it_is_usable() {
 }
 
 #[test]
+fn a_hold_that_the_earlier_plan_has_granted_spends_no_purchased_units() {
+    for (next, settled, expected) in [(Limit::total(0), 4_000, 500), (monthly(100), 50, 550), (monthly(0), 4_010, 490)]
+    {
+        let agents = agents();
+        let budget = budget_with(&agents, &[("a", monthly(10_000).for_plan())]);
+        budget.command(add(500)).unwrap();
+        budget.command(reserve("h", 4_000, MINUTE, AtEnd::Return)).unwrap();
+        budget_with(&agents, &[("a", next.for_plan())]).command(settle("h", settled)).unwrap();
+        assert_eq!(left(&budget), [expected]);
+    }
+}
+
+#[test]
 fn a_customer_goes_from_a_trial_through_several_plans_and_cancels() {
     let agents = agents();
     let change = |limit: Limit| budget_with(&agents, &[("a", limit.for_plan())]);
