@@ -37,6 +37,8 @@ pub(crate) async fn watch_own_disk(node: Arc<Node>) {
     let (mut batches, mut written_at) = (0, Instant::now());
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        // Expire the reports here, because `avoid_hung_disks` may be busy with elections for a long time.
+        node.disk_faults.expire();
         let (waited, written) = (node.store.open_write_age(), node.store.log_stats().batches);
         if waited >= HUNG_AFTER {
             let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
@@ -68,7 +70,6 @@ pub(crate) async fn avoid_hung_disks(node: Arc<Node>) {
     let mut hung_since: BTreeMap<String, Instant> = BTreeMap::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        node.disk_faults.expire();
         let hung = node.disk_faults.hung();
         for name in hung_since.keys().filter(|name| !hung.contains(name)) {
             tracing::info!(node = %node.name, "{name} no longer reports that its disk hangs");
@@ -80,7 +81,8 @@ pub(crate) async fn avoid_hung_disks(node: Arc<Node>) {
             let since = *hung_since.entry(name.clone()).or_insert_with(|| {
                 tracing::error!(
                     node = %node.name,
-                    "the disk of {name} hangs: a write has waited for over {HUNG_AFTER:?}. Repair or replace that disk"
+                    "the disk of {name} hangs: a write has waited for over {HUNG_AFTER:?}. If it is not full, and the \
+                     node can still open files, repair or replace that disk"
                 );
                 Instant::now()
             });
@@ -94,7 +96,7 @@ pub(crate) async fn avoid_hung_disks(node: Arc<Node>) {
 /// Whether this replica should ask for votes to replace a leader on the node `hung`. Without a majority of healthy
 /// voters, the election would fail, and would depose a leader that can still answer queries.
 fn should_take_over(node: &Node, hosted: &Hosted, hung: &str, hung_for: Duration) -> bool {
-    if hosted.replica.leader_node().as_deref() != Some(hung) {
+    if hosted.replica.leader_node().as_deref() != Some(hung) || !node.disk_faults.is_hung(hung) {
         return false;
     }
     let members = hosted.replica.status().members;

@@ -80,8 +80,8 @@ fn write<T: Versioned>(message: &T) -> Result<Told, String> {
     match told {
         Some(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
         Some(Told { bytes, .. }) => Err(format!(
-            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: split it into \
-             several messages",
+            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: tell less, and let \
+             listeners query the rest",
             bytes.len()
         )),
         None => Err("a message for listeners cannot be encoded".to_owned()),

@@ -338,7 +338,8 @@ pub(super) fn describe_disk_fault(DiskFault { node, failure, waited, .. }: &Disk
         }
         None => format!(
             "the disk of {node} hangs: a write to its log has waited for {} s. Its replicas store nothing, so do not \
-             stop another node. See the log of {node}, and repair or replace the disk",
+             stop another node. See the log of {node}: unless the disk is full, or the node has too many open files, \
+             repair or replace the disk",
             waited.as_secs()
         ),
     }
