@@ -123,6 +123,8 @@ struct Lane {
     state: LaneState,
     /// The Raft group of the shard in which the agent was last found.
     group: Arc<str>,
+    /// When the lane was last found to have effects.
+    found: Instant,
     backoff: Backoff,
     /// Set if the last turn has failed. It holds the time at which the current series of failures began, and the reason
     /// for the latest failure.
@@ -192,12 +194,19 @@ impl EffectSchedule {
         match self.lanes.get_mut(&id) {
             Some(lane) => {
                 lane.group.clone_from(group);
+                lane.found = now;
                 if let LaneState::HasTurn { has_news } = &mut lane.state {
                     *has_news = true;
                 }
             }
             None => {
-                let lane = Lane { state: LaneState::Paused, group: group.clone(), backoff: BACKOFF, failure: None };
+                let lane = Lane {
+                    state: LaneState::Paused,
+                    group: group.clone(),
+                    found: now,
+                    backoff: BACKOFF,
+                    failure: None,
+                };
                 self.lanes.insert(id.clone(), lane);
                 self.make_ready(id, now);
             }
@@ -272,11 +281,16 @@ impl EffectSchedule {
 
     /// Returns a summary of the agents with stuck effects, or `None` if there are no such agents.
     pub(super) fn stuck(&self, now: Instant) -> Option<StuckEffects> {
-        let waiting = self.lanes.iter().filter_map(|(id, lane)| match (&lane.failure, lane.state) {
-            (Some((since, reason)), _) => Some((*since, id, &**reason)),
-            (None, LaneState::Ready { since }) => Some((since, id, NO_TURN)),
-            (None, _) => None,
-        });
+        // While its sink is paused, a lane gets no turn, and so stays here even if an operator has removed its effects.
+        let has_effects = |(id, lane): &(&LaneId, &Lane)| {
+            now.saturating_duration_since(lane.found) <= STUCK_AFTER || self.sink_pauses.get(&id.target, now).is_none()
+        };
+        let waiting =
+            self.lanes.iter().filter(has_effects).filter_map(|(id, lane)| match (&lane.failure, lane.state) {
+                (Some((since, reason)), _) => Some((*since, id, &**reason)),
+                (None, LaneState::Ready { since }) => Some((since, id, NO_TURN)),
+                (None, _) => None,
+            });
         let stuck = waiting.filter(|(since, ..)| now.saturating_duration_since(*since) >= STUCK_AFTER);
         let (since, first, reason) = stuck.clone().min()?;
         let reason = self.sink_pauses.get(&first.target, now).map_or(reason, |pause| &pause.reason);

@@ -52,8 +52,9 @@ impl Proof {
         match (method.as_str(), &parts[..]) {
             ("POST", ["v1", "agents", _, _, _, "command"]) => Proof::Member("reply"),
             ("POST", ["v1", "agents", _, _, _, "query"]) => Proof::Member("answer"),
-            ("POST", ["v1", "agents", _, _, _, "dead_letters"]) => Proof::Member("sent"),
-            ("DELETE", ["v1", "agents", _, _, _, "dead_letters"]) => Proof::Member("dropped"),
+            ("POST", ["v1", "agents", _, _, _, "dead_letters", ..]) => Proof::Member("sent"),
+            ("DELETE", ["v1", "agents", _, _, _, "dead_letters", ..]) => Proof::Member("dropped"),
+            ("POST", ["v1", "agents", _, _, _, "effects", _, "give_up"]) => Proof::Member("given_up"),
             ("POST", ["v1", "agents", _]) => Proof::Member("results"),
             ("GET", ["v1", "kv", _, _]) => Proof::Tag,
             ("PUT", ["v1", "kv", _, _]) => Proof::NewTag,

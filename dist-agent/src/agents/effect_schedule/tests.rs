@@ -110,6 +110,8 @@ fn a_paused_sink_gets_no_turn_is_reported_and_resumes_gradually() {
     assert_eq!((begin(&mut schedule, meanwhile), schedule.next_due(meanwhile)), (vec![other], Some(until)));
     let stuck = schedule.stuck(meanwhile).unwrap();
     assert_eq!((stuck.agents, stuck.reason.as_str()), (3_000, "mail: too many calls"));
+    insert(&mut schedule, "a", "mail", meanwhile);
+    assert_eq!(schedule.stuck(meanwhile + RETRY_INTERVAL).unwrap().agents, 1, "the other lanes were not found again");
 
     let round = || begin(&mut schedule, until).into_iter().map(|id| schedule.end(id, TurnEnd::Finished, until)).count();
     let rounds: Vec<usize> = std::iter::repeat_with(round).take_while(|turns| *turns > 0).collect();

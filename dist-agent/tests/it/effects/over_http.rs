@@ -50,6 +50,7 @@ fn an_operator_sees_each_effect_and_sends_drops_or_gives_up_a_single_one() {
     assert_eq!([("bob", 30), ("bob", 7), ("eve", 1)].map(|(to, cents)| transfer(&cluster, to, cents)), [200; 3]);
     let refused = effect(&cluster, "/dead_letters/1", "the target replied false");
     assert_eq!(refused["payload"], r#"{"credit":7}"#);
+    cluster.client(0).delete("/v1/agents/q/account/ann/dead_letters?id=1").expect_error(400, "invalid_request");
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.nodes[0].wait_until_ready();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use axum::response::Json;
 use base64::Engine as _;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::agent::dead_letter::NO_ROOM;
@@ -17,13 +18,27 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::http::Shared;
 use crate::node::http::error::{ApiError, Code};
-use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, Options};
+use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Options};
 
 /// The quota, module and key of an agent, and the id of one of its effects or letters.
 type EffectPath = (String, String, String, String);
 
 /// No id of an effect or a letter is longer.
 const MAX_ID_BYTES: usize = 64;
+
+/// The URL parameters of a request that changes all letters.
+#[derive(Deserialize)]
+pub(in crate::node::http) struct AllLetters {
+    id: Option<String>,
+}
+
+impl AllLetters {
+    /// Refuses `?id=`, because that caller means a single letter.
+    fn check(&self) -> Result<(), ApiError> {
+        let message = "this route has no parameter `id`: to change one letter, use the path …/dead_letters/ID";
+        if self.id.is_some() { Err(ApiError::invalid(message)) } else { Ok(()) }
+    }
+}
 
 /// Lists the waiting effects and the dead letters, both as of the same moment.
 pub(in crate::node::http) async fn list(
@@ -42,7 +57,7 @@ pub(in crate::node::http) async fn list(
         let first = reasons.insert(kind.target(), "an earlier effect to this target goes first".to_owned());
         let reason = match outbox.held_since() {
             Some(_) => "the restore of a backup has not ended",
-            None => first.as_deref().unwrap_or("it is being sent, or waits for its turn"),
+            None => first.as_deref().unwrap_or("it is being sent, or waits for its turn or for a paused sink"),
         };
         row(&shared, &caller, &EffectId { epoch: outbox.epoch, serial: *serial }.name(id.as_stored()), kind, reason)
     };
@@ -148,8 +163,10 @@ async fn repair(
 pub(in crate::node::http) async fn send(
     State(shared): State<Shared>,
     ApiPath(path): ApiPath<AgentPath>,
+    ApiQuery(all): ApiQuery<AllLetters>,
     options: Options,
 ) -> Result<Json<Value>, ApiError> {
+    all.check()?;
     let (sent, left) = remove(&shared, path, true, options).await?;
     Ok(Json(json!({"sent": sent, "left": left})))
 }
@@ -157,8 +174,10 @@ pub(in crate::node::http) async fn send(
 pub(in crate::node::http) async fn delete(
     State(shared): State<Shared>,
     ApiPath(path): ApiPath<AgentPath>,
+    ApiQuery(all): ApiQuery<AllLetters>,
     options: Options,
 ) -> Result<Json<Value>, ApiError> {
+    all.check()?;
     let (dropped, _) = remove(&shared, path, false, options).await?;
     Ok(Json(json!({"dropped": dropped})))
 }

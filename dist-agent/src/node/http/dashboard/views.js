@@ -180,7 +180,7 @@ const agentState = (names) => h("div.pair", card("State", "", known(`v1/agents/$
 		...(its.active && { size: n.bytes(its.bytes), changed: `${since(its.changed_at)} ago` }),
 		"next timeout": its.next_timeout ? `in ${since(its.next_timeout)}` : "none",
 		effects: `${its.effects_waiting ?? 0} waiting`,
-		...(its.dead_letters && { "never delivered": sign("warning", n.plural(its.dead_letters, "effect")) }),
+		...(its.dead_letters && { "dead letters": sign("warning", n.plural(its.dead_letters, "effect")) }),
 		shard: its.group,
 		leader: p.nodeName(its.leader),
 		replicas: its.replicas?.join(", "),
