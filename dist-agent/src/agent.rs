@@ -34,6 +34,7 @@ use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
 
 use crate::agent::effect::{Effect, EffectKind, EncodedCommand, SinkAnswer};
 use crate::agent::feed::Told;
+use crate::agent::module_registry::{RegisterError, Registry};
 use crate::agent::timers::{OnTick, tick_at, tick_begins};
 use crate::agent::versions::Versions;
 use crate::caller::Caller;
@@ -235,6 +236,14 @@ pub trait Agent: Wire {
         None
     }
 
+    /// Registers the type that runs in place of this one, if there is such a type. A built-in module keeps its public
+    /// types unchanged, so its later versions have their own types. Only built-in agent types implement this method.
+    #[doc(hidden)]
+    fn register_successor(registry: &mut Registry) -> Option<Result<(), RegisterError>> {
+        let _ = registry;
+        None
+    }
+
     /// Returns the conversions for earlier versions of the agent's types. [`versions!`](crate::versions!) generates
     /// this method. If these conversions cover a version, the runtime uses them instead of [`Agent::upgrade`] and the
     /// other `upgrade` and `downgrade` methods.
@@ -261,12 +270,6 @@ impl Effect {
         let effect = || {
             let id = AgentId::new(quota, A::MODULE, key).map_err(|error| error.to_string())?;
             let (quota, module, key) = (id.quota().to_owned(), id.module().to_owned(), id.key().to_owned());
-            // After a rollback, an earlier release of dist-agent may have to deliver this effect to a built-in module.
-            if A::NEWEST_VERSION_FORMS > A::FORMS
-                && let Some(command) = conversions::write_command::<A>(A::VERSION - 1, command)
-            {
-                return Ok(EffectKind::Command { quota, module, key, version: A::VERSION - 1, command });
-            }
             let command = encode(command).map_err(|error| error.to_string())?.to_vec();
             Ok(EffectKind::Command { quota, module, key, version: A::VERSION, command })
         };

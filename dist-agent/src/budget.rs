@@ -44,6 +44,8 @@ mod account;
 mod notices;
 mod balance;
 mod invalid;
+mod options;
+mod wide;
 mod messages;
 
 pub use self::handle::{BudgetError, BudgetHandle, BudgetRequest, Hold, Taken};
@@ -55,7 +57,10 @@ pub use self::messages::{
     AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, Notify, OpenHold,
     Reserve, Resets, Settle, Take, Units, Usage, Window,
 };
-pub use self::state::Budget;
+pub use self::options::LimitWithOptions;
+#[cfg(any(test, feature = "node"))]
+pub(crate) use self::state::WideBudget;
+pub use self::state::first_version::Budget;
 
 #[cfg(test)]
 mod tests;

@@ -118,6 +118,9 @@ impl Registry {
 
     /// Adds the module of `A`.
     pub fn register<A: Agent>(&mut self) -> Result<(), RegisterError> {
+        if let Some(result) = A::register_successor(self) {
+            return result;
+        }
         check_name("module", A::MODULE)?;
         if A::VERSION == 0 {
             return Err(RegisterError::NoVersion { module: A::MODULE });

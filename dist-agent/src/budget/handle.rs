@@ -9,10 +9,12 @@ use parking_lot::Mutex;
 use rafted_value::{BoxFuture, LogTime};
 
 use super::messages::{
-    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Reserve, Settle, Take, Units,
-    Usage, by_name, millis,
+    self, AtEnd, BudgetAnswer, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Settle, Units, Usage, by_name, millis,
 };
-use super::state::Budget;
+use super::options::LimitWithOptions;
+use super::state::WideBudget;
+use super::state::first_version::Budget;
+use super::wide::{BudgetCommand, Limits, Reserve, Take, widen};
 use crate::agents::{AgentHandle, Agents};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AgentError, IdempotencyKey};
@@ -22,6 +24,8 @@ use crate::id::IdError;
 #[derive(Debug, Clone)]
 pub struct BudgetHandle {
     agent: AgentHandle<Budget>,
+    /// The same agent, for commands, which may have options.
+    wide: AgentHandle<WideBudget>,
 }
 
 /// A handle to a hold: units that are reserved under a name. Dropping the handle sends nothing, so the hold then stays
@@ -98,7 +102,7 @@ impl Agents {
     /// Returns a handle to the [budget](crate::budget) with this `quota` (its tenant) and `key` (its name). The module
     /// [`Budget`] must be registered on the nodes.
     pub fn budget(&self, quota: &str, key: &str) -> Result<BudgetHandle, IdError> {
-        Ok(BudgetHandle { agent: self.agent(quota, key)? })
+        Ok(BudgetHandle { agent: self.agent(quota, key)?, wide: self.agent(quota, key)? })
     }
 }
 
@@ -109,14 +113,24 @@ impl BudgetHandle {
     }
 
     /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, held units stay
-    /// held, and extra units from `add` remain. [`Limit::for_plan`] has other rules for used units.
+    /// held, and extra units from `add` remain.
     pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
-        self.command(BudgetCommand::Set(by_name(limits)), left)
+        self.command(BudgetCommand::Set(widen(limits)), left)
+    }
+
+    /// Like [`BudgetHandle::set`], for limits with options. [`Limit::for_plan`] has other rules for used units.
+    pub fn set_with_options(
+        &self,
+        limits: impl IntoIterator<Item = (impl Into<String>, LimitWithOptions)>,
+    ) -> BudgetRequest<Left> {
+        self.command(BudgetCommand::Set(widen(limits)), left)
     }
 
     /// Uses units of all named limits. If a limit has too few, uses nothing and returns [`BudgetError::LimitReached`].
     pub fn take(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Taken> {
-        self.command(BudgetCommand::Take(Take::new(units)), |reply| left(reply).map(|left| Taken { left }))
+        self.command(BudgetCommand::Take(messages::Take::new(units).into()), |reply| {
+            left(reply).map(|left| Taken { left })
+        })
     }
 
     /// Holds units of all named limits for `time`. If a limit has too few, holds nothing and returns
@@ -127,7 +141,8 @@ impl BudgetHandle {
         units: impl IntoIterator<Item = (impl Into<String>, u64)>,
         time: Duration,
     ) -> BudgetRequest<Hold> {
-        let (command, hold) = (BudgetCommand::Reserve(Reserve::new(hold, units, time)), self.hold(hold));
+        let (command, hold) =
+            (BudgetCommand::Reserve(messages::Reserve::new(hold, units, time).into()), self.hold(hold));
         self.command(command, |reply| left(reply).map(|_| hold))
     }
 
@@ -319,13 +334,13 @@ impl<T> BudgetRequest<T> {
         self
     }
 
-    fn with_limits(mut self, given: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
+    fn with_limits(mut self, given: Limits) -> Self {
         if let Kind::Command(
             BudgetCommand::Take(Take { limits, .. }) | BudgetCommand::Reserve(Reserve { limits, .. }),
             _,
         ) = &mut self.kind
         {
-            *limits = by_name(given);
+            *limits = given;
         }
         self
     }
@@ -334,7 +349,7 @@ impl<T> BudgetRequest<T> {
         let result = match self.kind {
             Kind::Query(query, read) => read(self.budget.agent.query(query).timeout(self.timeout).await?),
             Kind::Command(command, read) => {
-                let mut request = self.budget.agent.command(command).timeout(self.timeout);
+                let mut request = self.budget.wide.command(command).timeout(self.timeout);
                 if let Some(key) = self.key {
                     request = request.idempotency(key);
                 }
@@ -357,7 +372,12 @@ impl BudgetRequest<Taken> {
     /// Makes the request create each of `limits` that does not exist yet. A budget then needs no `set` before its first
     /// use. A refused request creates no limits.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
-        self.with_limits(limits)
+        self.with_limits(widen(limits))
+    }
+
+    /// Like `limits`, for limits with options. Call only one of the two methods.
+    pub fn limits_with_options(self, limits: impl IntoIterator<Item = (impl Into<String>, LimitWithOptions)>) -> Self {
+        self.with_limits(widen(limits))
     }
 }
 
@@ -365,7 +385,12 @@ impl BudgetRequest<Hold> {
     /// Makes the request create each of `limits` that does not exist yet. A budget then needs no `set` before its first
     /// use. A refused request creates no limits.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
-        self.with_limits(limits)
+        self.with_limits(widen(limits))
+    }
+
+    /// Like `limits`, for limits with options. Call only one of the two methods.
+    pub fn limits_with_options(self, limits: impl IntoIterator<Item = (impl Into<String>, LimitWithOptions)>) -> Self {
+        self.with_limits(widen(limits))
     }
 
     /// Sets what happens if the hold times out: its units are either free again, or charged. The default is

@@ -4,7 +4,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::messages::{Limit, millis};
+use super::messages::millis;
+use super::wide::Limit;
 
 /// The maximum number of limits in a budget.
 pub const MAX_LIMITS: usize = 1_000;

@@ -1,14 +1,13 @@
 //! The commands, replies, queries and answers of a budget. Durations are in milliseconds. Points in time are in
 //! milliseconds since 1970.
+//!
+//! Never add a field or variant to these types, because users store them in their own agents. Add it in `wide.rs`.
 
 #[cfg(feature = "node")]
-mod take_json;
+pub(super) mod take_json;
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU64;
-use std::time::{Duration, SystemTime};
-
-use quota::{Period, Refill};
+use std::time::Duration;
 
 /// A map from the name of a limit to a number of its units, such as requests or tokens.
 pub type Units = BTreeMap<String, u64>;
@@ -39,18 +38,6 @@ crate::messages! {
         /// The sink (external system) to notify when the usage reaches a given percentage of the limit.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub notify: Option<Box<Notify>>,
-        /// Whether the limit is a customer's plan: see [`Limit::for_plan`].
-        #[since(2)]
-        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
-        pub plan: bool,
-        /// The start of any one period of `resets`: see [`Limit::anchored_at`].
-        #[since(2)]
-        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
-        pub anchor_ms: Option<u64>,
-        /// The idle time after which the budget may forget the limit: see [`Limit::forget_after`].
-        #[since(2)]
-        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
-        pub forget_after_ms: Option<u64>,
     }
 
     /// A sink that gets a notice when the usage of a limit reaches one of the given percentages. Each percentage is
@@ -63,10 +50,6 @@ crate::messages! {
         pub sink: String,
         /// The percentages, each from 1 to 100.
         pub at_percent: Vec<u8>,
-        /// Whether a refused request causes a notice: see [`Limit::notifying_on_refusal`].
-        #[since(2)]
-        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
-        pub on_refusal: bool,
     }
 
     /// A kind of time window.
@@ -109,8 +92,8 @@ crate::messages! {
     #[non_exhaustive]
     pub enum BudgetCommand {
         /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, reserved units
-        /// stay reserved, and extra units from `Add` remain. [`Limit::for_plan`] has other rules for used units.
-        Set(BTreeMap<String, Limit>),
+        /// stay reserved, and extra units from `Add` remain.
+        Set(Limits),
         /// Uses units, if all named limits have enough.
         Take(Take),
         /// Reserves units for a while, if all named limits have enough. The reservation is called a *hold*.
@@ -139,12 +122,12 @@ crate::messages! {
     /// The arguments of [`BudgetCommand::Take`].
     #[derive(Default)]
     #[non_exhaustive]
-    #[cfg_attr(feature = "node", serde(try_from = "take_json::Members"))]
+    #[cfg_attr(feature = "node", serde(try_from = "take_json::Members<Limit>"))]
     pub struct Take {
         /// The units to use.
         pub units: Units,
         /// Limits to create if they do not exist. A refused command creates none.
-        pub limits: BTreeMap<String, Limit>,
+        pub limits: Limits,
     }
 
     /// The arguments of [`BudgetCommand::Reserve`].
@@ -162,7 +145,7 @@ crate::messages! {
         pub at_end: AtEnd,
         /// Limits to create if they do not exist. A refused command creates none.
         #[cfg_attr(feature = "node", serde(default))]
-        pub limits: BTreeMap<String, Limit>,
+        pub limits: Limits,
     }
 
     /// The arguments of [`BudgetCommand::Settle`].
@@ -262,14 +245,10 @@ crate::messages! {
         pub held: u64,
         /// The units that were added on top of the limit.
         pub added: u64,
-        /// `limit.units + added + waived - used - held`.
+        /// `limit.units + added - used - held`, plus the units that a [plan](Limit::for_plan) has waived.
         pub left: i64,
         /// The end of the open window, or of the calendar period.
         pub resets_at_ms: Option<u64>,
-        /// The used units that do not count, because a larger [plan](Limit::for_plan) allowed them.
-        #[since(2)]
-        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
-        pub waived: u64,
     }
 
     /// Up to 1,000 open holds.
@@ -298,16 +277,7 @@ crate::messages! {
 impl Limit {
     /// A limit whose used units never come back, such as credits or seats.
     pub const fn total(units: u64) -> Self {
-        Self {
-            units,
-            every_ms: None,
-            window: None,
-            resets: None,
-            notify: None,
-            plan: false,
-            anchor_ms: None,
-            forget_after_ms: None,
-        }
+        Self { units, every_ms: None, window: None, resets: None, notify: None }
     }
 
     /// A token bucket with room for `units`. It refills at a constant rate, and goes from empty to full in the time
@@ -324,72 +294,14 @@ impl Limit {
 
     /// A limit of `units` for each calendar period.
     pub const fn resetting(units: u64, resets: Resets) -> Self {
-        let mut limit = Self::total(units);
-        limit.resets = Some(resets);
-        limit
+        Self { units, every_ms: None, window: None, resets: Some(resets), notify: None }
     }
 
     /// Sends a notice in JSON to `sink` when the limit's usage reaches one of these percentages. Each percentage is
     /// reported once per period; see [`Notify`]. A [rate](Limit::rate) has no periods, so it cannot notify.
     #[must_use]
     pub fn notifying(self, sink: &str, at_percent: impl Into<Vec<u8>>) -> Self {
-        let notify = Notify { sink: sink.to_owned(), at_percent: at_percent.into(), on_refusal: false };
-        Self { notify: Some(Box::new(notify)), ..self }
-    }
-
-    /// Like [`Limit::notifying`], but the first refusal in a period also sends a notice for 100 %. A refusal does not
-    /// count if the request would fit without the open holds.
-    #[must_use]
-    pub fn notifying_on_refusal(self, sink: &str, at_percent: impl Into<Vec<u8>>) -> Self {
-        let notify = Notify { sink: sink.to_owned(), at_percent: at_percent.into(), on_refusal: true };
-        Self { notify: Some(Box::new(notify)), ..self }
-    }
-
-    /// Marks the limit as a customer's plan. Setting such a limit makes no debt, so purchased units stay usable:
-    /// - If only the number of units changes, the use above the new number is *waived*: it does not count.
-    /// - If the kind of limit or its period changes, the new plan begins with nothing used.
-    ///
-    /// A request for more units than a plan has is refused, and is no error, because the customer can buy more.
-    #[must_use]
-    pub fn for_plan(self) -> Self {
-        Self { plan: true, ..self }
-    }
-
-    /// Shifts the periods of a [resetting](Limit::resetting) limit, so that one of them begins at `anchor`. For a
-    /// billing day, pass the start of the subscription. If a month is too short for that day, its last day is used.
-    #[must_use]
-    pub fn anchored_at(self, anchor: SystemTime) -> Self {
-        Self { anchor_ms: Some(anchor.duration_since(SystemTime::UNIX_EPOCH).map_or(0, millis)), ..self }
-    }
-
-    /// Makes the budget forget the limit once it has been idle for this time, and has no used, held or purchased units.
-    /// The budget is deleted with its last limit. Pass such a limit with each request, which then creates it again.
-    #[must_use]
-    pub fn forget_after(self, idle: Duration) -> Self {
-        Self { forget_after_ms: Some(millis(idle)), ..self }
-    }
-
-    pub(super) fn refill(&self) -> Refill {
-        match (self.resets.map(Resets::period), self.every_ms.and_then(NonZeroU64::new), self.window) {
-            (Some(period), ..) => {
-                self.anchor_ms.map_or(Refill::Calendar(period), |anchor| Refill::Anchored { period, anchor })
-            }
-            (None, Some(length), Some(Window::Fixed)) => Refill::Window(length),
-            (None, Some(every), None) => Refill::Steady { units: self.units, every },
-            (None, None, _) => Refill::Never,
-        }
-    }
-}
-
-impl Resets {
-    fn period(self) -> Period {
-        match self {
-            Self::Hourly => Period::Hour,
-            Self::Daily => Period::Day,
-            Self::Weekly => Period::Week,
-            Self::Monthly => Period::Month,
-            Self::Yearly => Period::Year,
-        }
+        Self { notify: Some(Box::new(Notify { sink: sink.to_owned(), at_percent: at_percent.into() })), ..self }
     }
 }
 
@@ -421,9 +333,4 @@ pub(super) fn by_name<T>(pairs: impl IntoIterator<Item = (impl Into<String>, T)>
 
 pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-#[cfg(feature = "node")]
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }

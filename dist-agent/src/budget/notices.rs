@@ -8,11 +8,9 @@
 use std::fmt::Write as _;
 
 use super::balance::Balance;
-use super::messages::Limit;
+use super::wide::Limit;
 
-dist_agent_macros::messages! {
-    (crate) plain,
-
+rafted_value::messages! {
     /// The notices of one limit in its current period.
     #[derive(Default)]
     pub(super) struct Notices {
@@ -27,7 +25,6 @@ dist_agent_macros::messages! {
         /// The notice that the timeout handler will send. A later notice replaces it.
         pub(super) unsent: Option<Notice>,
         /// Whether a refusal has caused the latest notice. Further refusals then cause none.
-        #[since(2)]
         has_refused: bool,
     }
 
@@ -36,12 +33,39 @@ dist_agent_macros::messages! {
         used: u64,
         units: u64,
         resets_at_ms: Option<u64>,
-        #[since(2)]
         is_refusal: bool,
     }
+
+    /// [`Notices`] in version 1 of the module.
+    pub(super) struct FirstNotices { period_end: Option<u64>, reached: u8, used_up: u64, unsent: Option<FirstNotice> }
+
+    struct FirstNotice { percent: u8, used: u64, units: u64, resets_at_ms: Option<u64> }
 }
 
 impl Notices {
+    pub(super) fn from_first(FirstNotices { period_end, reached, used_up, unsent }: FirstNotices) -> Self {
+        let read = |FirstNotice { percent, used, units, resets_at_ms }| Notice {
+            percent,
+            used,
+            units,
+            resets_at_ms,
+            is_refusal: false,
+        };
+        Self { period_end, reached, used_up, unsent: unsent.map(read), has_refused: false }
+    }
+
+    pub(super) fn into_first(self) -> FirstNotices {
+        let Self { period_end, reached, used_up, unsent, .. } = self;
+        let write =
+            |Notice { percent, used, units, resets_at_ms, .. }| FirstNotice { percent, used, units, resets_at_ms };
+        FirstNotices { period_end, reached, used_up, unsent: unsent.map(write) }
+    }
+
+    /// Whether [`Notices::into_first`] loses nothing.
+    pub(super) fn fit_first(&self) -> bool {
+        !self.has_refused && self.unsent.as_ref().is_none_or(|notice| !notice.is_refusal)
+    }
+
     /// Records a notice if the use has reached a new percentage. `balance` must be up to date.
     pub(super) fn check(&mut self, limit: &Limit, balance: &Balance) {
         let period_end = balance.resets_at(limit);

@@ -8,7 +8,7 @@
 //! A budget uses its timer to send *notices* about the use of a limit (`notices.rs`), and to delete itself when its
 //! last limit is forgotten.
 
-mod first_version;
+pub(super) mod first_version;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -21,10 +21,8 @@ use super::invalid::{
     Invalid, MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_LISTED_NAMES, check_limit, check_name, check_time,
     check_units,
 };
-use super::messages::{
-    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limits, OpenHold, Reserve, Settle,
-    Take, Units, Usage,
-};
+use super::messages::{AtEnd, BudgetQuery, BudgetReply, HoldPage, Left, OpenHold, Settle, Units};
+use super::wide::{BudgetAnswer, BudgetCommand, Limits, Reserve, Take, Usage};
 use crate::agent::effect::Effect;
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome};
@@ -38,15 +36,15 @@ const MAX_HOLDS_PER_PAGE: usize = 1_000;
 const MAX_NOTICES_PER_TICK: usize = 128;
 
 rafted_value::messages! {
-    /// The state of the module `budget`: named limits, and holds on their units.
+    /// The state in the newest version of the module `budget`: named limits, and holds on their units.
     #[derive(Default)]
-    pub struct Budget {
+    pub(crate) struct WideBudget {
         holds: Holds,
         limits: Vec<Account>,
     }
 }
 
-impl Agent for Budget {
+impl Agent for WideBudget {
     crate::versions!();
     const MODULE: &'static str = "budget";
     /// The module needs version 3 of the cluster's data formats. Earlier releases of dist-agent do not have this
@@ -129,7 +127,7 @@ impl Agent for Budget {
     }
 }
 
-impl Budget {
+impl WideBudget {
     /// Returns the outcome that stores this budget, and sets its timer. `is_sending` is `true` if the timer is already
     /// running for a notice.
     fn into_outcome<R>(mut self, moment: Moment, is_sending: bool, reply: R) -> Outcome<Self, R> {
@@ -170,7 +168,7 @@ impl Budget {
 /// Shows the use of each limit at the time when the budget was last stored. Holds may have ended since then, and units
 /// may have come back.
 #[cfg(feature = "node")]
-impl serde::Serialize for Budget {
+impl serde::Serialize for WideBudget {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map([("usage_when_last_changed", Books::at(self.clone(), 0).usage())])
     }
@@ -179,7 +177,7 @@ impl serde::Serialize for Budget {
 /// A budget at one point in time. After an error, or a refusal without a notice, the caller discards this value with
 /// all its changes.
 struct Books {
-    budget: Budget,
+    budget: WideBudget,
     now: u64,
     /// The units of open holds, for each limit.
     held: Vec<u64>,
@@ -192,7 +190,7 @@ struct Books {
 
 impl Books {
     /// Ends the holds that have timed out, forgets idle limits, and sums the units of the open holds.
-    fn at(mut budget: Budget, now: u64) -> Self {
+    fn at(mut budget: WideBudget, now: u64) -> Self {
         let (mut held, mut open_holds, mut due) = (vec![0_u64; budget.limits.len()], 0, Vec::new());
         let is_due = |account: &Account| account.forgotten_at().is_some_and(|time| time <= now);
         let mut has_hold = vec![false; held.len()];
@@ -497,7 +495,7 @@ impl Books {
     }
 
     fn open_holds(&self, after: Option<&str>) -> HoldPage {
-        let Budget { holds, limits } = &self.budget;
+        let WideBudget { holds, limits } = &self.budget;
         let open = holds.iter().filter(|record| after.is_none_or(|after| record.name > after.as_bytes()));
         let open = open
             .filter_map(|record| if let Stage::Open(at_end) = record.stage { Some((record, at_end)) } else { None });
@@ -521,7 +519,7 @@ mod tests {
 
     use super::super::holds::{KEPT_SETTLED, MAX_TIMED_OUT};
     use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
-    use super::super::messages::Limit;
+    use super::super::wide::Limit;
     use super::*;
     use crate::agent::message::MAX_STATE_BYTES;
 
@@ -531,7 +529,7 @@ mod tests {
         let sink = "s".repeat(MAX_SINK_NAME_BYTES);
         let account =
             |number| Account::new(name(number), Limit::total(1 << 40).notifying(&sink, [1; MAX_PERCENTAGES]), 0);
-        let mut budget = Budget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
+        let mut budget = WideBudget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
         // These are the numbers of records at which `forget_old` begins to remove some.
         let counts = [
             (Stage::Open(AtEnd::Return), MAX_HOLDS),

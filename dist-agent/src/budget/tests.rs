@@ -1,5 +1,7 @@
 //! Tests the rules of budgets one by one, in simulated time. `model.rs` compares them with a plain model.
 
+mod builders;
+mod embedded;
 mod forgetting;
 mod model;
 mod notices;
@@ -12,6 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use rafted_value::encode_to_vec;
 
 use super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
+use super::wide::{BudgetAnswer, BudgetCommand, Limit, Limits, Reserve, Take, Usage};
 use super::*;
 use crate::agent::versions::{decode_version, encode_version};
 use crate::error::AgentError;
@@ -22,11 +25,11 @@ const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn agents() -> TestAgents {
-    TestAgents::new().with::<Budget>()
+    TestAgents::new().with::<WideBudget>()
 }
 
-fn budget_with<'a>(agents: &'a TestAgents, limits: &[(&str, Limit)]) -> TestAgent<'a, Budget> {
-    let budget = agents.agent::<Budget>("q", "b");
+fn budget_with<'a>(agents: &'a TestAgents, limits: &[(&str, Limit)]) -> TestAgent<'a, WideBudget> {
+    let budget = agents.agent::<WideBudget>("q", "b");
     budget.command(BudgetCommand::Set(messages::by_name(limits.iter().cloned()))).unwrap();
     budget
 }
@@ -52,12 +55,12 @@ fn take_from(name: &str, limit: &Limit, units: u64) -> BudgetCommand {
     BudgetCommand::Take(Take { limits: [(name.to_owned(), limit.clone())].into(), ..Take::new([(name, units)]) })
 }
 
-fn usage(budget: &TestAgent<'_, Budget>) -> BTreeMap<String, Usage> {
+fn usage(budget: &TestAgent<'_, WideBudget>) -> BTreeMap<String, Usage> {
     let Ok(BudgetAnswer::Usage(usage)) = budget.query(BudgetQuery::Usage) else { panic!("no usage") };
     usage
 }
 
-fn left(budget: &TestAgent<'_, Budget>) -> Vec<i64> {
+fn left(budget: &TestAgent<'_, WideBudget>) -> Vec<i64> {
     usage(budget).values().map(|usage| usage.left).collect()
 }
 
@@ -124,7 +127,7 @@ fn a_charge_from_before_a_reset_is_not_refunded_after_the_limit_has_changed() {
 #[test]
 fn limits_that_a_command_brings_along_count_only_for_the_first_use() {
     let agents = agents();
-    let budget = agents.agent::<Budget>("q", "b");
+    let budget = agents.agent::<WideBudget>("q", "b");
     let take =
         |units, most| Take { limits: [("a".to_owned(), Limit::total(most))].into(), ..Take::new([("a", units)]) };
     assert!(budget.command(BudgetCommand::Take(take(4, 3))).is_err());
@@ -238,7 +241,7 @@ fn the_stored_format_stays_as_it_is() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let first = encode_version(1, &budget.state().unwrap()).unwrap();
     assert_eq!(hex(&first), include_str!("tests/stored.txt"), "the bytes that commit bed0190d has stored");
-    assert_eq!(decode_version::<Budget>(1, &first).ok(), budget.state());
+    assert_eq!(decode_version::<WideBudget>(1, &first).ok(), budget.state());
 
     budget_with(&agents, &[("a", Limit::fixed_window(1, MINUTE))]);
     assert!(encode_version(1, &budget.state().unwrap()).is_some(), "a lowered limit must allow a rollback");

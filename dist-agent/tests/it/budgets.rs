@@ -149,7 +149,8 @@ async fn budgets_of_users_who_have_left_free_their_slots_in_the_quota() {
     let rate = Limit::rate(60, MINUTE).forget_after(Duration::from_secs(2));
     for user in 0..15 {
         let budget = agents.budget("q", &user.to_string()).unwrap();
-        let take = async || budget.take([("requests", 1)]).limits([("requests", rate.clone())]).await.map(drop);
+        let take =
+            async || budget.take([("requests", 1)]).limits_with_options([("requests", rate.clone())]).await.map(drop);
         eventually("the new user is served", Ok(()), take).await;
     }
     stop_all(nodes).await;
@@ -261,7 +262,7 @@ fn a_refusal_with_an_effect_or_a_timer_is_an_error() {
 async fn a_refusal_that_causes_a_notice_can_be_retried_with_its_key() {
     let nodes = cluster::<Budget>(1, 1).await;
     let budget = nodes[0].agents.budget("default", "acme").unwrap();
-    budget.set([("credits", Limit::total(0).notifying_on_refusal("mail", [100]))]).await.unwrap();
+    budget.set_with_options([("credits", Limit::total(0).notifying_on_refusal("mail", [100]))]).await.unwrap();
     let take = || budget.take([("credits", 5)]).idempotency("job/1".parse().unwrap());
     assert!(matches!(take().await, Err(BudgetError::LimitReached { .. })));
     budget.add([("credits", 12)]).await.unwrap();

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt, SeedableRng};
 
-use super::super::*;
+use super::*;
 use crate::agent::{Agent, Moment};
 use crate::id::AgentId;
 
@@ -290,7 +290,7 @@ fn the_module_behaves_like_a_plain_model() {
                 0 => BudgetCommand::Set(NAMES.map(|name| (name.to_owned(), random_limit(name, &mut random))).into()),
                 _ => random_command(&mut random),
             };
-            let outcome = Budget::handle_command_at(moment, &id, state.as_ref(), command.clone());
+            let outcome = WideBudget::handle_command_at(moment, &id, state.as_ref(), command.clone());
             let reply = outcome.reply().clone();
             state = outcome.after(state);
             // The test runner shows this line only if the test fails.

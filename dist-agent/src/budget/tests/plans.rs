@@ -95,7 +95,7 @@ fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
     let (mut spent, mut bought_in_debt) = (0, 0);
     for seed in 0..30 {
         let (agents, mut random) = (agents(), StdRng::seed_from_u64(seed));
-        let [budget, twin] = ["b", "twin"].map(|key| agents.agent::<Budget>("q", key));
+        let [budget, twin] = ["b", "twin"].map(|key| agents.agent::<WideBudget>("q", key));
         let set = |limit: &Limit| {
             for one in [&budget, &twin] {
                 one.command(BudgetCommand::Set([("a".to_owned(), limit.clone())].into())).unwrap();

@@ -1,6 +1,7 @@
 //! Converts agents' types from and to JSON. The conversions are type-erased, because the HTTP server is not generic
 //! over the *modules* (the agent types).
 
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::agent::conversions::{read, read_command};
 use crate::agent::feed::Told;
 use crate::agent::stored_state::StoredState;
 use crate::agent::telling::{self, Tells};
+use crate::budget::{Budget, WideBudget};
 
 /// An agent whose commands, replies, queries and answers can be converted to JSON. A node's HTTP interface requires
 /// this trait. It is implemented for every [`Agent`] whose types implement serde's traits.
@@ -73,11 +75,17 @@ pub(crate) trait Codec: Send + Sync {
 
 impl Codecs {
     pub(crate) fn insert<A: HttpAgent>(&mut self) {
+        if is_budget::<A>() {
+            return self.insert::<WideBudget>();
+        }
         self.codecs.insert(A::MODULE, Arc::new(TypedCodec::<A>(PhantomData)));
     }
 
     /// Lets clients read the states of the module `A`.
     pub(crate) fn show<A: HttpAgent + Serialize>(&mut self) {
+        if is_budget::<A>() {
+            return self.show::<WideBudget>();
+        }
         self.states.insert(A::MODULE, |stored| {
             let state: A = read(stored).map_err(|error| CodecError(error.to_string()))?;
             serde_json::to_value(&state).map_err(error)
@@ -111,6 +119,11 @@ impl Codecs {
     pub(crate) fn names(&self) -> Vec<&'static str> {
         self.codecs.keys().copied().collect()
     }
+}
+
+/// Whether `A` is [`Budget`], in whose place a node runs [`WideBudget`]: see [`Agent::register_successor`].
+fn is_budget<A: Agent>() -> bool {
+    TypeId::of::<A>() == TypeId::of::<Budget>()
 }
 
 struct TypedCodec<A>(PhantomData<fn() -> A>);
