@@ -153,7 +153,7 @@ impl<'a> CommandExecution<'a> {
         origin: Origin,
     ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
-        // `Effect::command` uses the previous version of a built-in module, in case of a rollback. Once no rollback is
+        // An effect for a built-in module has the version of its public types, which is the first. Once no rollback is
         // possible, the target must store its state in the newest version.
         let (forms, newest) = (self.module.newest_version_forms(), self.module.version());
         if forms > self.module.forms()

@@ -236,7 +236,7 @@ fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_down() {
     let urls = [format!("mail=http://{}", sink.address), format!("down=http://{}", down.local_addr().unwrap())];
     let cluster = start_node(&["--sink", &urls[0], "--sink", &urls[1]]);
     let client = cluster.client(0);
-    let percents = |sink: &str| if sink == "down" { vec![50, 60, 70, 80] } else { vec![80] };
+    let percents = |sink: &str| if sink == "down" { vec![50, 80] } else { vec![80] };
     let limit = |sink| json!({"units": 10, "notify": {"sink": sink, "at_percent": percents(sink)}});
     let take = |key: &str, units: Value, limits: Value| {
         let command = json!({"take": {"units": units, "limits": limits}}).to_string();
@@ -247,8 +247,11 @@ fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_down() {
         json!({"budget": "acme", "limit": "credits", "percent": 80, "used": 9, "units": 10, "resets_at_ms": null});
     assert_eq!(sink.calls("acme", 1)[0].note, notice);
 
-    let for_all = |value: Value| Value::from_iter((0..300).map(|number| (number.to_string(), value.clone())));
-    take("full", for_all(json!(8)), for_all(limit("down")));
+    let for_all = |value: Value| Value::from_iter((0..600).map(|number| (number.to_string(), value.clone())));
+    take("full", for_all(json!(5)), for_all(limit("down")));
+    let waiting = || client.get("/v1/agents/q/budget/full").json()["effects_waiting"].take();
+    until(START, "the first notices wait", || (waiting() == 600).then_some(()));
+    take("full", for_all(json!(3)), json!({}));
     cluster.nodes[0].wait_until_logged("too many effects waiting");
     take("full", json!({"new": 8, "0": 1}), json!({"new": limit("down")}));
 

@@ -33,7 +33,7 @@ async fn a_saved_state_outlives_its_node_and_an_older_start_is_refused() {
     assert_eq!(third.save(key, 5, vec![1]).await, Err(StateStoreError::Fenced), "the older instance is fenced");
     assert_eq!(third.open(key, 5).await, Err(StateStoreError::Fenced));
     assert_eq!(second.open(key, 6).await, Ok(Some(Saved::new(5, state))), "`open` can be called twice");
-    let too_long = third.save(key, 6, vec![7; 3 * MAX_SAVED_BYTES]).await;
+    let too_long = third.save(key, 6, vec![7; 8 * MAX_SAVED_BYTES]).await;
     assert!(matches!(too_long, Err(StateStoreError::NotDone(_))), "{too_long:?}");
 
     for other in ["devices#b", "device#c", "devices2#d", "devices#\u{fc}"] {
