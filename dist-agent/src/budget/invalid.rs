@@ -23,7 +23,7 @@ pub const MAX_NAME_BYTES: usize = 128;
 /// The maximum number of units in a limit or command. JavaScript represents all integers up to this one exactly.
 pub const MAX_UNITS: u64 = (1 << 53) - 1;
 
-/// The maximum duration of a hold. It is also the maximum of [`Limit::every_ms`], the time that a limit needs to
+/// The maximum duration of a hold. It is also the maximum of `Limit::every_ms`, the time that a limit needs to
 /// refill.
 pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
