@@ -14,6 +14,7 @@ pub(crate) mod message;
 pub(crate) mod module_registry;
 pub(crate) mod module_events;
 pub(crate) mod new_effects;
+pub(crate) mod evicted_messages;
 pub(crate) mod effect_health;
 pub(crate) mod running_handlers;
 pub(crate) mod failed_timeouts;

@@ -234,6 +234,7 @@ impl Agents {
         let mut tasks = manage_slots(node, &quotas);
         kv.follow_ticks(config.tick_interval());
         data_limit::enforce(&mut tasks, &kv, &config);
+        supervise(&mut tasks, node, "message sweeper", &registry.evicted_messages, |kept| kept.sweep_regularly());
         let reporting = (kv.clone(), keyspace.clone(), quotas.clone());
         supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas)| {
             QuotaReporter::new(kv, keyspace, quotas).run()

@@ -59,6 +59,11 @@ impl HashRange {
         self.lower <= hash && hash <= self.upper
     }
 
+    /// The hashes that are in both ranges.
+    pub(crate) fn overlap(self, other: Self) -> Option<Self> {
+        Self::new(self.lower.max(other.lower), self.upper.min(other.upper))
+    }
+
     /// Joins two adjacent ranges. Returns `None` if the ranges overlap or have a gap between them.
     pub fn join(self, other: Self) -> Option<Self> {
         let (first, second) = if self.lower <= other.lower { (self, other) } else { (other, self) };

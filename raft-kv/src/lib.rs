@@ -66,7 +66,7 @@ pub use crate::{
     kv::KnownShards,
     kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,
-    kv::keyspace::PrefixCursor,
+    kv::keyspace::{PrefixCursor, Subscription},
     shard::{
         Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Position,
         Remembered, ShardActivity, TEXT, Tenure, Ticked, time_of_version,

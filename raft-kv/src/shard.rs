@@ -22,6 +22,7 @@
 mod activity;
 mod queries;
 mod changed_cells;
+mod journal;
 mod pieces;
 mod checkpoints;
 mod prefix_scan;
@@ -62,6 +63,7 @@ use self::copying::Partial;
 use self::decisions::ShardDecider;
 use self::forwarding::Redirects;
 use self::idempotency::{KeptReply, Retention, Verdict};
+use self::journal::Journal;
 use self::keys::Record;
 use self::load::QueryLoads;
 use self::named_requests::Rules;
@@ -73,7 +75,6 @@ use crate::keyed_value::{KeyedValue, Next, Outcome};
 
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
-pub use self::change_clock::ReadAt;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub use self::forwarding::Destination;
 pub use self::idempotency::{
@@ -85,7 +86,7 @@ pub use self::message::{
     PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
     ShardStats, StepTaken, Ticked, VersionedReply,
 };
-pub use self::message::{ChangedCells, ChangesSince};
+pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace};
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::sequences::Position;
@@ -117,6 +118,7 @@ pub struct Shard<K: KeyedValue> {
     /// The load of queries, which only this replica knows.
     queries: QueryLoads,
     checkpoints: Checkpoints<K>,
+    journal: Journal,
 }
 
 /// The estimated memory of one replica of a shard.
@@ -153,6 +155,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             unswept: 0,
             queries: QueryLoads::default(),
             checkpoints: Checkpoints::default(),
+            journal: Journal::default(),
         }
     }
 }
@@ -207,7 +210,7 @@ impl<K: KeyedValue> Value for Shard<K> {
                 self.run(context, run, Rules::new(retention, has_receipts(context)), &mut false)
             }
             ShardCommand::Tick { limit } => self.tick(context, limit),
-            ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(&prefix, limit),
+            ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(context, &prefix, limit),
             ShardCommand::ForgetClient { key, client, after } => self.forget_client(context, &key, &client, after),
             ShardCommand::Take(step) => ShardReply::Taken(self.take(context, step)),
             ShardCommand::Install(chunk) => {
@@ -475,6 +478,9 @@ impl<K: KeyedValue> Shard<K> {
                 Next::Set(_) => Some(next_version),
                 Next::Remove => None,
             };
+            if version != current.map(|record| record.version) {
+                self.journal.add(&key, now);
+            }
             (next, (load, (reply, version, ran)))
         });
         (self.last_version, *has_run) = (next_version, ran);
@@ -491,7 +497,7 @@ impl<K: KeyedValue> Shard<K> {
         ShardReply::Ran(VersionedReply { reply, version, repeated: false })
     }
 
-    fn remove_prefix(&mut self, prefix: &str, limit: u32) -> ShardReply<K::Reply> {
+    fn remove_prefix(&mut self, context: &Context<'_>, prefix: &str, limit: u32) -> ShardReply<K::Reply> {
         let Some(range) = self.ownership.served() else {
             return ShardReply::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None };
         };
@@ -504,6 +510,7 @@ impl<K: KeyedValue> Shard<K> {
             let hash = KeyHash::of(key.as_str());
             self.cells.apply(hash, key.as_str(), Next::Remove, 0, (1, LogTime::default()));
             self.mark_changed(hash, key.as_str());
+            self.journal.add(key.as_str(), context.log_time());
         }
         let count = keys.len() as u64;
         self.load = self.load.saturating_add(count);

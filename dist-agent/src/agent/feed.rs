@@ -10,7 +10,7 @@ use rafted_value::Context;
 
 /// The maximum number of messages in a feed. A new message evicts the oldest one.
 pub(crate) const MAX_KEPT_MESSAGES: u64 = 1_000;
-/// The maximum total [weight](Told::weight) of a feed. Each command copies the feed of its agent, so the feed must stay
+/// The maximum total size of a feed. Each command copies the feed of its agent, so the feed must stay
 /// small.
 pub(crate) const MAX_KEPT_BYTES: usize = 128 << 10;
 /// The maximum size of one encoded message.
@@ -24,6 +24,9 @@ pub(crate) const LARGE_MESSAGES_SINCE: u32 = 5;
 /// When an agent ends (is deleted), its feed is kept until the last message is this old. This gives listeners time to
 /// receive that message.
 pub(crate) const KEPT_AFTER_END: Duration = Duration::from_secs(60);
+
+/// Messages are added to a page until it has this size.
+const PAGE_BYTES: usize = 256 << 10;
 
 /// The size of a record's header, which has the length and the format id of the message.
 const HEAD_BYTES: usize = 2 * size_of::<u32>();
@@ -49,6 +52,9 @@ rafted_value::messages! {
         pub(crate) told_at: u64,
         /// One record for each message: a header, and the message. A single buffer is much faster to copy than a list.
         records: Vec<u8>,
+        /// The records that the current command has pushed out. They are not stored: see `evicted_messages.rs`.
+        #[rkyv(with = rafted_value::rkyv::with::Skip)]
+        evicted: Vec<u8>,
     }
 }
 
@@ -64,6 +70,8 @@ pub struct Position {
 impl Position {
     /// The position before an agent's first message. Its text form is `0`.
     pub const START: Self = Self { epoch: 0, number: 0 };
+    /// Asks for the end of a feed, without its messages.
+    pub(crate) const END: Self = Self { epoch: 0, number: u64::MAX };
 }
 
 /// The error for a text that is not a [`Position`].
@@ -102,17 +110,17 @@ impl Feed {
     /// Creates an empty feed, whose epoch is derived from the current command.
     pub(crate) fn new(context: &Context<'_>) -> Self {
         let entry = [context.log_time().as_millis().to_le_bytes(), context.index().to_le_bytes()];
-        Self { epoch: fingerprint(entry.as_flattened()).max(1), first: 1, next: 1, told_at: 0, records: Vec::new() }
+        Self::empty_at(Position { epoch: fingerprint(entry.as_flattened()).max(1), number: 0 })
+    }
+
+    pub(crate) fn empty_at(Position { epoch, number }: Position) -> Self {
+        Self { epoch, first: number + 1, next: number + 1, told_at: 0, records: Vec::new(), evicted: Vec::new() }
     }
 
     /// Returns a copy of this feed with `messages` appended. If the copy is too large, its oldest messages are dropped.
     pub(crate) fn with(&self, context: &Context<'_>, messages: &[Told]) -> Self {
         let mut new = Vec::new();
-        for Told { form, bytes } in messages {
-            // The cast is lossless, because a message has at most `MAX_MESSAGE_BYTES`.
-            new.extend((bytes.len() as u32).to_le_bytes().into_iter().chain(form.to_le_bytes()));
-            new.extend_from_slice(bytes);
-        }
+        messages.iter().for_each(|Told { form, bytes }| add_record(&mut new, *form, bytes));
         let (mut first, next) = (self.first, self.next + messages.len() as u64);
         let mut kept = [&self.records[..], &new[..]];
         let counted = if written_version(context) >= LARGE_MESSAGES_SINCE { SMALL_MESSAGE_BYTES } else { usize::MAX };
@@ -123,7 +131,35 @@ impl Feed {
             let Some((_, message, rest)) = split_record(oldest) else { break };
             (*oldest, first, total) = (rest, first + 1, total - weight(message));
         }
-        Self { epoch: self.epoch, first, next, told_at: context.log_time().as_millis(), records: kept.concat() }
+        let evicted = [&self.records[..self.records.len() - kept[0].len()], &new[..new.len() - kept[1].len()]].concat();
+        let told_at = context.log_time().as_millis();
+        Self { epoch: self.epoch, first, next, told_at, records: kept.concat(), evicted }
+    }
+
+    /// Takes the messages that [`Self::with`] has dropped.
+    pub(crate) fn take_evicted(&mut self) -> Option<Self> {
+        let records = std::mem::take(&mut self.evicted);
+        let count = split_records(&records).count() as u64;
+        (count > 0).then(|| Self { first: self.first - count, records, ..Self::empty_at(self.begin()) })
+    }
+
+    /// Appends the messages of `part` that follow this page, until the page is full. Returns whether the page then
+    /// reaches the end of `part`.
+    pub(crate) fn fill_from(&mut self, part: &Self) -> bool {
+        let Some(known) = self.next.checked_sub(part.first) else { return false };
+        for (form, message) in split_records(&part.records).skip(usize::try_from(known).unwrap_or(usize::MAX)) {
+            if self.may_continue() {
+                return false;
+            }
+            add_record(&mut self.records, form, message);
+            self.next += 1;
+        }
+        true
+    }
+
+    /// Whether this page is full, so that its reader must ask for the messages after it.
+    pub(crate) fn may_continue(&self) -> bool {
+        self.records.len() >= PAGE_BYTES
     }
 
     /// Returns the part of this feed that follows `position`. If the position belongs to another feed, returns the
@@ -136,7 +172,12 @@ impl Feed {
         {
             (first, records) = (first + 1, rest);
         }
-        Self { first, records: records.to_vec(), ..*self }
+        Self { first, records: records.to_vec(), evicted: Vec::new(), ..*self }
+    }
+
+    /// The position before the oldest message.
+    pub(crate) fn begin(&self) -> Position {
+        Position { epoch: self.epoch, number: self.first - 1 }
     }
 
     /// The position after the last message.
@@ -159,11 +200,12 @@ impl Told {
     pub(crate) fn size(&self) -> usize {
         HEAD_BYTES + self.bytes.len()
     }
+}
 
-    /// The bytes of this message that count toward [`MAX_KEPT_BYTES`].
-    pub(crate) fn weight(&self) -> usize {
-        HEAD_BYTES + self.bytes.len().min(SMALL_MESSAGE_BYTES)
-    }
+fn add_record(records: &mut Vec<u8>, form: u32, message: &[u8]) {
+    // The cast is lossless, because a message has at most `MAX_MESSAGE_BYTES`.
+    records.extend((message.len() as u32).to_le_bytes().into_iter().chain(form.to_le_bytes()));
+    records.extend_from_slice(message);
 }
 
 /// Returns the format id and the message of each record.
@@ -203,9 +245,17 @@ mod tests {
                     .collect();
                 feed = feed.with(&context, &new);
                 all.extend(new);
+                if let Some(part) = feed.take_evicted() {
+                    assert_eq!(part.end(), feed.begin(), "seed {seed}");
+                    assert!(part.messages().eq(all[part.first as usize - 1..part.next as usize - 1].iter().cloned()));
+                }
                 let mut bytes = 0;
                 let fits = |told: &&Told| {
-                    bytes += if version >= LARGE_MESSAGES_SINCE { told.weight() } else { told.size() };
+                    bytes += if version >= LARGE_MESSAGES_SINCE {
+                        told.size().min(HEAD_BYTES + SMALL_MESSAGE_BYTES)
+                    } else {
+                        told.size()
+                    };
                     bytes <= MAX_KEPT_BYTES
                 };
                 let kept = all.iter().rev().take(MAX_KEPT_MESSAGES as usize).take_while(fits).count();

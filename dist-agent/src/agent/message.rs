@@ -443,6 +443,10 @@ impl AgentCell {
         self.extras.as_ref()?.feed.as_ref()
     }
 
+    pub(crate) fn feed_mut(&mut self) -> Option<&mut Feed> {
+        self.extras.as_mut()?.feed.as_mut()
+    }
+
     /// Whether the agent counts towards its quota. An ended agent that only has routine refusals does not, so that
     /// refusals cannot use up the quota.
     pub(crate) fn takes_slot(&self) -> bool {

@@ -20,6 +20,7 @@ use crate::agent::conversions::{
 };
 use crate::agent::effect::{AnySink, EffectKind, Sink};
 use crate::agent::effect_health::EffectHealth;
+use crate::agent::evicted_messages::EvictedMessages;
 use crate::agent::failed_timeouts::FailedTimeouts;
 use crate::agent::feed::Told;
 use crate::agent::hook::{self, AgentHook, AnyHook};
@@ -49,6 +50,7 @@ pub struct Registry {
     retired: BTreeSet<String>,
     /// The agents on this node that have new effects (outgoing messages).
     pub(crate) new_effects: Arc<NewEffects>,
+    pub(crate) evicted_messages: Arc<EvictedMessages>,
     pub(crate) effect_health: Arc<EffectHealth>,
     /// For each module that is served over HTTP, the function that writes its replies as JSON.
     pub(crate) shown_replies: BTreeMap<&'static str, ShowReply>,

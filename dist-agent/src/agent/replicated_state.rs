@@ -135,7 +135,8 @@ impl KeyedValue for AgentCell {
         key: &str,
         command: AgentCommand,
     ) -> Outcome<Self, AgentReply> {
-        let outcome = run(context, current, key, command);
+        let mut outcome = run(context, current, key, command);
+        keep_evicted_messages(context, key, &mut outcome.next);
         report_new_effects(context, current, key, &outcome.next);
         outcome
     }
@@ -170,8 +171,13 @@ impl KeyedValue for AgentCell {
             AgentQuery::CheckExists { .. } if self.state.is_none() => return AgentAnswer::NotFound { newer: false },
             AgentQuery::CheckExists { .. } => return AgentAnswer::Answer(Vec::new()),
             AgentQuery::Told { after, .. } => {
-                let told = self.feed().map(|feed| Box::new(feed.after(Position { epoch: after.0, number: after.1 })));
-                return told.map_or(AgentAnswer::NotFound { newer: false }, AgentAnswer::Told);
+                let Some(feed) = self.feed() else { return AgentAnswer::NotFound { newer: false } };
+                let after = Position { epoch: after.0, number: after.1 };
+                return AgentAnswer::Told(Box::new(match context.environment::<Registry>() {
+                    _ if after == Position::END => Feed::empty_at(feed.end()),
+                    Some(registry) => registry.evicted_messages.after(key, feed, after),
+                    None => feed.after(after),
+                }));
             }
             AgentQuery::EffectFailures => {
                 let failures = context.environment::<Registry>().map(|known| known.effect_health.failures_of(key));
@@ -237,7 +243,7 @@ impl KeyedValue for AgentCell {
 
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
         let moment = current.moment(context);
-        let outcome = match current.schedule {
+        let mut outcome = match current.schedule {
             _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
             Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
                 settling::expire(context, key, current)
@@ -248,6 +254,7 @@ impl KeyedValue for AgentCell {
             Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
             _ => Outcome::keep(()),
         };
+        keep_evicted_messages(context, key, &mut outcome.next);
         report_new_effects(context, Some(current), key, &outcome.next);
         outcome
     }
@@ -315,6 +322,15 @@ fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &s
         }
         let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
         registry.new_effects.report(key, added.iter().map(|effect| effect.kind.target()));
+    }
+}
+
+fn keep_evicted_messages(context: &Context<'_>, key: &str, next: &mut Next<AgentCell>) {
+    if let Next::Set(cell) = next
+        && let Some(evicted) = cell.feed_mut().and_then(Feed::take_evicted)
+        && let Some(registry) = context.environment::<Registry>()
+    {
+        registry.evicted_messages.add(key, evicted);
     }
 }
 

@@ -107,7 +107,7 @@ pub enum KeysError {
     /// The keyspace does not exist, has another value type, or did not answer.
     #[error(transparent)]
     Keyspace(KvError),
-    /// More than 10,000 keys have the prefix of a watch. The watch has ended.
+    /// Never returned: any number of keys may have the prefix of a watch.
     #[error("{0}")]
     TooManyKeys(String),
 }

@@ -1,11 +1,12 @@
 //! Listeners, which receive the messages that an agent sends ([`Outcome::tell`](crate::Outcome::tell)).
 //!
 //! ```text
-//!   the agent's feed, in its shard <--- one watch --- a hub in this process <--- any number of listeners
+//!   the agent's feed, in its shard <--- a read after each change --- a hub in this process <--- its listeners
 //! ```
 //!
-//! An agent's *feed* is the list of its latest messages. A *hub* keeps a copy of one agent's feed up to date. It does
-//! so with a *watch*, a query that the shard answers again after each change. A hub exists as long as it has listeners.
+//! An agent's *feed* is the list of its latest messages. A *hub* subscribes to the changes of one agent, and copies its
+//! new messages (`feed_copy.rs`). A hub exists as long as it has listeners. A listener reads the feed by itself when it
+//! begins, and when it has fallen behind the hub.
 
 use std::collections::{HashMap, HashSet};
 use std::marker::PhantomData;
@@ -13,29 +14,28 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_kv::{HashRange, Watch};
+use raft_kv::{HashRange, KvError};
 use rafted_value::awaited;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
-use super::feed_copy::{CopiedMessage, FeedCopy};
+use super::feed_copy::{CopiedMessage, FeedCopy, Next, Page, Place};
 use super::{Agents, as_not_happened, unexpected_answer};
 use crate::agent::feed::Position;
-use crate::agent::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, OUTGOING_FORMS};
+use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery, OUTGOING_FORMS};
 use crate::agent::telling::{self, Tells};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::id::AgentId;
 
-/// The maximum number of agents that one process can listen to. Each such agent costs a watch at its shard's leader.
-const MAX_LISTENED_AGENTS: usize = 1_024;
 /// The maximum number of ranges in [`SwitchedShards`]. A limit is needed because outdated ranges stay in that set when
 /// shards split or merge.
 const MAX_SWITCHED_SHARDS: usize = 8_192;
 /// The pause after a hub has failed to read its agent.
 const RETRY: Duration = Duration::from_millis(250);
-/// The retry delay that is suggested if a process has reached [`MAX_LISTENED_AGENTS`].
-const FULL_RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The timeout of one read of a feed. An election takes much less time.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Receives the messages of one agent. Created by [`AgentHandle::listen`](crate::AgentHandle::listen).
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl<A: Tells> Listener<A> {
     /// The position after the last message that this listener has returned. A new listener can continue there, in any
     /// process.
     pub fn position(&self) -> Position {
-        self.listener.position
+        self.listener.position()
     }
 }
 
@@ -101,16 +101,16 @@ awaited!(ListenRequest<A: Tells> => Result<Listener<A>, AgentError>);
 /// A listener that does not decode its messages.
 #[derive(Debug)]
 pub(crate) struct EncodedListener {
-    pub(crate) position: Position,
+    place: Place,
     state: watch::Receiver<HubState>,
     /// The value of [`HubState::failures`] when this listener last returned an error, or when it began.
     failures: u64,
-    _hub: Arc<Hub>,
+    hub: Arc<Hub>,
 }
 
 /// The hubs of a process, by the address of their agent.
 #[derive(Debug, Default)]
-pub(super) struct Hubs(Arc<Mutex<HashMap<String, Weak<Hub>>>>);
+pub(super) struct Hubs(Mutex<HashMap<String, Weak<Hub>>>);
 
 /// The hash ranges of the shards that have switched to a data format that can store messages. To learn whether a shard
 /// has switched, a process must send it a command. This cache avoids sending that command more than once per shard.
@@ -119,20 +119,19 @@ pub(super) struct SwitchedShards(Mutex<HashSet<HashRange>>);
 
 #[derive(Debug)]
 struct Hub {
-    agent: String,
+    reader: Arc<FeedReader>,
     state: watch::Receiver<HubState>,
-    /// New listeners use this channel to request a fresh read of the agent's feed. The channel needs no limit, because
-    /// each listener asks once.
-    joining: mpsc::UnboundedSender<Joiner>,
     task: AbortHandle,
-    hubs: Hubs,
 }
 
-/// The reply channel of a new listener. The reply is the position at the end of the agent's feed. It comes from a read
-/// that began after the listener's request.
-type Joiner = oneshot::Sender<Result<Position, AgentError>>;
-
+/// Reads the feed of one agent.
 #[derive(Debug)]
+struct FeedReader {
+    agents: Agents,
+    id: AgentId,
+}
+
+#[derive(Debug, Default)]
 struct HubState {
     copy: FeedCopy,
     /// The number of reads that have failed.
@@ -151,18 +150,17 @@ impl Agents {
     ) -> Result<EncodedListener, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         self.inner.nodes.require_forms(OUTGOING_FORMS, "listening to an agent", timeout).await?;
-        let hub = self.inner.hubs.hub_of(self, id)?;
-        // Wait for a fresh read. The listener may have got its position from another node, and that position may be
-        // ahead of this hub's copy.
-        let (joiner, joined) = oneshot::channel();
-        // If the hub's task has ended, `joined` fails.
-        let _ = hub.joining.send(joiner);
-        let Ok(Ok(end)) = tokio::time::timeout_at(deadline, joined).await else {
+        let hub = self.inner.hubs.hub_of(self, id);
+        let (mut place, failures) = {
+            let state = hub.state.borrow();
+            (Place::new(after.unwrap_or(Position::END), &state.copy), state.failures)
+        };
+        let first_read = self.inner.keyspace.in_turn(id.as_stored(), || hub.reader.read_first(place.position));
+        let Ok(page) = tokio::time::timeout_at(deadline, first_read).await else {
             return Err(AgentError::NotHappened { reason: format!("the agent {id} could not be read in {timeout:?}") });
         };
-        let (end, state) = (end?, hub.state.clone());
-        let failures = state.borrow().failures;
-        Ok(EncodedListener { position: after.unwrap_or(end), state, failures, _hub: hub })
+        place.continue_with(page?);
+        Ok(EncodedListener { place, state: hub.state.clone(), failures, hub })
     }
 
     /// The number of agents that have listeners in this process.
@@ -173,48 +171,60 @@ impl Agents {
 }
 
 impl EncodedListener {
+    pub(crate) fn position(&self) -> Position {
+        self.place.position
+    }
+
     /// Waits for the next message. `None` means that messages may be missing.
     pub(crate) async fn next(&mut self) -> Result<Option<Arc<CopiedMessage>>, AgentError> {
         loop {
-            if let Some(message) = self.try_next() {
-                return Ok(message);
+            let next = self.place.next(&self.state.borrow_and_update().copy);
+            match next {
+                Next::Return(message) => return Ok(message),
+                Next::Read => {
+                    let (reader, position) = (&*self.hub.reader, self.place.position);
+                    let read = reader.agents.inner.keyspace.in_turn(reader.id.as_stored(), || reader.read(position));
+                    self.place.continue_with(read.await?);
+                }
+                Next::Wait => {
+                    self.take_failure()?;
+                    let stopped = |_| AgentError::NotHappened { reason: "this process has stopped listening".into() };
+                    self.state.changed().await.map_err(stopped)?;
+                }
             }
-            let failure = {
-                let state = self.state.borrow();
-                state.error.clone().filter(|_| std::mem::replace(&mut self.failures, state.failures) != state.failures)
-            };
-            failure.map_or(Ok(()), Err)?;
-            let stopped = |_| AgentError::NotHappened { reason: "this process has stopped listening".to_owned() };
-            self.state.changed().await.map_err(stopped)?;
         }
     }
 
     /// Like [`Self::next`], but returns `None` instead of waiting.
+    #[cfg(feature = "node")]
     pub(crate) fn try_next(&mut self) -> Option<Option<Arc<CopiedMessage>>> {
-        let (position, message) = self.state.borrow_and_update().copy.after(self.position)?;
-        self.position = position;
-        Some(message)
+        match self.place.next(&self.state.borrow().copy) {
+            Next::Return(message) => Some(message),
+            Next::Read | Next::Wait => None,
+        }
+    }
+
+    /// Returns the hub's error, unless this listener has already returned it.
+    fn take_failure(&mut self) -> Result<(), AgentError> {
+        let state = self.state.borrow();
+        let is_new = std::mem::replace(&mut self.failures, state.failures) != state.failures;
+        state.error.clone().filter(|_| is_new).map_or(Ok(()), Err)
     }
 }
 
 impl Hubs {
     /// Returns the agent's hub, and starts it if necessary.
-    fn hub_of(&self, agents: &Agents, id: &AgentId) -> Result<Arc<Hub>, AgentError> {
+    fn hub_of(&self, agents: &Agents, id: &AgentId) -> Arc<Hub> {
         let mut hubs = self.0.lock();
         if let Some(hub) = hubs.get(id.as_stored()).and_then(Weak::upgrade) {
-            return Ok(hub);
+            return hub;
         }
-        if hubs.len() >= MAX_LISTENED_AGENTS {
-            let reason = format!("this process listens to {MAX_LISTENED_AGENTS} agents, the maximum: ask another node");
-            return Err(AgentError::Overloaded { reason, retry_after: FULL_RETRY_AFTER });
-        }
-        let (publish, state) = watch::channel(HubState { copy: FeedCopy::EMPTY, failures: 0, error: None });
-        let (joining, joiners) = mpsc::unbounded_channel();
-        let task =
-            tokio::spawn(HubTask { agents: agents.clone(), id: id.clone(), publish }.run(joiners)).abort_handle();
-        let hub = Arc::new(Hub { agent: id.stored(), state, joining, task, hubs: Self(self.0.clone()) });
+        let (publish, state) = watch::channel(HubState::default());
+        let reader = Arc::new(FeedReader { agents: agents.clone(), id: id.clone() });
+        let task = tokio::spawn(reader.clone().copy_to(publish)).abort_handle();
+        let hub = Arc::new(Hub { reader, state, task });
         hubs.insert(id.stored(), Arc::downgrade(&hub));
-        Ok(hub)
+        hub
     }
 }
 
@@ -236,82 +246,90 @@ impl SwitchedShards {
 impl Drop for Hub {
     fn drop(&mut self) {
         self.task.abort();
-        let mut hubs = self.hubs.0.lock();
+        let (agent, mut hubs) = (self.reader.id.as_stored(), self.reader.agents.inner.hubs.0.lock());
         // A new listener may already have started another hub for this agent.
-        if hubs.get(&self.agent).is_some_and(|hub| hub.strong_count() == 0) {
-            hubs.remove(&self.agent);
+        if hubs.get(agent).is_some_and(|hub| hub.strong_count() == 0) {
+            hubs.remove(agent);
         }
     }
 }
 
-/// Keeps a hub's copy up to date.
-struct HubTask {
-    agents: Agents,
-    id: AgentId,
-    publish: watch::Sender<HubState>,
-}
-
-impl HubTask {
-    async fn run(self, mut asking: mpsc::UnboundedReceiver<Joiner>) {
-        let mut joiners = Vec::new();
+impl FeedReader {
+    /// Keeps a hub's copy up to date.
+    async fn copy_to(self: Arc<Self>, publish: watch::Sender<HubState>) {
+        let (subscription, mut position) = (self.agents.inner.keyspace.subscribe(self.id.as_stored()), Position::END);
         loop {
-            let followed = match self.admit(&mut asking, &mut joiners).await {
-                // Keep the same watch while listeners join, instead of replacing it. Replacing is costly: a dropped
-                // watch stays on the shard's leader for up to 30 s, and slows down the other watches there.
-                Ok(Some(watch)) => tokio::select! {
-                    followed = self.wait_for_news(watch) => followed,
-                    followed = self.admit_until_news(&mut asking, &mut joiners) => followed,
-                },
-                other => other.map(drop),
+            let expiry = publish.borrow().copy.next_expiry();
+            let change = match expiry {
+                Some(expiry) => tokio::time::timeout_at(expiry, subscription.changed()).await,
+                None => Ok(subscription.changed().await),
             };
-            if let Err(error) = followed {
-                self.publish.send_modify(|state| (state.failures, state.error) = (state.failures + 1, Some(error)));
-                tokio::time::sleep(RETRY).await;
+            let read = match change {
+                Ok(Ok(change)) => change.read(|| self.read(position)).await,
+                Ok(Err(error)) => Err(error.into()),
+                Err(_) => {
+                    publish.send_if_modified(|state| {
+                        state.copy.drop_old(Instant::now());
+                        false
+                    });
+                    continue;
+                }
+            };
+            match read {
+                Ok(page) => {
+                    if page.may_continue {
+                        subscription.recheck();
+                    }
+                    let has_news = std::mem::replace(&mut position, page.end()) != page.end();
+                    publish.send_if_modified(|state| {
+                        state.error = None;
+                        if has_news {
+                            state.copy.add(page, Instant::now());
+                        }
+                        has_news
+                    });
+                }
+                Err(error) => {
+                    publish.send_modify(|state| (state.failures, state.error) = (state.failures + 1, Some(error)));
+                    tokio::time::sleep(RETRY).await;
+                }
             }
         }
     }
 
-    /// Like [`Self::open`], but also answers the listeners that have asked to join. If this future is dropped, those
-    /// listeners stay in `joiners`.
-    async fn admit(
-        &self,
-        asking: &mut mpsc::UnboundedReceiver<Joiner>,
-        joiners: &mut Vec<Joiner>,
-    ) -> Result<Option<Watch<AgentCell>>, AgentError> {
-        joiners.extend(std::iter::from_fn(|| asking.try_recv().ok()));
-        let opened = self.open().await;
-        let end = opened.as_ref().map(|_| self.publish.borrow().copy.end()).map_err(Clone::clone);
-        // Ignore the errors: such a listener has stopped waiting.
-        joiners.drain(..).for_each(|joiner| drop(joiner.send(end.clone())));
-        opened
-    }
-
-    /// Answers new listeners as they join. Each answer needs a fresh read of the agent's feed. Returns as soon as such
-    /// a read changes the copy.
-    async fn admit_until_news(
-        &self,
-        asking: &mut mpsc::UnboundedReceiver<Joiner>,
-        joiners: &mut Vec<Joiner>,
-    ) -> Result<(), AgentError> {
-        while let Some(joiner) = asking.recv().await {
-            joiners.push(joiner);
-            if self.admit(asking, joiners).await?.is_none() {
-                break;
-            }
+    /// Like [`Self::read`], but also checks that the agent's messages will be kept.
+    async fn read_first(&self, after: Position) -> Result<Page, AgentError> {
+        let page = self.read(after).await?;
+        if page.end() == Position::START {
+            self.require_kept_messages().await?;
         }
-        Ok(())
+        Ok(page)
     }
 
-    /// Reads the messages that follow the copy. If there are none, returns a watch that waits for them.
-    async fn open(&self) -> Result<Option<Watch<AgentCell>>, AgentError> {
+    /// Reads the messages after a position.
+    async fn read(&self, after: Position) -> Result<Page, AgentError> {
         let inner = &self.agents.inner;
         let incarnation = inner.quotas.incarnation(self.id.quota(), DEFAULT_TIMEOUT).await?;
-        let Position { epoch, number } = self.publish.borrow().copy.end();
-        let query = AgentQuery::Told { incarnation, after: Box::new((epoch, number)) };
-        let mut watch = inner.keyspace.watch(self.id.as_stored(), query)?;
-        let has_news = self.read(&mut watch).await?;
-        self.require_kept_messages().await?;
-        Ok((!has_news).then_some(watch))
+        let mut from = after;
+        loop {
+            let query = AgentQuery::Told { incarnation, after: Box::new((from.epoch, from.number)) };
+            let feed = match inner.keyspace.query(self.id.as_stored(), query).timeout(READ_TIMEOUT).await {
+                Ok(AgentAnswer::Told(feed)) => Some(feed),
+                Ok(AgentAnswer::NotFound { newer: true }) => {
+                    inner.quotas.forget(self.id.quota());
+                    let reason = format!("the quota {:?} was just deleted and created again", self.id.quota());
+                    return Err(AgentError::NotHappened { reason });
+                }
+                Ok(AgentAnswer::NotFound { .. }) | Err(KvError::KeyNotFound { .. }) => None,
+                Ok(_) => return Err(unexpected_answer()),
+                Err(error) => return Err(error.into()),
+            };
+            // A position beyond the end of the feed is made up, or from before a recovery. Begin again in that case.
+            if !feed.as_ref().is_some_and(|feed| feed.epoch == from.epoch && feed.end().number < from.number) {
+                return Ok(Page::new(after, feed.as_deref()));
+            }
+            from = Position::START;
+        }
     }
 
     /// Returns an error if the agent's shard would drop messages. The data format of earlier releases cannot store
@@ -319,8 +337,7 @@ impl HubTask {
     async fn require_kept_messages(&self) -> Result<(), AgentError> {
         let inner = &self.agents.inner;
         let range = inner.keyspace.range_of(self.id.as_stored());
-        let has_feed = self.publish.borrow().copy.end() != Position::START;
-        if has_feed || inner.switched_shards.contains(range) {
+        if inner.switched_shards.contains(range) {
             return Ok(());
         }
         let request = inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
@@ -331,30 +348,6 @@ impl HubTask {
             inner.switched_shards.add(range);
         }
         Ok(())
-    }
-
-    async fn wait_for_news(&self, mut watch: Watch<AgentCell>) -> Result<(), AgentError> {
-        while !self.read(&mut watch).await? {}
-        Ok(())
-    }
-
-    /// Adds the watch's next answer to the copy. Returns whether the copy has changed. If it has, you must replace the
-    /// watch, because the watch still asks for the messages after the old position.
-    async fn read(&self, watch: &mut Watch<AgentCell>) -> Result<bool, AgentError> {
-        let news = match watch.next().await?.value {
-            Some((AgentAnswer::Told(news), _)) => Some(news),
-            Some((AgentAnswer::NotFound { newer: true }, _)) => {
-                self.agents.inner.quotas.forget(self.id.quota());
-                let reason = format!("the quota {:?} was just deleted and created again", self.id.quota());
-                return Err(AgentError::NotHappened { reason });
-            }
-            Some((AgentAnswer::NotFound { .. }, _)) | None => None,
-            Some(_) => return Err(unexpected_answer()),
-        };
-        Ok(self.publish.send_if_modified(|state| {
-            state.error = None;
-            state.copy.update(news.as_deref())
-        }))
     }
 }
 

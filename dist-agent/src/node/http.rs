@@ -33,6 +33,7 @@ mod request;
 mod admission;
 pub(crate) mod connections;
 mod sse;
+mod stream_limit;
 pub(crate) mod auth;
 mod dashboard;
 mod error;
@@ -50,7 +51,7 @@ use axum::{Router, middleware};
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use raft_fleet::Fleet;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::Instrument as _;
 
 pub(crate) use self::admission::Admission;
@@ -90,11 +91,7 @@ pub(crate) struct SharedState {
     time_line: Mutex<TimeLine>,
     /// The time and the result of the last call to `check_leaders`.
     probed: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
-    /// Limits the number of open watches on agents. Each watch holds one permit.
-    watches: Arc<Semaphore>,
-    /// Limits the number of open watches of keys.
-    key_watches: Arc<Semaphore>,
-    listeners: agents::ListenerLimit,
+    streams: stream_limit::StreamLimit,
     /// Whether the node is shutting down. A shutdown begins with a delay, which gives load balancers time to notice it.
     /// During that delay, the flag is already set, but the node keeps serving.
     is_stopping: watch::Sender<bool>,
@@ -108,19 +105,16 @@ impl SharedState {
         metrics: Option<PrometheusHandle>,
         max_listeners: u32,
     ) -> Shared {
-        let (events, watches) = (events::Events::default(), Arc::new(Semaphore::new(agents::MAX_WATCHES)));
         Arc::new(Self {
             fleet: OnceLock::new(),
             codecs,
             serving,
             not_ready_reason,
             metrics,
-            events,
+            events: events::Events::default(),
             measurements: Measurements::default(),
             time_line: Mutex::default(),
-            watches,
-            key_watches: Arc::new(Semaphore::new(kv::watching::MAX_KEY_WATCHES)),
-            listeners: agents::ListenerLimit::new(connections::max_listeners(max_listeners)),
+            streams: stream_limit::StreamLimit::new(connections::max_listeners(max_listeners)),
             probed: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
         })
@@ -340,7 +334,7 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
 async fn metrics_page(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let metrics = shared.metrics.as_ref();
     let metrics = metrics.ok_or_else(|| ApiError::new(Code::NOT_FOUND, "this program records no metrics"))?;
-    let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.listeners.count());
+    let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.streams.open());
     let text = metrics.render() + &counted;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }

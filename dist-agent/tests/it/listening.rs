@@ -1,12 +1,14 @@
 //! Tests listeners, in the library and over HTTP.
 
 use std::io::{BufRead as _, BufReader};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dist_agent::modules::{Json, Topic, TopicCommand};
 use dist_agent::{
     AGENTS_KEYSPACE, Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages,
 };
+use futures_util::future::try_join_all;
 use raft_kv::{KvError, Policy};
 use rafted_value::NotHappened;
 
@@ -42,8 +44,13 @@ impl Agent for Crier {
         }
     }
 
-    fn handle_query(&self, _: &AgentId, (): ()) {}
+    fn handle_query(&self, id: &AgentId, (): ()) {
+        WATCHED_QUERIES.fetch_add(usize::from(id.key().starts_with("watched")), Ordering::Relaxed);
+    }
 }
+
+/// How many queries the agents whose keys begin with `watched` have answered.
+static WATCHED_QUERIES: AtomicUsize = AtomicUsize::new(0);
 
 fn crier(node: &Node) -> AgentHandle<Crier> {
     node.agents.agent::<Crier>("default", "square").unwrap()
@@ -131,8 +138,8 @@ async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_en
         (crier(node).listen(None).await.unwrap(), crier(node).listen(Some(Position::START)).await.unwrap());
     assert_eq!(next(&mut from_start).await, Received::Message(0));
     cry(node, 1_001).await;
-    // Creating a listener makes this process fetch the latest messages. So afterwards, the process knows that `slow`
-    // has missed some.
+    // Let virtual time pass until the node has dropped the messages that the agent no longer keeps.
+    tokio::time::sleep(Duration::from_secs(15)).await;
     let mut new = crier(node).listen(None).await.unwrap();
     assert_eq!((next(&mut slow).await, next(&mut slow).await), (Received::Missed, Received::Message(3)));
 
@@ -200,19 +207,74 @@ async fn switching_the_format_waits_for_all_replicas_and_then_outlasts_the_loss_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_process_listens_to_at_most_1024_agents_and_only_after_an_upgrade_is_released() {
-    let nodes = Site::new(1, 1).upgraded().start_all(|_| registry::<Crier>()).await;
-    let listen = |key: usize| nodes[0].agents.agent::<Crier>("default", &key.to_string()).unwrap().listen(None);
-    cry(&nodes[0], 1).await;
-    assert!(listen(0).await.unwrap_err().to_string().contains("ctl upgrade release"));
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    let mut listeners =
-        futures_util::future::try_join_all((0..1_024).map(|key| listen(key).into_future())).await.unwrap();
-    assert!(matches!(listen(1_024).await, Err(AgentError::Overloaded { .. })));
-    assert!(listen(0).await.is_ok(), "another listener of the same agent needs no watch");
-    listeners.pop();
-    assert!(listen(1_024).await.is_ok());
+async fn listening_needs_a_released_upgrade() {
+    let node = Site::new(1, 1).upgraded().start_all(|_| registry::<Crier>()).await.remove(0);
+    cry(&node, 1).await;
+    assert!(crier(&node).listen(None).await.unwrap_err().to_string().contains("ctl upgrade release"));
+    node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    eventually("listening begins", true, async || crier(&node).listen(None).await.is_ok()).await;
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_runs_no_query_for_the_listeners_and_watches_of_other_agents() {
+    const AGENTS: usize = 5_000;
+    let node = cluster::<Crier>(1, 1).await.remove(0);
+    let agent = |key: String| node.agents.agent::<Crier>("default", &key).unwrap();
+    let load_of_writes = async || {
+        let load = async || node.kv.shards(AGENTS_KEYSPACE).await.unwrap()[0].stats.as_ref().unwrap().load;
+        let before = load().await;
+        for _ in 0..20 {
+            cry(&node, 1).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        load().await - before
+    };
+    cry(&node, 1).await;
+    let alone = load_of_writes().await;
+    let listening = (0..AGENTS).map(|key| agent(key.to_string()).listen(None).timeout(TIMEOUT).into_future());
+    let mut listeners = try_join_all(listening).await.unwrap();
+    // Let the first reads end.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(load_of_writes().await, alone);
+    for key in [0, AGENTS - 1] {
+        agent(key.to_string()).command(CrierCommand::Cry { count: 1 }).await.unwrap();
+        let told = tokio::time::Instant::now();
+        assert_eq!(next(&mut listeners[key]).await, Received::Message(0));
+        assert!(told.elapsed() < Duration::from_millis(30), "{:?}", told.elapsed());
+    }
+
+    agent("watched".into()).command(CrierCommand::Cry { count: 1 }).await.unwrap();
+    let mut watch = agent("watched".into()).watch(&()).unwrap();
+    let watching = tokio::spawn(async move { while watch.next().await.is_ok() {} });
+    // A watch also reads in case its answer depends on the time. By now, it does so only twice a minute.
+    tokio::time::sleep(Duration::from_secs(25)).await;
+    let queries = WATCHED_QUERIES.load(Ordering::Relaxed);
+    load_of_writes().await;
+    assert!(queries > 0 && WATCHED_QUERIES.load(Ordering::Relaxed) == queries);
+    watching.abort();
     drop(listeners);
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_that_is_larger_than_the_feed_reaches_each_listener_whole() {
+    const MESSAGES: usize = 300;
+    let site = Site::new(3, 1);
+    let nodes = site.start_all(|_| registry::<Topic>()).await;
+    let topic = |node: &Node| node.agents.agent::<Topic>("default", "news").unwrap();
+    let listeners = try_join_all(nodes.iter().map(|node| topic(node).listen(None).into_future())).await.unwrap();
+    let publisher = topic(&nodes[0]);
+    let publish = |_| publisher.command(TopicCommand::Publish(Json::String("x".repeat(8_000)))).timeout(TIMEOUT);
+    try_join_all((0..MESSAGES).map(publish).map(IntoFuture::into_future)).await.unwrap();
+    // This listener reconnects just after the burst.
+    let late = topic(&nodes[1]).listen(Some(Position::START)).await.unwrap();
+    for mut listener in listeners.into_iter().chain([late]) {
+        for index in 0..MESSAGES as u64 {
+            let received = tokio::time::timeout(TIMEOUT, listener.next()).await.unwrap().unwrap();
+            assert!(matches!(received, Received::Message(published) if published.index == index), "message {index}");
+        }
+    }
     for node in nodes {
         node.stop().await;
     }
@@ -250,6 +312,9 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
 
     let path = "/v1/agents/default/topic/l/listen";
     client.get(path).expect_error(429, "overloaded");
+    client.get("/v1/agents/default/counter/c/watch").expect_error(429, "overloaded");
+    let problems = client.get("/v1/health").json()["problems"].to_string();
+    assert!(problems.contains("streams_refused"), "{problems}");
     client.get(&format!("{path}?after=yesterday")).expect_error(400, "invalid_request");
     client.get("/v1/agents/default/counter/c/listen").expect_error(400, "invalid_request");
     let gauges = || {

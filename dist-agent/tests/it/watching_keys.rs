@@ -26,7 +26,7 @@ fn put(client: &Client, key: &str) -> String {
 #[test]
 #[ignore = "long"]
 fn a_stream_has_the_keys_and_then_their_changes() {
-    let mut cluster = Cluster::start(1, true, &[]);
+    let mut cluster = Cluster::start(1, true, &["--max-listeners", "100", "--max-open-requests", "10"]);
     let client = cluster.client(0);
     client.get("/v1/kv/orders?watch=true").expect_error(404, "keyspace_not_found");
     client.put("/v1/keyspaces/orders", "");
@@ -46,7 +46,7 @@ fn a_stream_has_the_keys_and_then_their_changes() {
     expect("put", json!({"key": "o-2", "etag": expiring.header("etag")}));
     expect("removed", json!({"key": "o-2"}));
 
-    let others: Vec<_> = (1..64).map(|_| watch(client, "o-").unwrap()).collect();
+    let others: Vec<_> = (1..100).map(|_| watch(client, "o-").unwrap()).collect();
     client.get("/v1/kv/orders?watch=true").expect_error(429, "overloaded");
     drop(others);
     until(START, "closed streams make room", || watch(client, "o-").ok().map(drop));

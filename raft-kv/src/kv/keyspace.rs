@@ -4,6 +4,7 @@ mod at_checkpoint;
 mod many;
 mod watch;
 mod watch_prefix;
+mod subscription;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -25,6 +26,8 @@ use crate::shard::{
     ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply,
 };
 
+pub use self::subscription::Subscription;
+pub(crate) use self::subscription::Watches;
 pub use self::watch::{Watch, WatchedKey};
 pub use self::watch_prefix::{KeyChange, MAX_WATCHED_KEYS, PrefixWatch, PrefixWatchError};
 

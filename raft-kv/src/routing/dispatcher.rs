@@ -41,6 +41,7 @@ use tracing::{Instrument as _, debug_span};
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
+use crate::kv::keyspace::Watches;
 use crate::routing::request::{TimeLimit, attempt_timeout};
 use crate::routing::{Route, Routing};
 use crate::shard::{Destination, ShardAnswer, ShardReply};
@@ -88,6 +89,7 @@ pub(crate) struct Dispatcher {
     groups: Arc<dyn Groups>,
     session: ClientSession,
     pub(crate) routing: Routing,
+    pub(crate) watches: Watches,
     /// How many requests for the table have been started. This also numbers the requests.
     refreshes: AtomicU64,
     /// The number of the last table request that was answered. The lock is held while a request is in flight. Tasks
@@ -190,7 +192,14 @@ const MAX_REFUSAL_TIME: Duration = Duration::from_millis(100);
 
 impl Dispatcher {
     pub(crate) fn new(groups: Arc<dyn Groups>, session: ClientSession) -> Self {
-        Self { groups, session, routing: Routing::default(), refreshes: 0.into(), last_answered: 0.into() }
+        Self {
+            groups,
+            session,
+            routing: Routing::default(),
+            watches: Watches::default(),
+            refreshes: 0.into(),
+            last_answered: 0.into(),
+        }
     }
 
     /// Runs a command on a key. Despite retries, the command runs at most once. `read` extracts the result from the

@@ -1,5 +1,5 @@
-//! Answers the queries of a reader that watches all keys with a given prefix. The reader asks which of these keys are
-//! in cells that have changed since its last query.
+//! Lists the keys with a given prefix and their versions, for a reader that watches them. Readers of earlier releases
+//! do not know the journal (`journal.rs`). They ask for the keys in the cells that have changed since their last query.
 //!
 //! A *cell* holds up to 1,024 keys with adjacent hashes, and remembers the index of its last command. For each changed
 //! cell, the answer lists all keys that have the prefix. The reader finds removed keys by comparing the answer with its

@@ -324,6 +324,11 @@ rafted_value::messages! {
         /// Finds the cells that have changed, and returns their keys that begin with a given prefix. Only programs that
         /// can read version 3 of the data formats support this query.
         ChangesSince(Box<ChangesSince>),
+        /// Reads the shard's journal of changed keys. Only programs that can read version 4 of the data formats support
+        /// this query and the next one.
+        Follow(Box<Follow>),
+        /// Returns the versions of these keys.
+        Versions(Vec<String>),
     }
 
     /// The answer of a shard to a query.
@@ -382,8 +387,39 @@ rafted_value::messages! {
         /// The answer to [`ShardQuery::ChangesSince`] if a cell has changed, or if the upper end of the shard's hash
         /// range has changed.
         ChangedCells(Box<ChangedCells>),
-        /// The answer to [`ShardQuery::ChangesSince`] if nothing has changed.
+        /// The answer to [`ShardQuery::ChangesSince`] or [`ShardQuery::Follow`] if nothing has changed.
         Unchanged,
+        /// The answer to [`ShardQuery::Follow`].
+        Journal(Box<JournalPage>),
+        /// The answer to [`ShardQuery::Versions`], up to the first key that the shard does not serve.
+        Versions(Vec<Option<u64>>),
+    }
+
+    /// The arguments of [`ShardQuery::Follow`].
+    pub struct Follow {
+        /// A hash that the shard must serve.
+        pub(crate) hash: KeyHash,
+        pub(crate) after: Option<JournalPlace>,
+        /// If the query starts a journal, the journal's id is derived from this number.
+        pub(crate) random: u64,
+    }
+
+    /// A reader's place in a shard's journal.
+    #[derive(Copy, Eq)]
+    pub struct JournalPlace {
+        /// The id of the journal. Each replica has a journal of its own.
+        pub(crate) journal: u64,
+        /// The number of entries before this place.
+        pub(crate) entry: u64,
+    }
+
+    /// A part of a shard's journal.
+    pub struct JournalPage {
+        pub(crate) served: HashRange,
+        pub(crate) next: JournalPlace,
+        /// The keys that have changed; `None` if the journal lacks the reader's place, so that any key may have
+        /// changed.
+        pub(crate) keys: Option<Vec<String>>,
     }
 
     /// The arguments of [`ShardQuery::AtCheckpoint`].

@@ -30,7 +30,11 @@ impl<K: KeyedValue> Shard<K> {
         {
             return Err(StepRefused::HasCheckpoint);
         }
+        let served = self.ownership.served();
         let taken = self.ownership.take(step)?;
+        if served != self.ownership.served() {
+            self.journal.stop();
+        }
         if let (Step::Drop { target: Some(shard), .. }, Some(range)) = (step, frozen)
             && taken != KeyAction::Already
         {

@@ -35,6 +35,8 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint(context, *query),
             ShardQuery::ChangesSince(asked) => self.changed_cells(context, &asked),
+            ShardQuery::Follow(asked) => self.follow(context, &asked),
+            ShardQuery::Versions(keys) => self.versions(context, &keys),
             ShardQuery::Room { key, once } => self.room(context, &key, &once),
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),

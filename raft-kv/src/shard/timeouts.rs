@@ -10,7 +10,7 @@ use super::keys::Record;
 use super::message::{DueKey, ShardReply, Ticked};
 use super::{Shard, clamp_limit, has_receipts, written_version};
 use crate::hash::KeyHash;
-use crate::keyed_value::{KeyedValue, Outcome};
+use crate::keyed_value::{KeyedValue, Next, Outcome};
 
 /// Limits the cleanup in one *tick*, the command that runs timeouts. A shard keeps records of the requests that have
 /// run, to recognize retries. One tick removes the expired records of at most this many keys. The same limit applies to
@@ -114,6 +114,9 @@ impl<K: KeyedValue> Shard<K> {
         let (now, hash) = (context.log_time(), KeyHash::of(&key));
         self.load = self.load.saturating_add(u64::from(outcome.load));
         let version = self.next_version(now);
+        if !matches!(outcome.next, Next::Keep) {
+            self.journal.add(&key, now);
+        }
         self.cells.apply(hash, &key, outcome.next, version, (outcome.load, now));
         self.last_version = version;
         self.mark_changed(hash, &key);

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft_kv::limits::MAX_WATCHED_KEYS;
 use raft_kv::request::{KeyChange, PrefixWatch};
-use raft_kv::{Kv, KvError, Policy, PrefixWatchError, time_of_version};
+use raft_kv::{Kv, KvError, Policy, time_of_version};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -151,21 +150,30 @@ async fn a_reader_that_stops_reading_gets_no_backlog() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
-async fn a_watch_ends_above_its_limit_of_keys() {
+async fn watches_of_many_keys_list_them_and_follow_their_removal() {
     let nodes = World::new(1).start_all().await;
     nodes[0].create_keyspace::<List>("lists", policy(2)).timeout(DEADLINE).await.unwrap();
     let keyspace = lists(&nodes[0]);
-    let keys: Vec<_> = (0..MAX_WATCHED_KEYS).map(|number| format!("w/{number:05}")).collect();
-    keyspace.command_many(keys.iter().map(|key| (key, ListCommand::Append(1)))).timeout(DEADLINE).await.unwrap();
+    let keys: Vec<_> = (0..25_000).map(|number| format!("w/{number:05}")).collect();
+    for keys in keys.chunks(5_000) {
+        keyspace.command_many(keys.iter().map(|key| (key, ListCommand::Append(1)))).timeout(DEADLINE).await.unwrap();
+    }
     let mut watch = keyspace.watch_prefix("w/");
     for wanted in keys {
         assert!(matches!(watch.next().await, Ok(KeyChange::Put { key, .. }) if key == wanted), "{wanted}");
     }
     assert_eq!(watch.next().await, Ok(KeyChange::Ready));
-    keyspace.command("w/more", ListCommand::Append(1)).await.unwrap();
-    let too_many = Err(PrefixWatchError::TooManyKeys { prefix: "w/".into() });
-    assert_eq!(within("the watch ends", watch.next()).await, too_many);
-    assert_eq!(watch.next().await, too_many);
-    assert_eq!(keyspace.watch_prefix("w/").next().await, too_many);
+    // A second watch shares the first one's copy. Its list must still have a key that was written just before.
+    keyspace.command("w/", ListCommand::Append(1)).await.unwrap();
+    let mut second = keyspace.watch_prefix("w/");
+    for watch in [&mut second, &mut watch] {
+        assert!(matches!(watch.next().await, Ok(KeyChange::Put { key, .. }) if key == "w/"));
+    }
+    assert_eq!(keyspace.remove_prefix("w/1").timeout(DEADLINE).await, Ok(10_000));
+    for _ in 0..10_000 {
+        let change = within("the keys are removed", watch.next()).await;
+        assert!(matches!(change, Ok(KeyChange::Removed { key }) if key.starts_with("w/1")));
+    }
+    assert!(timeout(Duration::from_secs(5), watch.next()).await.is_err());
     stop_all(nodes).await;
 }

@@ -46,7 +46,7 @@ const MAX_WATCHES: usize = 4_096;
 /// How often a watch checks whether its replica still leads. The watch must poll, because there is no notification when
 /// a leader loses contact with the majority.
 const LEADERSHIP_CHECK: Duration = Duration::from_secs(1);
-/// A watch pauses for `CHECK_PAUSE * (1 + watches / WATCHES_PER_PAUSE)` between two runs of its query, no matter how
+/// Two runs of a watched query are at least `CHECK_PAUSE * (1 + watches / WATCHES_PER_PAUSE)` apart, no matter how
 /// fast entries arrive. `watches` is the current number of watches at the replica.
 const CHECK_PAUSE: Duration = Duration::from_millis(10);
 const WATCHES_PER_PAUSE: usize = 32;
@@ -139,7 +139,7 @@ impl UntypedReplica {
     async fn changed(&self, query: &Bytes, known: u64) {
         while self.status().role == Role::Leader && !self.is_unanswered() {
             // Subscribe before the query runs, so that every entry that is applied later counts as a change.
-            let mut applied = self.inner.shared.applied_count();
+            let (mut applied, began) = (self.inner.shared.applied_count(), tokio::time::Instant::now());
             let (shared, watched) = (self.inner.shared.clone(), query.clone());
             let started = self.inner.store.threads().run(move || shared.query_for_change_check(&watched)).await;
             let Ok(Ok(answer)) = started else { return };
@@ -156,7 +156,7 @@ impl UntypedReplica {
             }
             let waiting = MAX_WATCHES.saturating_sub(self.inner.queries.watches.available_permits());
             let pauses = u32::try_from(1 + waiting / WATCHES_PER_PAUSE).unwrap_or(u32::MAX);
-            tokio::time::sleep(CHECK_PAUSE.saturating_mul(pauses)).await;
+            tokio::time::sleep(CHECK_PAUSE.saturating_mul(pauses).saturating_sub(began.elapsed())).await;
         }
     }
 

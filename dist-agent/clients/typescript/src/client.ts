@@ -592,7 +592,7 @@ export class Keyspace {
    * Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
    *
    * If a key changes several times in quick succession, you may get only its last state. If a node fails, the watch
-   * reconnects, and yields what has changed meanwhile, including removals. At most 10,000 keys may have the prefix.
+   * reconnects, and yields what has changed meanwhile, including removals.
    * `timeout` applies only to starting the watch.
    */
   watch(prefix = "", options: CallOptions = {}): AsyncGenerator<KeyChange, void, undefined> {

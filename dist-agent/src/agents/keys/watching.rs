@@ -17,7 +17,7 @@ pub struct KeysWatch(PrefixWatch<Blob>);
 
 impl Keys {
     /// Watches the keys that begin with `prefix`. [`KeysWatch::next`] first returns each existing key, then
-    /// [`KeyChange::Ready`], and then each change. At most 10,000 keys may have the prefix.
+    /// [`KeyChange::Ready`], and then each change.
     ///
     /// Earlier releases of dist-agent have no such watches. While the cluster can still be rolled back to one of them,
     /// this method fails with [`KeysError::Refused`].
@@ -43,8 +43,7 @@ impl KeysWatch {
     /// The events of one key are in order, but those of different keys are not. The method is cancel safe.
     ///
     /// If a shard does not answer for 10 to 40 s, the error is [`KeysError::Keyspace`]. You can then call this method
-    /// again, and no change is lost. The watch ends in two cases: if the keyspace is deleted, and after the error
-    /// [`KeysError::TooManyKeys`].
+    /// again, and no change is lost. The watch ends if the keyspace is deleted.
     #[allow(clippy::should_implement_trait, reason = "the method is async")]
     pub fn next(&mut self) -> impl Future<Output = Result<KeyChange, KeysError>> + Send {
         self.0.next().map(|next| {

@@ -101,8 +101,6 @@ const ROLE_FOR_COMMANDS: Role = Role::Write;
 /// The route that tells a client its own permissions. Even clients that are limited to certain quotas may use it.
 const WHO_AM_I: &str = "/v1/whoami";
 
-/// The route of *listeners*, the clients that stream an agent's messages. The number of listeners is limited
-/// separately, so a listener counts as an open request only until its stream begins.
 const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
 
 /// The routes that may answer with an event stream.
@@ -288,7 +286,6 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     // `/` serves either a plain page or the dashboard. Only the plain page needs authentication, because the dashboard
     // itself asks its user for a token.
     let is_for_all = is_page && request.method().is_safe() && dashboard::is_requested(request.headers());
-    let is_listener = path.is_some_and(|path| path.as_str() == LISTEN);
     let Some(needed) = needed(request.method(), path).filter(|_| !is_for_all) else {
         return next.run(request).await;
     };
@@ -299,7 +296,8 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
             if let Some(revoked) = revoked {
                 answer = sse::until(answer, revoked);
             }
-            if is_listener { answer } else { until_sent(answer, permit) }
+            // Streams have a limit of their own, so they count as open requests only until they begin.
+            if sse::is_stream(&answer) { answer } else { until_sent(answer, permit) }
         }
         Err(error) => {
             let asks_for_password = is_page && error.code == Code::UNAUTHENTICATED;

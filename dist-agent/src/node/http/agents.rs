@@ -29,10 +29,9 @@ use crate::node::json::codec::Codec;
 
 pub(super) use self::batch::commands;
 pub(super) use self::inspecting::inspect;
-pub(crate) use self::listening::ListenerLimit;
 pub(super) use self::listening::listen;
 pub(super) use self::query_all::query_all;
-pub(super) use self::watching::{MAX_WATCHES, watch};
+pub(super) use self::watching::watch;
 
 /// The answer to a command or query: an object with one member, whose value is JSON text.
 fn answer(member: &str, json: &str) -> Response {

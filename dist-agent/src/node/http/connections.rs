@@ -135,7 +135,7 @@ pub(crate) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Returns how many listeners (clients that stream an agent's messages) the node accepts. The result is `configured`,
+/// Returns how many listeners and other event streams the node accepts. The result is `configured`,
 /// capped at three quarters of `max_connections()`. The last quarter remains for commands and health checks.
 pub(super) fn max_listeners(configured: u32) -> usize {
     (configured as usize).min(max_connections() / 4 * 3)

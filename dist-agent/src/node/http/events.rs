@@ -31,20 +31,18 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 
 use self::backlog::{Backlog, BacklogEntry};
 use self::changes::ClusterEvent;
 pub(super) use self::changes::View;
 use super::Shared;
-use super::error::{ApiError, Code};
+use super::error::ApiError;
 use super::request::{ApiQuery, MAX_PAGE, Page};
 use super::sse::respond;
+use super::stream_limit::{StreamKind, StreamPermit};
 use crate::node::http::state::Serving;
 use crate::node::timestamp::rfc3339;
-
-/// The maximum number of open streams.
-const MAX_STREAMS: usize = 64;
 
 /// The time between two checks of the node's view.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,7 +59,6 @@ pub(super) struct Events {
     /// A random number that identifies this process, and is part of every event id. It is used to detect ids that
     /// another node issued, or that this node issued before a restart.
     run: u64,
-    permits: Arc<Semaphore>,
     log: Mutex<EventLog>,
 }
 
@@ -91,7 +88,7 @@ struct EventStream {
     position: u64,
     /// The first event of the stream; `None` once it has been sent.
     greeting: Option<ClusterEvent>,
-    _permit: OwnedSemaphorePermit,
+    _permit: StreamPermit,
 }
 
 /// The query of `GET /v1/events`. Unknown parameters are ignored, because some clients add one to bypass caches.
@@ -115,11 +112,7 @@ pub(super) async fn listen(
         let rows = events.before(end, limit as usize);
         return Ok(Json(json!({"node": node, "events": rows, "last_event_id": events.id(end)})).into_response());
     }
-    let permit = events.permits.clone().try_acquire_owned().map_err(|_| {
-        let message =
-            format!("{MAX_STREAMS} event streams are open, which is the limit: ask another node, or retry later");
-        ApiError::new(Code::OVERLOADED, message)
-    })?;
+    let permit = shared.streams.enter(StreamKind::Events)?;
     let last = headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()).and_then(|id| events.number(id));
     // Unless the reader resumes an earlier stream, it gets only the events that happen from now on.
     let (position, resumed) = events.join(last, || View::of(&serving));
@@ -162,7 +155,7 @@ impl Default for Events {
     fn default() -> Self {
         // `RandomState` is the only source of randomness in the standard library.
         let run = RandomState::new().hash_one(());
-        Self { run, permits: Arc::new(Semaphore::new(MAX_STREAMS)), log: Mutex::default() }
+        Self { run, log: Mutex::default() }
     }
 }
 

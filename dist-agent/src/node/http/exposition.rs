@@ -9,6 +9,7 @@ use rafted_value::stats::TIME_BOUNDS_MICROS;
 
 use super::meanings;
 use super::state::{Serving, group_state, node_state};
+use super::stream_limit::OpenStreams;
 use crate::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
 use crate::node::measuring::Measurements;
 use crate::node::measuring::machine::process_metrics;
@@ -26,6 +27,7 @@ const DATA: &str = "dist_agent_data_bytes";
 /// A gauge, with the label `file`.
 const CERTIFICATE_END: &str = "dist_agent_certificate_end_timestamp_seconds";
 const STUCK_EFFECTS: &str = "dist_agent_stuck_effects";
+const STREAMS: &str = "dist_agent_streams";
 const LISTENERS: &str = "dist_agent_listeners";
 const LISTENED_AGENTS: &str = "dist_agent_listened_agents";
 
@@ -36,7 +38,7 @@ const GROUP_STATES: [&str; 3] = ["active", "hibernating", "leaderless"];
 
 /// Renders all metrics of this file. The metrics about the cluster and about agents are available only while the node
 /// serves requests.
-pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, listeners: usize) -> String {
+pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, streams: OpenStreams) -> String {
     let mut text = String::new();
     for (name, kind, value) in process_metrics(measurements.started_at) {
         head(&mut text, name, kind);
@@ -67,9 +69,12 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, lis
         by_state(&mut text, "raft_fleet_groups", &GROUP_STATES, &groups);
         disk_faults(&mut text, &serving.fleet().disk_faults());
         let stuck = serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents);
-        for (name, count) in
-            [(STUCK_EFFECTS, stuck), (LISTENERS, listeners), (LISTENED_AGENTS, serving.agents.listened_agents())]
-        {
+        for (name, count) in [
+            (STUCK_EFFECTS, stuck),
+            (LISTENERS, streams.listeners),
+            (STREAMS, streams.all),
+            (LISTENED_AGENTS, serving.agents.listened_agents()),
+        ] {
             head(&mut text, name, "gauge");
             line(&mut text, name, "", count as f64);
         }

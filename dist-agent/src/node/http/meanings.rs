@@ -1,7 +1,7 @@
 //! The help texts of the metrics. A test checks that docs/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/metrics.md.
-const MEANINGS: [(&str, &str); 62] = [
+const MEANINGS: [(&str, &str); 63] = [
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -23,6 +23,7 @@ const MEANINGS: [(&str, &str); 62] = [
     ("dist_agent_kept_dead_letters", "dead letters that wait for an operator, in the shards that this node leads"),
     ("dist_agent_routine_refusals_total", "refused effects of modules that do not set KEEPS_REFUSED_EFFECTS"),
     ("dist_agent_listeners", "HTTP clients that listen to agents on this node"),
+    ("dist_agent_streams", "open HTTP streams on this node: listeners, watches and cluster events"),
     ("dist_agent_listened_agents", "agents that have listeners on this node"),
     ("dist_agent_disk_free_bytes", "free bytes on the node's data disk; absent if the data is in memory"),
     ("dist_agent_disk_size_bytes", "size of the node's data disk; absent if the data is in memory"),

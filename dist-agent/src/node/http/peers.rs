@@ -229,7 +229,9 @@ async fn answer(shared: &Shared, query: NodeQuery) -> Option<Vec<u8>> {
         NodeQuery::Samples { run, after, max_bytes } => json(&samples(shared, run, after, max_bytes)?),
         NodeQuery::Shards => json(&busiest(activity(0).await)),
         NodeQuery::Hot => json(&hottest(activity(MAX_HOT).await)),
-        NodeQuery::Problems => json::<Vec<Problem>>(&problems::of_this_node(&serving, &shared.measurements)),
+        NodeQuery::Problems => {
+            json::<Vec<Problem>>(&problems::of_this_node(&serving, &shared.measurements, &shared.streams))
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use rafted_value::stats::TimeCounts;
 use serde::{Deserialize, Serialize};
 
 use super::state::Serving;
+use super::stream_limit::StreamLimit;
 use super::upgrade;
 use crate::agent::failed_timeouts::FailedTimeout;
 use crate::agent::message::TIMEOUT_RETRY_AFTER;
@@ -142,7 +143,7 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
 }
 
 /// The problems of this node that only the node itself can know.
-pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Vec<Problem> {
+pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, streams: &StreamLimit) -> Vec<Problem> {
     let (node, now) = (serving.fleet().name().as_str(), SystemTime::now());
     let disk = measurements.usage().disk.and_then(|disk| full_disk(node, disk));
     let memory = low_memory(node, &measurements.usage());
@@ -155,13 +156,22 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements) -> Ve
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
-    let single = [disk, memory, slow, timeouts, forms, replicas].into_iter().flatten();
+    let single = [disk, memory, slow, timeouts, forms, replicas, refused_streams(node, streams)].into_iter().flatten();
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
 /// The problems of this node's replicas. They are known even before the node serves requests.
 pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
     stopped_replicas(fleet.name().as_str(), &fleet.stopped_replicas()).into_iter().collect()
+}
+
+fn refused_streams(node: &str, streams: &StreamLimit) -> Option<Problem> {
+    let message = format!(
+        "{node} has refused streams in the last minute, because it has room for {}: add a node, or raise \
+         --max-listeners and the limit on open files",
+        streams.max
+    );
+    streams.has_refused_lately().then(|| Problem::new(Severity::Warning, "streams_refused", node, message))
 }
 
 fn stopped_replicas(node: &str, stopped: &[StoppedReplica]) -> Option<Problem> {

@@ -33,12 +33,15 @@ pub(super) fn respond_encoded(events: impl Stream<Item = Bytes> + Send + 'static
     (headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response()
 }
 
+pub(super) fn is_stream(answer: &Response) -> bool {
+    answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream")
+}
+
 /// If `answer` is an event stream, closes the stream when the future `end` completes. For instance, that future may
 /// signal that the client has disconnected. The number of open streams is limited, so closing this stream makes room
 /// for another one.
 pub(super) fn until(answer: Response, end: impl Future<Output = ()> + Send + 'static) -> Response {
-    let is_stream = answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream");
-    if !is_stream {
+    if !is_stream(&answer) {
         return answer;
     }
     answer.map(|body| {

@@ -11,7 +11,7 @@ use raft_fleet::Seed;
 /// checks can always connect.
 const MAX_OPEN_REQUESTS: i64 = 16_000;
 
-/// The upper bound of `--max-listeners`. Listeners are clients that receive the messages of agents. They may take at
+/// The upper bound of `--max-listeners`. Listeners and other streams may take at
 /// most three quarters of the server's 131,072 connections, and this bound is just below that.
 const MAX_LISTENERS: i64 = 98_000;
 
@@ -39,8 +39,8 @@ pub(crate) struct HttpArgs {
     /// The maximum number of concurrent HTTP requests. Further requests get status 429
     #[arg(long, env = "DIST_AGENT_MAX_OPEN_REQUESTS", value_name = "N", default_value = "4096", value_parser = clap::value_parser!(u32).range(1..=MAX_OPEN_REQUESTS))]
     pub(crate) max_open_requests: u32,
-    /// The maximum number of listeners, which receive the messages of agents. They do not count as open requests. Each
-    /// one needs a file descriptor, so a low limit on open files lowers this maximum
+    /// The maximum number of streams: listeners, and watches of agents and keys. They do not count as open requests.
+    /// Each one needs a file descriptor, so a low limit on open files lowers this maximum
     #[arg(long, env = "DIST_AGENT_MAX_LISTENERS", value_name = "N", default_value = "20000", value_parser = clap::value_parser!(u32).range(0..=MAX_LISTENERS))]
     pub(crate) max_listeners: u32,
 }

@@ -1,66 +1,124 @@
-//! Watches all keys with a prefix. The watch keeps a local copy of the keys and their versions. It divides the hash
-//! space into *parts*, one for each shard. For each part, it repeats these steps:
+//! Watches all keys with a prefix.
 //!
 //! ```text
-//!   ask for the changed cells --> some have changed --> compare them with the copy, page by page --> pause
-//!                             --> none has changed ---> wait at the shard's leader until one changes
+//!   a subscription ---> a task reads the keys that may have changed ---> the copy ---> any number of watches
 //! ```
 //!
-//! A *cell* is a small range of a shard's hashes. The parts follow the splits and merges of shards. For this purpose,
-//! each answer contains the highest hash that the shard serves. If that hash is below the end of the part, the shard
-//! has shrunk, and the watch divides the part. If the hash is above the end of the part, the shard has grown, and the
-//! watch joins the part with the following parts.
-//!
-//! An answer is handled only when the caller has taken all earlier changes. So if the caller stops reading, the watch
-//! buffers at most one further answer for each part.
+//! The *copy* has the keys and their versions. A process has one for each watched prefix. Each watch remembers the
+//! state of the copy that its caller knows, and reports the differences. These states share their memory, so a watch
+//! costs little however many keys there are, and a caller that stops reading delays nobody.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use tokio::task::{AbortHandle, JoinSet};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 use super::Keyspace;
+use super::subscription::{RETRY_PAUSE, Subscription, UNREACHABLE_AFTER};
 use crate::error::KvError;
-use crate::hash::{HashRange, KeyHash, Remainder};
+use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
-use crate::routing::dispatcher::{Target, WaitForChange};
+use crate::routing::dispatcher::Target;
 use crate::routing::request::TimeLimit;
-use crate::shard::{ChangedCells, ChangesSince, ReadAt, Shard, ShardAnswer, ShardQuery};
+use crate::routing::subscribers::{Interest, Mailbox, News};
+use crate::shard::{ChangesSince, Shard, ShardAnswer, ShardQuery};
 
-/// The maximum number of keys that may have the prefix of a [`PrefixWatch`].
+/// Not a limit: any number of keys may have the prefix of a [`PrefixWatch`].
 pub const MAX_WATCHED_KEYS: usize = 10_000;
 
-/// How long a shard may be unreachable before the watch returns an error. An election, or a move of keys to another
-/// shard, interrupts a shard for much less time.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of one read. It is short, because the changes in other shards wait for a read that hangs.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of reads that one copy runs at a time.
+const MAX_READS_AT_ONCE: usize = 16;
+/// The maximum number of changed keys in one read.
+const MAX_KEYS_PER_READ: usize = 256;
 
-/// How long a shard's leader waits for a change before it confirms that nothing has changed.
-const MAX_WAIT: Duration = Duration::from_secs(30);
-
-/// The minimum pause after a shard has reported changes, or after an error. It limits the load of a watch on a busy
-/// shard.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The hash and the version of each key.
+type Versions = OrdMap<Arc<str>, (KeyHash, u64)>;
 
 /// Watches the keys with a prefix: see [`Keyspace::watch_prefix`]. Drop it to end the watch.
 pub struct PrefixWatch<K> {
     keyspace: Keyspace<K>,
-    prefix: String,
-    /// The id of the keyspace; `None` before the first request.
-    id: Option<u64>,
-    /// The version of each key, sorted by hash.
-    copy: BTreeMap<(KeyHash, String), u64>,
-    /// The changes that the caller has not taken yet.
-    changes: VecDeque<KeyChange>,
-    /// The last hash and the current request of each part, by its first hash.
-    parts: BTreeMap<KeyHash, (KeyHash, AbortHandle)>,
-    /// The first hashes of the parts that have not been read completely yet.
-    unread: BTreeSet<KeyHash>,
-    is_ready: bool,
-    /// Requests run as tasks, because they share a lock with the other requests of this process. A plain future would
-    /// stop running as soon as the caller stopped polling the watch. It might then hold that lock forever, and block
-    /// the other requests.
-    requests: JoinSet<(Part, Result<Answer, KvError>)>,
+    prefix: Arc<str>,
+    /// `None` before the first call of [`Self::next`].
+    reader: Option<Reader>,
+}
+
+/// A watch's progress in reading the copy.
+struct Reader {
+    state: watch::Receiver<CopyState>,
+    stage: Stage,
+    /// The keys as the caller knows them once it has taken the first list and `changes`.
+    known: Versions,
+    /// The keys that the caller has not taken yet, each with its version if it exists.
+    changes: VecDeque<(Arc<str>, Option<u64>)>,
+    /// The value of [`CopyState::failures`] when this watch last returned an error, or when it began.
+    failures: u64,
+    _copy: Arc<PrefixCopy>,
+}
+
+enum Stage {
+    /// The copy may lack the latest writes, so the watch waits until all keys have been read again.
+    Joining {
+        recheck: u64,
+    },
+    /// The watch reports the keys that existed when it began.
+    Listing {
+        after: Bound<Arc<str>>,
+    },
+    Ready,
+}
+
+/// The copy of the keys with one prefix. Its task ends with the last watch.
+#[derive(Debug)]
+pub(crate) struct PrefixCopy {
+    state: watch::Receiver<CopyState>,
+    mailbox: Arc<Mailbox>,
+    task: AbortHandle,
+}
+
+#[derive(Debug, Default)]
+struct CopyState {
+    versions: Versions,
+    /// The last request to read all keys again that is complete ([`News::rechecks`]).
+    rechecked: u64,
+    /// The number of errors so far.
+    failures: u64,
+    /// The last error, unless the keys have been read since.
+    error: Option<KvError>,
+}
+
+/// Keeps a copy up to date.
+struct CopyTask<K> {
+    keyspace: Keyspace<K>,
+    /// The id that the keyspace must have.
+    id: u64,
+    prefix: Arc<str>,
+}
+
+/// A read of one shard.
+enum Read {
+    /// All keys with the prefix in this range.
+    Range(HashRange),
+    Keys(Vec<Arc<str>>),
+}
+
+/// The result of a [`Read`].
+struct Found {
+    /// The keys, each with its version if it exists.
+    keys: Vec<(Arc<str>, Option<u64>)>,
+    /// A range that has no other keys.
+    range: Option<HashRange>,
+    /// The part of the read that is left.
+    rest: Option<Read>,
 }
 
 /// An event of a [`PrefixWatch`].
@@ -87,7 +145,7 @@ pub enum KeyChange {
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PrefixWatchError {
-    /// More than [`MAX_WATCHED_KEYS`] keys have the prefix. The watch has ended.
+    /// Never returned: any number of keys may have the prefix.
     #[error(
         "more than {MAX_WATCHED_KEYS} keys begin with {prefix:?}, which is the limit of a watch: watch several longer \
          prefixes instead"
@@ -101,66 +159,28 @@ pub enum PrefixWatchError {
     Keyspace(#[from] KvError),
 }
 
-/// The progress of a watch in one range of hashes.
-struct Part {
-    range: HashRange,
-    /// When the range was last read; `None` if all its cells must be read.
-    since: Option<ReadAt>,
-    step: Step,
-}
-
-/// The next request of a part.
-#[derive(Clone, Copy)]
-enum Step {
-    /// After the pause, ask for the first page of changed cells.
-    Ask { pause: Duration },
-    /// Ask for the page that begins at `from`. The first page was read at `began`.
-    Continue { from: KeyHash, began: ReadAt },
-    /// Wait for an answer whose fingerprint (hash) differs from `unchanged`.
-    Wait { unchanged: u64 },
-}
-
-/// A page of changed cells, or `None` if no cell has changed; and the fingerprint of this answer.
-type Answer = (Option<Box<ChangedCells>>, u64);
-
 impl<K: KeyedValue> Keyspace<K> {
     /// Watches the keys that begin with `prefix`. [`PrefixWatch::next`] first returns each existing key, sorted
-    /// bytewise, then [`KeyChange::Ready`], and then each change. At most [`MAX_WATCHED_KEYS`] keys may have the
-    /// prefix.
+    /// bytewise, then [`KeyChange::Ready`], and then each change. The process keeps the keys in memory, once for all
+    /// watches of the same prefix.
     ///
     /// The watch continues if shards are split, are merged, or elect new leaders. It fails if a shard's leader runs an
     /// older program, one without version 3 of the cluster's data formats.
     pub fn watch_prefix(&self, prefix: &str) -> PrefixWatch<K> {
-        PrefixWatch {
-            keyspace: self.clone(),
-            prefix: prefix.to_owned(),
-            id: None,
-            copy: BTreeMap::new(),
-            changes: VecDeque::new(),
-            parts: BTreeMap::new(),
-            unread: BTreeSet::new(),
-            is_ready: false,
-            requests: JoinSet::new(),
-        }
+        PrefixWatch { keyspace: self.clone(), prefix: prefix.into(), reader: None }
     }
 
-    /// Sends the next request of a part. `id` is the id that the keyspace must have.
-    async fn read_part(&self, id: Option<u64>, prefix: String, part: &Part) -> Result<Answer, KvError> {
-        let (mut range, mut until) = (part.range, None);
-        match part.step {
-            Step::Ask { pause } => tokio::time::sleep(pause).await,
-            Step::Continue { from, .. } => range = HashRange::new(from, range.upper()).unwrap_or(range),
-            Step::Wait { unchanged } => until = Some(WaitForChange { known: unchanged, wait: MAX_WAIT }),
-        }
-        let target = Target { id, hash: range.lower(), ..self.target(&prefix) };
-        let asked = ChangesSince { prefix: prefix.clone(), range, since: part.since };
-        let query = ShardQuery::ChangesSince(Box::new(asked));
-        let read = |answer| match answer {
-            ShardAnswer::ChangedCells(page) => Ok(Some(page)),
-            ShardAnswer::Unchanged => Ok(None),
-            other => Err(other.into()),
-        };
-        self.dispatcher.query_until::<Shard<K>, _>(target, &query, until, TimeLimit::new(TIMEOUT), read).await
+    async fn join_copy(&self, prefix: &Arc<str>) -> Result<Reader, KvError> {
+        let id = self.route(TimeLimit::new(UNREACHABLE_AFTER)).await?.id;
+        let copy = self.dispatcher.watches.prefixes.get((id, prefix.clone()), || {
+            let subscription = self.subscribe_to(Interest::Prefix(prefix.clone()));
+            let (mailbox, (publish, state)) = (subscription.mailbox.clone(), watch::channel(CopyState::default()));
+            let task = CopyTask { keyspace: self.clone(), id, prefix: prefix.clone() };
+            PrefixCopy { state, mailbox, task: tokio::spawn(task.run(subscription, publish)).abort_handle() }
+        });
+        let (state, failures) = (copy.state.clone(), copy.state.borrow().failures);
+        let stage = Stage::Joining { recheck: copy.mailbox.recheck() };
+        Ok(Reader { state, stage, known: Versions::new(), changes: VecDeque::new(), failures, _copy: copy })
     }
 }
 
@@ -173,145 +193,206 @@ impl<K: KeyedValue> PrefixWatch<K> {
     #[allow(clippy::should_implement_trait, reason = "the method is async")]
     pub fn next(&mut self) -> impl Future<Output = Result<KeyChange, PrefixWatchError>> + Send {
         async move {
-            if self.id.is_none() {
-                let route = self.keyspace.route(TimeLimit::new(TIMEOUT)).await?;
-                self.id = Some(route.id);
-                route.shards.iter().for_each(|shard| self.add_part(shard.range));
-            }
+            let reader = match &mut self.reader {
+                Some(reader) => reader,
+                none => none.insert(self.keyspace.join_copy(&self.prefix).await?),
+            };
             loop {
-                if let Some(change) = self.changes.pop_front() {
+                if let Some(change) = reader.try_next()? {
                     return Ok(change);
                 }
-                // Each part always has a running request. So if there are no requests, `advance` has ended the watch
-                // because it exceeded `MAX_WATCHED_KEYS`.
-                let Some(ended) = self.requests.join_next_with_id().await else {
-                    return Err(PrefixWatchError::TooManyKeys { prefix: self.prefix.clone() });
-                };
-                let id = ended.as_ref().map_or_else(|error| error.id(), |(id, _)| *id);
-                let is_current = |(_, request): &(KeyHash, AbortHandle)| request.id() == id;
-                match ended {
-                    Ok((_, (part, answer))) if self.parts.get(&part.range.lower()).is_some_and(is_current) => {
-                        self.advance(part, answer)?;
-                    }
-                    Err(error) if self.parts.values().any(is_current) => {
-                        return Err(KvError::Failed(error.to_string()).into());
-                    }
-                    // The part has been joined with another one.
-                    _ => {}
-                }
+                reader.state.changed().await.map_err(|_| KvError::Failed("the watch's task has ended".to_owned()))?;
             }
         }
         .boxed()
     }
+}
 
-    /// Handles the answer to a part's request, and starts the next request.
-    fn advance(&mut self, mut part: Part, answer: Result<Answer, KvError>) -> Result<(), KvError> {
-        let began = if let Step::Continue { began, .. } = part.step { Some(began) } else { None };
-        let (page, fingerprint) = match answer {
-            Ok(answer) => answer,
-            Err(error) => {
-                // Always retry, but report the error only if the request was not waiting for a change. Requests
-                // normally retry internally after a brief failure. But a waiting request may have used up its time
-                // limit, so it can fail even though the failure was brief.
-                let was_waiting = matches!(part.step, Step::Wait { .. });
-                self.start(Part { step: Step::Ask { pause: PAUSE }, ..part });
-                return if was_waiting { Ok(()) } else { Err(error) };
+impl Reader {
+    fn try_next(&mut self) -> Result<Option<KeyChange>, KvError> {
+        if self.changes.is_empty() && !matches!(self.stage, Stage::Listing { .. }) {
+            self.catch_up()?;
+        }
+        if let Stage::Listing { after } = &mut self.stage {
+            let Some((key, (_, version))) = self.known.range::<_, Arc<str>>((after.clone(), Bound::Unbounded)).next()
+            else {
+                self.stage = Stage::Ready;
+                return Ok(Some(KeyChange::Ready));
+            };
+            *after = Bound::Excluded(key.clone());
+            return Ok(Some(KeyChange::Put { key: key.to_string(), version: *version }));
+        }
+        Ok(self.changes.pop_front().map(|(key, version)| match version {
+            Some(version) => KeyChange::Put { key: key.to_string(), version },
+            None => KeyChange::Removed { key: key.to_string() },
+        }))
+    }
+
+    /// Takes over the current state of the copy.
+    fn catch_up(&mut self) -> Result<(), KvError> {
+        let (versions, rechecked, failure) = {
+            let state = self.state.borrow_and_update();
+            let is_new = std::mem::replace(&mut self.failures, state.failures) != state.failures;
+            (state.versions.clone(), state.rechecked, state.error.clone().filter(|_| is_new))
+        };
+        match self.stage {
+            Stage::Joining { recheck } if rechecked < recheck => {}
+            Stage::Joining { .. } => (self.known, self.stage) = (versions, Stage::Listing { after: Bound::Unbounded }),
+            _ => {
+                let changes = self.known.diff(&versions).map(|change| match change {
+                    DiffItem::Add(key, (_, version)) | DiffItem::Update { new: (key, (_, version)), .. } => {
+                        (key.clone(), Some(*version))
+                    }
+                    DiffItem::Remove(key, _) => (key.clone(), None),
+                });
+                self.changes = changes.collect();
+                self.known = versions;
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+impl<K: KeyedValue> CopyTask<K> {
+    async fn run(self, subscription: Subscription<K>, publish: watch::Sender<CopyState>) {
+        let (mut versions, mut failing_since) = (Versions::new(), None);
+        loop {
+            let error = match subscription.changed().await {
+                Ok(mut change) => {
+                    let began = Instant::now();
+                    let updated = self.update(&mut versions, &mut change.news).await;
+                    publish.send_modify(|state| {
+                        state.versions = versions.clone();
+                        if updated.is_ok() {
+                            (state.rechecked, state.error, failing_since) = (change.news.rechecks, None, None);
+                        }
+                    });
+                    let Err(error) = updated else { continue };
+                    let is_brief = failing_since.get_or_insert(began).elapsed() < UNREACHABLE_AFTER;
+                    Some(error).filter(|error| !is_brief || !error.is_retryable())
+                }
+                Err(error) => Some(error),
+            };
+            if error.is_some() {
+                publish.send_modify(|state| (state.failures, state.error) = (state.failures + 1, error));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Reads the keys and ranges of `news` into `versions`. Those that could not be read stay in `news`.
+    async fn update(&self, versions: &mut Versions, news: &mut News) -> Result<(), KvError> {
+        let route = self.keyspace.route(TimeLimit::new(READ_TIMEOUT)).await?;
+        let mut keys: Vec<_> = std::mem::take(&mut news.keys).into_iter().map(|key| (KeyHash::of(&key), key)).collect();
+        keys.sort_unstable();
+        let shard_of = |hash| route.shard(hash).map(|shard| shard.number);
+        let keys = keys.chunk_by(|a, b| shard_of(a.0) == shard_of(b.0)).flat_map(|keys| keys.chunks(MAX_KEYS_PER_READ));
+        let mut reads: Vec<_> =
+            keys.map(|keys| Read::Keys(keys.iter().map(|(_, key)| key.clone()).collect())).collect();
+        for range in news.unsure.drain(..) {
+            reads.extend(route.shards.iter().filter_map(|shard| shard.range.overlap(range)).map(Read::Range));
+        }
+        let (mut running, mut result) = (FuturesUnordered::new(), Ok(()));
+        let (mut ranges, mut existing) = (Vec::new(), HashSet::new());
+        loop {
+            while running.len() < MAX_READS_AT_ONCE
+                && let Some(read) = reads.pop()
+            {
+                running.push(async move { (self.read(&read).await, read) });
+            }
+            let Some((found, read)) = running.next().await else { break };
+            let found = match found {
+                Ok(found) => found,
+                Err(error) => {
+                    match read {
+                        Read::Range(range) => news.unsure.push(range),
+                        Read::Keys(keys) => news.keys.extend(keys),
+                    }
+                    result = Err(error);
+                    continue;
+                }
+            };
+            for (key, version) in found.keys {
+                match version {
+                    Some(version) if versions.get(&key).is_some_and(|(_, known)| *known == version) => {}
+                    Some(version) => drop(versions.insert(key.clone(), (KeyHash::of(&key), version))),
+                    None => drop(versions.remove(&key)),
+                }
+                existing.extend(version.map(|_| key));
+            }
+            ranges.extend(found.range);
+            reads.extend(found.rest);
+        }
+        remove_others(versions, ranges, &existing);
+        result
+    }
+
+    async fn read(&self, read: &Read) -> Result<Found, KvError> {
+        let (hash, query) = match read {
+            Read::Range(range) => {
+                let asked = ChangesSince { prefix: self.prefix.to_string(), range: *range, since: None };
+                (range.lower(), ShardQuery::ChangesSince(Box::new(asked)))
+            }
+            Read::Keys(keys) => {
+                let hash = KeyHash::of(keys.first().map_or("", |key| key));
+                (hash, ShardQuery::Versions(keys.iter().map(|key| key.to_string()).collect()))
             }
         };
-        let Some(ChangedCells { ranges, next, served_upper, read_at }) = page.map(|page| *page) else {
-            match began {
-                Some(began) => self.finish_reading(part, began),
-                None => self.start(Part { step: Step::Wait { unchanged: fingerprint }, ..part }),
+        let unpack = |answer| match (read, answer) {
+            (Read::Range(range), ShardAnswer::ChangedCells(page)) => {
+                // The next page begins above the first hash of this one, so the subtraction cannot underflow.
+                let last = page.next.map_or(page.served_upper.min(range.upper()), |next| KeyHash(next.0 - 1));
+                let rest = last.0.checked_add(1).and_then(|next| HashRange::new(KeyHash(next), range.upper()));
+                let keys = page.ranges.into_iter().flat_map(|(_, keys)| keys);
+                let keys = keys.map(|(key, version)| (key.into(), Some(version))).collect();
+                Ok(Found { keys, range: HashRange::new(range.lower(), last), rest: rest.map(Read::Range) })
             }
-            return Ok(());
+            (Read::Keys(keys), ShardAnswer::Versions(versions)) => {
+                let rest = keys.get(versions.len()..).filter(|rest| !rest.is_empty());
+                let rest = rest.map(|rest| Read::Keys(rest.to_vec()));
+                Ok(Found { keys: keys.iter().cloned().zip(versions).collect(), range: None, rest })
+            }
+            (_, other) => Err(other.into()),
         };
-        for (range, keys) in ranges {
-            self.compare(range, keys);
-        }
-        if self.copy.len() > MAX_WATCHED_KEYS {
-            (self.copy, self.changes, self.parts, self.requests) = Default::default();
-            return Ok(());
-        }
-        if served_upper > part.range.upper() {
-            self.join_parts(part.range.lower(), served_upper);
-            return Ok(());
-        }
-        if let Some(served) = HashRange::new(part.range.lower(), served_upper)
-            && let Remainder::Range(rest) = part.range.without(served)
-        {
-            self.add_part(rest);
-            part.range = served;
-        }
-        let began = began.unwrap_or(read_at);
-        match next {
-            Some(from) => self.start(Part { step: Step::Continue { from, began }, ..part }),
-            None => self.finish_reading(part, began),
-        }
-        Ok(())
-    }
-
-    /// Replaces the keys of `range` in the copy, and queues the differences.
-    fn compare(&mut self, range: HashRange, keys: Vec<(String, u64)>) {
-        let found: BTreeMap<_, _> =
-            keys.into_iter().map(|(key, version)| ((KeyHash::of(&key), key), version)).collect();
-        let known = self.copy.range((range.lower(), String::new())..).map(|(place, _)| place);
-        let known = known.take_while(|(hash, _)| range.contains(*hash));
-        let removed: Vec<_> = known.filter(|place| !found.contains_key(place)).cloned().collect();
-        for place in removed {
-            self.copy.remove(&place);
-            self.changes.extend(self.is_ready.then_some(KeyChange::Removed { key: place.1 }));
-        }
-        for (place, version) in found {
-            if self.copy.get(&place) != Some(&version) {
-                self.changes.extend(self.is_ready.then(|| KeyChange::Put { key: place.1.clone(), version }));
-                self.copy.insert(place, version);
+        let target = Target { id: Some(self.id), hash, ..self.keyspace.target(&self.prefix) };
+        match (
+            self.keyspace.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(READ_TIMEOUT), unpack).await,
+            read,
+        ) {
+            // The new leader runs an earlier release, which can only list ranges.
+            (Err(KvError::Failed(_)), Read::Keys(_)) => {
+                Ok(Found { keys: Vec::new(), range: None, rest: Some(Read::Range(HashRange::ALL)) })
             }
+            (found, _) => found,
         }
     }
+}
 
-    /// Records that all pages of a part have been read. A cell may have changed after its page was read, so the next
-    /// request asks for the changes since the first page.
-    fn finish_reading(&mut self, part: Part, began: ReadAt) {
-        self.unread.remove(&part.range.lower());
-        // Vary the pause. Otherwise, watches that were answered together would keep asking together, and each such
-        // burst would delay commands.
-        let pause = PAUSE.mul_f64(rand::random_range(1.0..2.0));
-        self.start(Part { since: Some(began), step: Step::Ask { pause }, ..part });
-        if !self.is_ready && self.unread.is_empty() {
-            self.is_ready = true;
-            let sorted: BTreeMap<_, _> = self.copy.iter().map(|((_, key), version)| (key.clone(), *version)).collect();
-            self.changes.extend(sorted.into_iter().map(|(key, version)| KeyChange::Put { key, version }));
-            self.changes.push_back(KeyChange::Ready);
-        }
+/// Removes the keys in `ranges` that are not among the `existing` ones.
+fn remove_others(versions: &mut Versions, mut ranges: Vec<HashRange>, existing: &HashSet<Arc<str>>) {
+    if ranges.is_empty() {
+        return;
     }
-
-    /// Replaces all parts that begin in `lower..=last` with one part.
-    fn join_parts(&mut self, lower: KeyHash, last: KeyHash) {
-        let mut upper = last;
-        while let Some(first) = self.parts.range(lower..=last).next().map(|(first, _)| *first)
-            && let Some((end, request)) = self.parts.remove(&first)
-        {
-            request.abort();
-            self.unread.remove(&first);
-            upper = upper.max(end);
+    ranges.sort_unstable();
+    ranges.dedup_by(|next, joined| {
+        let overlaps = next.lower() <= joined.upper();
+        if overlaps {
+            *joined = HashRange::new(joined.lower(), joined.upper().max(next.upper())).unwrap_or(*joined);
         }
-        if let Some(range) = HashRange::new(lower, upper) {
-            self.add_part(range);
-        }
+        overlaps
+    });
+    let was_read = |hash| {
+        ranges.get(ranges.partition_point(|range| range.upper() < hash)).is_some_and(|range| range.contains(hash))
+    };
+    let removed = versions.iter().filter(|(key, (hash, _))| was_read(*hash) && !existing.contains(*key));
+    for key in removed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        versions.remove(&key);
     }
+}
 
-    fn add_part(&mut self, range: HashRange) {
-        self.unread.insert(range.lower());
-        self.start(Part { range, since: None, step: Step::Ask { pause: Duration::ZERO } });
-    }
-
-    fn start(&mut self, part: Part) {
-        let (keyspace, id, prefix, range) = (self.keyspace.clone(), self.id, self.prefix.clone(), part.range);
-        let request = self.requests.spawn(async move {
-            let answer = keyspace.read_part(id, prefix, &part).await;
-            (part, answer)
-        });
-        self.parts.insert(range.lower(), (range.upper(), request));
+impl Drop for PrefixCopy {
+    fn drop(&mut self) {
+        self.task.abort();
     }
 }
 

@@ -340,7 +340,7 @@ class Keyspace:
         """Yields a `put` for each key that starts with `prefix`, then `ready`, and then each change.
 
         If a key changes several times in quick succession, you may get only its last state. If a node fails, the watch
-        reconnects, and yields what has changed meanwhile, including removals. At most 10,000 keys may have the prefix.
+        reconnects, and yields what has changed meanwhile, including removals.
         `timeout` applies only to starting the watch.
         """
         return self._client._stream(watch_keys(self._path, prefix), KeyChanges(), timeout, Stop())

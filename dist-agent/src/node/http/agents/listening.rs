@@ -11,17 +11,18 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 
 use super::codec;
 use crate::agent::feed::Position;
 use crate::agents::{CopiedMessage, EncodedListener};
 use crate::node::http::Shared;
-use crate::node::http::error::{ApiError, Code};
+use crate::node::http::error::ApiError;
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
 use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
 use crate::node::http::state::Serving;
+use crate::node::http::stream_limit::{StreamKind, StreamPermit};
 use crate::node::json::codec::ShowMessage;
 
 /// If a listener is behind, several events are combined into one write. Events are added until the write reaches this
@@ -42,7 +43,7 @@ struct MessageStream {
     show: ShowMessage,
     /// Changes to `None` when the node stops.
     serving: watch::Receiver<Option<Arc<Serving>>>,
-    _permit: OwnedSemaphorePermit,
+    _permit: StreamPermit,
 }
 
 pub(in crate::node::http) async fn listen(
@@ -63,41 +64,13 @@ pub(in crate::node::http) async fn listen(
     let after = [last_event, asked.after].into_iter().flatten().find(|after| !after.trim().is_empty());
     let after = after.map(|after| after.parse::<Position>()).transpose();
     let after = after.map_err(|error| ApiError::invalid(error.to_string()))?;
-    let permit = shared.listeners.enter()?;
+    let permit = shared.streams.enter(StreamKind::Listener)?;
     let listener = serving.agents.listen_encoded(&id, after, options.timeout()).await?;
     let ready =
-        format!("retry: {}\nevent: ready\nid: {}\ndata: {{}}\n\n", RECONNECT_AFTER.as_millis(), listener.position);
+        format!("retry: {}\nevent: ready\nid: {}\ndata: {{}}\n\n", RECONNECT_AFTER.as_millis(), listener.position());
     let messages = MessageStream { listener, show, serving: shared.serving.clone(), _permit: permit };
     let messages = stream::unfold(messages, |mut messages| async move { Some((messages.next().await?, messages)) });
     Ok(respond_encoded(stream::iter([ready.into()]).chain(messages)))
-}
-
-/// Limits the number of listeners on a node.
-pub(crate) struct ListenerLimit {
-    permits: Arc<tokio::sync::Semaphore>,
-    max: usize,
-}
-
-impl ListenerLimit {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { permits: Arc::new(tokio::sync::Semaphore::new(max)), max }
-    }
-
-    /// The number of listeners.
-    pub(in crate::node::http) fn count(&self) -> usize {
-        self.max - self.permits.available_permits()
-    }
-
-    fn enter(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.permits.clone().try_acquire_owned().map_err(|_| {
-            let message = format!(
-                "this node has reached its limit of {} listeners: ask another node, or raise --max-listeners and the \
-                 limit on open files",
-                self.max
-            );
-            ApiError::new(Code::OVERLOADED, message)
-        })
-    }
 }
 
 impl MessageStream {
@@ -123,7 +96,7 @@ impl MessageStream {
 
     /// Formats `message`, which was just read from `self.listener`, as an event. `None` becomes the event `missed`.
     fn event(&self, message: Option<Arc<CopiedMessage>>) -> Bytes {
-        let position = self.listener.position;
+        let position = self.listener.position();
         let missed = || Bytes::from(format!("event: missed\nid: {position}\ndata: {{}}\n\n"));
         let Some(message) = message else { return missed() };
         // The JSON contains no line breaks, so it fits into a single `data` line.

@@ -13,20 +13,18 @@ use raft_kv::fingerprint;
 use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 
 use super::{codec, malformed};
 use crate::agents::{AgentUpdate, AgentWatch};
 use crate::node::http::Shared;
-use crate::node::http::error::{ApiError, Code};
+use crate::node::http::error::ApiError;
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, integers};
 use crate::node::http::sse::respond;
 use crate::node::http::state::Serving;
+use crate::node::http::stream_limit::{StreamKind, StreamPermit};
 use crate::node::json::codec::Codec;
-
-/// The maximum number of open watches on one node.
-pub(in crate::node::http) const MAX_WATCHES: usize = 1_024;
 
 /// The pause before a retry when the agent could not be reached.
 const RETRY: Duration = Duration::from_secs(1);
@@ -49,7 +47,7 @@ struct WatchStream {
     known: Option<String>,
     /// Changes to `None` when the node stops.
     serving: watch::Receiver<Option<Arc<Serving>>>,
-    _permit: OwnedSemaphorePermit,
+    _permit: StreamPermit,
 }
 
 pub(in crate::node::http) async fn watch(
@@ -64,10 +62,7 @@ pub(in crate::node::http) async fn watch(
     let integers = integers(&headers)?;
     let query = asked.query.map(|query| codec.query(query.as_bytes(), integers)).transpose();
     let query = query.map_err(|error| malformed("query", &id, &error))?;
-    let permit = shared.watches.clone().try_acquire_owned().map_err(|_| {
-        let message = format!("this node has reached its limit of {MAX_WATCHES} open watches: ask another node");
-        ApiError::new(Code::OVERLOADED, message)
-    })?;
+    let permit = shared.streams.enter(StreamKind::Watch)?;
     let codec = query.is_some().then_some(codec);
     let mut watch = serving.agents.watch_bytes(&id, query)?;
     // Read the first update before the stream begins, so that an error can still be reported as an HTTP status.

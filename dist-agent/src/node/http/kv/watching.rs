@@ -11,10 +11,8 @@ use serde_json::json;
 use crate::node::http::Shared;
 use crate::node::http::error::{ApiError, Code};
 use crate::node::http::sse::respond;
+use crate::node::http::stream_limit::StreamKind;
 use crate::node::key_headers::to_etag;
-
-/// The maximum number of open watches of keys on one node.
-pub(in crate::node::http) const MAX_KEY_WATCHES: usize = 64;
 
 /// Answers with the stream. It ends if the node stops, or after an error. The client then reconnects, perhaps to
 /// another node. If the error persists, the client gets it as the status of the new request.
@@ -25,10 +23,7 @@ pub(super) async fn watch(
     timeout: Duration,
 ) -> Result<Response, ApiError> {
     let keys = shared.serving()?.agents.keys(keyspace)?.with_timeout(timeout);
-    let permit = shared.key_watches.clone().try_acquire_owned().map_err(|_| {
-        let message = format!("this node has reached its limit of {MAX_KEY_WATCHES} watches of keys: ask another node");
-        ApiError::new(Code::OVERLOADED, message)
-    })?;
+    let permit = shared.streams.enter(StreamKind::Watch)?;
     let deadline = rafted_value::deadline_in(timeout);
     let mut watch = keys.watch_prefix(prefix).await?;
     // The first event comes when all shards have been read. Until then, an error can be reported as an HTTP status.
