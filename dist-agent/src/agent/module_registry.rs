@@ -390,6 +390,13 @@ pub(crate) trait Module: Send + Sync {
     ) -> Result<HandlerOutcome, HandlerError>;
     /// Converts a command from version `from` to the format of version `to`, which is usually an earlier one.
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
+    /// If this is a built-in module, converts a command of an earlier `version` to the newest one. The public types of
+    /// such a module may be those of its first version. A command of that version would store the state in that
+    /// version, too, and lose what only the newest version can record.
+    fn raised_command(&self, version: u32, command: &[u8]) -> Option<Vec<u8>> {
+        let is_outdated = version < self.version() && self.newest_version_forms() > self.forms();
+        is_outdated.then(|| self.downgrade(version, self.version(), command)).flatten()
+    }
     /// Converts a command to the oldest format that can represent it. For a given command, the resulting bytes are the
     /// same in every version of the module. Nodes compare a hash of these bytes to recognize a retry of the command.
     /// This works even if the retry comes from a node that runs a different version. Returns `None` if no earlier

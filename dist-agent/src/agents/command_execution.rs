@@ -153,16 +153,6 @@ impl<'a> CommandExecution<'a> {
         origin: Origin,
     ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
-        // An effect for a built-in module has the version of its public types, which is the first. Once no rollback is
-        // possible, the target must store its state in the newest version.
-        let (forms, newest) = (self.module.newest_version_forms(), self.module.version());
-        if forms > self.module.forms()
-            && version < newest
-            && self.agents.nodes.published().writes_forms(forms)
-            && let Some(command) = self.module.downgrade(version, newest, &self.command)
-        {
-            (self.version, self.command) = (newest, command);
-        }
         self.caller = Caller::Agent(sender.clone());
         self.effect = Some(Box::new(SentEffect { id, origin, end: EffectEnd::Ran }));
         self.run().await?;
@@ -211,6 +201,7 @@ impl<'a> CommandExecution<'a> {
             Box::pin(self.convert_for_rollback()).await?;
             self.timeout = self.left();
         }
+        self.convert_to_newest();
         self.convert_for_all_nodes(&published)?;
         drop(published);
         let mut given = None;
@@ -314,6 +305,16 @@ impl<'a> CommandExecution<'a> {
         };
         (self.version, self.command) = (version - 1, older);
         Ok(())
+    }
+
+    /// Once no rollback is possible, converts a command for a built-in module to the module's newest version.
+    fn convert_to_newest(&mut self) {
+        if let Some(module) = self.agents.registry.module(self.id.module())
+            && let Some(command) = module.raised_command(self.version, &self.command)
+            && self.agents.nodes.published().writes_forms(module.newest_version_forms())
+        {
+            (self.module, self.version, self.command) = (module, module.version(), command);
+        }
     }
 
     /// Converts the command to a version that every node can read.

@@ -122,6 +122,11 @@ impl TestShard {
         (caller, origin): (Caller, Option<Origin>),
     ) -> Result<Vec<u8>, AgentError> {
         module.check_caller(id, (version, &command), &caller, &BTreeSet::new())?;
+        let registered = self.modules.get(id.module()).and_then(|registry| registry.shared_module(id.module()));
+        let raised = registered.as_deref().and_then(|module| {
+            module.raised_command(version, &command).map(|command| (module, module.version(), command))
+        });
+        let (module, version, command) = raised.unwrap_or((module, version, command));
         let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
         let command =
             UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
@@ -267,11 +272,12 @@ impl TestShard {
     }
 }
 
-/// Creates a registry that has only the module `A`, and assumes that all nodes run `A::VERSION`.
+/// Creates a registry that has only the module `A`, and assumes that all nodes run its newest version.
 #[track_caller]
 fn registry<A: Agent>() -> Registry {
     let mut registry = Registry::new();
     registry.register::<A>().unwrap_or_else(|error| panic!("{error}"));
-    registry.learn_versions_from(Box::new(|_| Some(InUse { version: A::VERSION, is_held: false })));
+    let version = registry.module(A::MODULE).map_or(A::VERSION, Module::version);
+    registry.learn_versions_from(Box::new(move |_| Some(InUse { version, is_held: false })));
     registry
 }

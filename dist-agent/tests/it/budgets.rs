@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use dist_agent::budget::{AtEnd, Budget, BudgetError, BudgetQuery, Limit};
+use dist_agent::budget::{AtEnd, Budget, BudgetAnswer, BudgetCommand, BudgetError, BudgetQuery, BudgetReply, Limit};
 use dist_agent::requests::IdempotencyKey;
 use dist_agent::testing::TestAgents;
 use dist_agent::{Agent, AgentError, AgentId, Effect, OnTick, Outcome};
@@ -274,7 +274,14 @@ async fn a_refusal_that_causes_a_notice_can_be_retried_with_its_key() {
 
 dist_agent::messages! { pub struct Biller; }
 
-/// Changes a budget only by effects: it uses much of a limit, lowers the limit, and adds a purchase.
+/// Returns commands that use much of a limit, lower the limit, and add a purchase.
+fn purchase_after_downgrade() -> [BudgetCommand; 4] {
+    let set = |units| json!({"set": {"a": {"units": units, "every_ms": 5_000, "window": "fixed"}}});
+    let all = [set(10_000), json!({"take": {"a": 4_000}}), set(1_000), json!({"add": {"a": 500}})];
+    all.map(|json| serde_json::from_value(json).unwrap())
+}
+
+/// Changes a budget only by effects.
 impl Agent for Biller {
     const MODULE: &'static str = "biller";
     type Command = ();
@@ -283,10 +290,8 @@ impl Agent for Biller {
     type Answer = ();
 
     fn handle_command(_: &AgentId, _: Option<&Self>, (): ()) -> Outcome<Self, ()> {
-        let set = |units| json!({"set": {"a": {"units": units, "every_ms": 5_000, "window": "fixed"}}});
-        let all = [set(10_000), json!({"take": {"a": 4_000}}), set(1_000), json!({"add": {"a": 500}})];
-        let effect = |json| Effect::command::<Budget>("default", "acme", &serde_json::from_value(json).unwrap());
-        all.map(effect).into_iter().fold(Outcome::keep(()), Outcome::effect)
+        let effect = |command| Effect::command::<Budget>("default", "acme", &command);
+        purchase_after_downgrade().map(effect).into_iter().fold(Outcome::keep(()), Outcome::effect)
     }
 
     fn handle_query(&self, _: &AgentId, (): ()) {}
@@ -303,4 +308,34 @@ async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_an_agent() {
     let left = async || budget.usage().await.ok().and_then(|usage| Some(usage.get("a")?.left));
     eventually("the next window has the purchase", Some(1_500), left).await;
     node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_a_plain_handle() {
+    let node = Site::new(1, 1).start(0, registry::<Budget>()).await.unwrap();
+    node.kv.fleet().release_upgrade(Duration::from_secs(20)).await.unwrap();
+    let budget = node.agents.budget("default", "acme").unwrap();
+    for (number, command) in purchase_after_downgrade().into_iter().enumerate() {
+        let key = format!("step-{number}").parse::<IdempotencyKey>().unwrap();
+        let send = || budget.agent().command(command.clone()).idempotency(key.clone());
+        let reply = send().await.unwrap();
+        assert!(matches!(reply, BudgetReply::Changed { .. } | BudgetReply::Taken { .. }), "{reply:?}");
+        assert_eq!(send().await.unwrap(), reply);
+    }
+    let left = async || budget.usage().await.ok().and_then(|usage| Some(usage.get("a")?.left));
+    eventually("the next window has the purchase", Some(1_500), left).await;
+    node.stop().await;
+}
+
+#[test]
+fn a_purchase_after_a_downgrade_is_kept_in_test_agents() {
+    let agents = TestAgents::new().with::<Budget>().with::<Biller>();
+    let direct = agents.agent::<Budget>("default", "direct");
+    purchase_after_downgrade().into_iter().for_each(|command| drop(direct.command(command).unwrap()));
+    agents.agent::<Biller>("default", "b").command(()).unwrap();
+    agents.pass(MINUTE);
+    for budget in [direct, agents.agent::<Budget>("default", "acme")] {
+        let Ok(BudgetAnswer::Usage(usage)) = budget.query(BudgetQuery::Usage) else { panic!("no usage") };
+        assert_eq!((usage["a"].added, usage["a"].left), (500, 1_500));
+    }
 }
