@@ -46,10 +46,15 @@ pub(crate) mod placement;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rafted_value::{Context, EncodedValue, Member, ReplicaId, StoredReplica, Value, messages};
+use rafted_value::{
+    Context, EncodedValue, Member, PieceError, PieceWriter, ReplicaId, StoredReplica, UpgradeError, Value, Wire,
+    decode, encode_to_vec, messages,
+};
 
 use crate::cluster::replica_report::Recovery;
 
+/// The [`Value::VERSION`] of the first release. Later versions have the same format.
+const FIRST_RELEASE_VERSION: u32 = 4;
 /// The name of the cluster group. No other group can have this name. A hash of this name determines which nodes hold
 /// the cluster group's replicas, just as it does for other groups.
 pub(crate) const CLUSTER_GROUP: &str = "cluster";
@@ -349,13 +354,35 @@ messages! {
 
 impl Value for Cluster {
     /// Since version 2, nodes report the group types that they know. Since version 3, groups can have an initial value.
-    /// Since version 4, the number of replicas can change.
-    const VERSION: u32 = 4;
+    /// Since version 4, the number of replicas can change. Since version 5, the [minimum number of
+    /// replicas](min_replicas) affects the choice of founders, so an older program must stop instead of diverging.
+    const VERSION: u32 = 5;
 
     type Command = Command;
     type Reply = Reply;
     type Query = Query;
     type Answer = Answer;
+
+    fn version_in(forms: u32) -> u32 {
+        if forms < min_replicas::FIRST_FORMS { FIRST_RELEASE_VERSION } else { Self::VERSION }
+    }
+
+    fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
+        decode_first_release(version, bytes)
+    }
+
+    fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Command, UpgradeError> {
+        decode_first_release(version, bytes)
+    }
+
+    fn downgrade_command(version: u32, command: &Command) -> Option<Vec<u8>> {
+        encode_to_vec(command).ok().filter(|_| version == FIRST_RELEASE_VERSION)
+    }
+
+    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
+        let is_known = (FIRST_RELEASE_VERSION..=Self::VERSION).contains(&version);
+        if is_known { self.write_pieces(pieces).map(|()| true) } else { Ok(false) }
+    }
 
     /// Runs a command without a log entry. Only tests do this. The command gets the log index `changed_at + 1`.
     fn command(&mut self, command: Command) -> Reply {
@@ -409,6 +436,11 @@ impl Value for Cluster {
             Err(refusal) => Reply::Refused(refusal),
         }
     }
+}
+
+fn decode_first_release<T: Wire>(version: u32, bytes: &[u8]) -> Result<T, UpgradeError> {
+    let unknown = UpgradeError::UnknownVersion { found: version, known: Cluster::VERSION };
+    if version == FIRST_RELEASE_VERSION { Ok(decode(bytes)?) } else { Err(unknown) }
 }
 
 /// Methods that read the state.

@@ -3,9 +3,9 @@
 //! program may write newer formats only after the cluster has decided that the upgrade is final. `Forms::FIRST` selects
 //! the formats of the first release.
 
-use rafted_value::{Forms, PieceReader, PieceWriter, Value, decode, encode};
+use rafted_value::{Forms, PieceReader, PieceWriter, Value};
 
-use super::{Cluster, Command};
+use super::{Cluster, min_replicas};
 
 const STORED: &str = include_str!("first_forms.txt");
 
@@ -15,7 +15,8 @@ fn with_the_first_forms_the_bytes_of_the_first_release_are_written() {
     let bytes = |hex: &str| hex.as_bytes().chunks(2).map(byte).collect::<Vec<u8>>();
     let version = Cluster::version_in(Forms::FIRST);
     assert_eq!(version, 4, "while an upgrade can be rolled back, the first release's format must be written");
-    assert_eq!(Cluster::version_in(2), 4, "the second release writes the same format version as the first");
+    assert_eq!([2, 3].map(Cluster::version_in), [4, 4], "the next two releases write the same format version");
+    assert_eq!(Cluster::version_in(min_replicas::FIRST_FORMS), 5, "programs that ignore the minimum must stop");
     for line in STORED.lines().skip(1) {
         let [_, kind, found, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         assert_eq!(found, version.to_string());
@@ -23,8 +24,6 @@ fn with_the_first_forms_the_bytes_of_the_first_release_are_written() {
         if kind == "snapshot" {
             let stored = Cluster::read_pieces(version, &mut PieceReader::of_list(&mut vec![bytes(hex)].into_iter()));
             assert!(stored.unwrap().write_pieces_as(version, &mut PieceWriter::to_list(&mut again)).unwrap());
-        } else if version == Cluster::VERSION {
-            again.push(encode(&decode::<Command>(&bytes(hex)).unwrap()).unwrap().to_vec());
         } else {
             let command = Cluster::upgrade_command(version, &bytes(hex)).unwrap();
             again.push(Cluster::downgrade_command(version, &command).unwrap());
