@@ -415,7 +415,7 @@ impl Fleet {
             name: name.to_owned(),
             type_name: group.type_name.clone(),
             incarnation: group.incarnation,
-            replicas: group.replicas,
+            replicas: self.node().view.get().effective_replicas(group.replicas),
             unable,
             members: cached.members,
             leader: leader.and_then(|leader| leader.parse().ok()),

@@ -103,7 +103,8 @@ pub struct GroupInfo {
     /// A number that changes when the group is removed and added again. It also changes when the group is recovered
     /// after the loss of its majority.
     pub incarnation: u64,
-    /// The number of replicas that the group should have.
+    /// The number of replicas that the group should have. The cluster's [minimum](crate::Fleet::min_replicas) may raise
+    /// it above the [requested number](crate::Fleet::requested_replicas).
     pub replicas: u32,
     /// The nodes that should have a replica, but cannot, because their programs have not registered the group's type.
     /// Such a node gets its replica when it restarts with a program that registers the type.

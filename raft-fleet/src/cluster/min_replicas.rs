@@ -22,7 +22,7 @@ impl Cluster {
 
     /// Returns the number of replicas that a group gets if its record has the number `recorded`. A group with one or
     /// two replicas was not meant to survive a failure, and keeps its number.
-    pub(super) fn effective_replicas(&self, recorded: u32) -> u32 {
+    pub(crate) fn effective_replicas(&self, recorded: u32) -> u32 {
         if recorded < USUAL_REPLICAS { recorded } else { recorded.max(self.min_replicas()) }
     }
 }

@@ -27,6 +27,12 @@ impl Fleet {
         self.node().view.get().min_replicas()
     }
 
+    /// The number of replicas that was last requested for a group, even if the cluster's [minimum](Fleet::min_replicas)
+    /// is higher. Returns `None` if this node knows no such group.
+    pub fn requested_replicas(&self, group: &str) -> Option<u32> {
+        self.node().view.get().group(group).map(|group| group.replicas)
+    }
+
     /// Returns the replicas of all groups, as the groups' leaders see them now. The cluster group comes first. Returns
     /// `None` if there is no result within `timeout`. That happens if this node is not registered, if it is cut off, or
     /// if the cluster group has no majority.

@@ -77,6 +77,7 @@ async fn a_minimum_of_replicas_applies_after_the_release_and_can_be_lowered_agai
     fleets[0].release_upgrade(DEADLINE).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 1);
     all_groups(&fleets[0], "two nodes may fail", |group| group.tolerated_failures() == 2).await;
+    assert_eq!((fleets[0].groups()[0].replicas, fleets[0].requested_replicas("g")), (5, Some(3)));
 
     within("shutdown", fleets.remove(4).shutdown()).await;
     all_groups(&fleets[0], "one more node may fail", |group| group.tolerated_failures() == 1).await;

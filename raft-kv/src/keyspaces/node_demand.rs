@@ -50,18 +50,19 @@ impl NodeDemand {
 }
 
 /// Returns how many shards a keyspace needs, so that each of `nodes` nodes holds a part of the keyspace.
-fn needed_shards(policy: &Policy, nodes: usize) -> usize {
+fn needed_shards(policy: &Policy, nodes: usize, replicas: usize) -> usize {
     let (min_shards, max_shards) = (*policy.shards().start() as usize, *policy.shards().end() as usize);
-    let needed = if nodes <= policy.replicas() as usize { 1 } else { nodes };
+    let needed = if nodes <= replicas { 1 } else { nodes };
     needed.clamp(min_shards, max_shards)
 }
 
-/// Returns the demand on each shard for this number of nodes. `shards` must be sorted by hash range.
-pub(crate) fn demands(policy: &Policy, shards: &[HashRange], nodes: usize) -> Vec<NodeDemand> {
+/// Returns the demand on each shard for this number of nodes. `shards` must be sorted by hash range. `replicas` is
+/// the number of replicas that each shard gets.
+pub(crate) fn demands(policy: &Policy, shards: &[HashRange], nodes: usize, replicas: usize) -> Vec<NodeDemand> {
     if !policy.follows_cluster() {
         return vec![NodeDemand::Nothing; shards.len()];
     }
-    let needed = needed_shards(policy, nodes);
+    let needed = needed_shards(policy, nodes, replicas);
     let mut demands = vec![NodeDemand::Stay; shards.len()];
     let mut widest: Vec<usize> = (0..shards.len()).collect();
     // Equally wide shards keep their order.
@@ -92,7 +93,7 @@ mod tests {
                 NodeDemand::Stay => 'o',
                 NodeDemand::Split => 'S',
             };
-            demands(policy, shards, nodes).into_iter().map(letter).collect()
+            demands(policy, shards, nodes, policy.replicas() as usize).into_iter().map(letter).collect()
         };
         let equal = HashRange::divide(4);
         let (halves, quarters) = (HashRange::divide(2), HashRange::divide(4));
@@ -113,6 +114,7 @@ mod tests {
         ] {
             assert_eq!(letters(&policy, shards, nodes), expected, "{shards:?} on {nodes} nodes");
         }
+        assert_eq!(demands(&policy, &[HashRange::ALL], 5, 5), [NodeDemand::Stay], "each node has a replica already");
         let four = policy.clone().with_shards(4..=4).unwrap();
         assert_eq!([1, 9].map(|nodes| letters(&four, &equal, nodes)), ["oooo", "oooo"], "the policy fixes the count");
         assert_eq!(letters(&Policy::new(), &equal, 9), "----");

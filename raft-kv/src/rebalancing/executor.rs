@@ -95,7 +95,8 @@ impl GroupOps for FleetGroupOps<'_> {
     }
 
     fn groups(&self) -> Vec<(String, u32)> {
-        self.fleet.groups().into_iter().map(|group| (group.name, group.replicas)).collect()
+        let names = self.fleet.groups().into_iter().map(|group| group.name);
+        names.filter_map(|name| self.fleet.requested_replicas(&name).map(|replicas| (name, replicas))).collect()
     }
 
     fn set_replicas(&self, group: String, replicas: u32) -> BoxFuture<Result<(), GroupError>> {

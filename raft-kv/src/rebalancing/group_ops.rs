@@ -21,7 +21,7 @@ pub(crate) trait GroupOps: Send + Sync {
     fn propose(&self, command: KeyspacesCommand) -> BoxFuture<Result<(), CommandError>>;
     /// Returns access to the shards whose values have this type; `None` if this node does not know the type.
     fn shards(&self, type_name: &str) -> Option<Box<dyn ShardGroups>>;
-    /// Returns the names of all groups, each with the number of replicas that it should have.
+    /// Returns the names of all groups, each with the number of replicas that was requested for it.
     fn groups(&self) -> Vec<(String, u32)>;
     /// Changes the number of replicas of a group.
     fn set_replicas(&self, group: String, replicas: u32) -> BoxFuture<Result<(), GroupError>>;

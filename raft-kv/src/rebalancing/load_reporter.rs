@@ -101,7 +101,7 @@ impl LoadReporter {
             // Sort new shards last, so that a new shard rarely changes the leaders of older shards.
             let mut shards: Vec<&RouteShard> = route.shards.iter().collect();
             shards.sort_by_key(|shard| shard.number);
-            let replicas = route.policy.replicas() as usize;
+            let replicas = self.replicas(&route.policy);
             let assigned_nodes =
                 |shard: &&RouteShard| raft_fleet::place(&shard.group, eligible.iter().copied(), replicas);
             let assigned_nodes: Vec<_> = shards.iter().map(assigned_nodes).collect();
@@ -109,6 +109,12 @@ impl LoadReporter {
             leaders.extend(led.filter_map(|(shard, leader)| Some((shard.group.to_string(), leader?.to_owned()))));
         }
         self.fleet.prefer_leaders(leaders);
+    }
+
+    /// Returns how many replicas each shard gets. The cluster's minimum may raise the policy's number.
+    fn replicas(&self, policy: &Policy) -> usize {
+        // The group's name affects only which nodes are chosen.
+        self.fleet.places("", policy.replicas()).len()
     }
 
     /// Starts postponed moves once their cool-down has expired. The `keyspaces` group starts a keyspace's moves only
@@ -151,7 +157,9 @@ impl LoadReporter {
         let (mut found, allowed) = (Vec::new(), AllowedMoves::new(route.shards.len(), &route.policy));
         let ranges: Vec<HashRange> = route.shards.iter().map(|shard| shard.range).collect();
         let nodes = eligible_nodes(&self.fleet.watch_nodes().borrow()).count();
-        for (shard, demand) in route.shards.iter().zip(demands(&route.policy, &ranges, nodes)) {
+        for (shard, demand) in
+            route.shards.iter().zip(demands(&route.policy, &ranges, nodes, self.replicas(&route.policy)))
+        {
             let sample = || self.sample_shard(keyed, &route.policy, shard, demand, allowed, loads);
             let report = loads.being_read.read(&shard.group, sample).flatten();
             found.extend(report.filter(|_| found.len() < MAX_REPORTS_AT_ONCE));
