@@ -44,6 +44,10 @@ pub(crate) const LOSSLESS_SINCE: u32 = 5;
 /// The serial number of an effect also stores when the effect was made: in the n-th hour of an epoch, the numbers are
 /// above `n * SERIALS_PER_HOUR`. An effect with a number below this constant is from before [`LOSSLESS_SINCE`].
 const SERIALS_PER_HOUR: u64 = 10_000_000_000;
+/// Within an hour, the numbers rise by at least this much per millisecond, which is more effects than an agent can
+/// make. A recovery from a lost majority may roll an outbox back. Its new effects then still get higher numbers than
+/// the lost ones, so no target takes them for duplicates.
+const SERIALS_PER_MILLI: u64 = 2_500;
 const HOUR_MILLIS: u64 = 3_600_000;
 /// Marks an outbox as *held*: its effects wait until a restore from a backup ends (`restoring.rs`). A held outbox has
 /// this value in `OutboxEpoch::index`. That field normally contains the index of a command, which is never this high.
@@ -203,8 +207,9 @@ impl Outbox {
             (self.epoch, self.next_serial) = (OutboxEpoch::of(context), 1);
         }
         if is_lossless {
-            let hour = context.log_time().as_millis().saturating_sub(self.epoch.log_time) / HOUR_MILLIS + 1;
-            self.next_serial = self.next_serial.max(hour * SERIALS_PER_HOUR + 1);
+            let age = context.log_time().as_millis().saturating_sub(self.epoch.log_time);
+            let passed = (age / HOUR_MILLIS + 1) * SERIALS_PER_HOUR + age % HOUR_MILLIS * SERIALS_PER_MILLI;
+            self.next_serial = self.next_serial.max(passed + 1);
         }
         for kind in effects {
             // Under the lossless rules, such an effect waits, and fails in its turn like any other effect.

@@ -125,6 +125,21 @@ fn an_effect_knows_the_hour_in_which_it_was_made() {
 }
 
 #[test]
+fn an_outbox_that_was_rolled_back_does_not_reuse_the_numbers_of_lost_effects() {
+    let at = |millis| Context::new(LogTime::from_millis(millis), 1, None).with_version(LOSSLESS_SINCE);
+    let surviving = Outbox::with(None, &at(0), commands(1), 1).unwrap();
+    let last = |millis, count| {
+        let outbox = Outbox::with(surviving.as_deref(), &at(millis), commands(count), 1).unwrap().unwrap();
+        EffectId { epoch: outbox.epoch, serial: serials(&outbox)[count] }.position().unwrap()
+    };
+    for millis in [0, 60_000, HOUR_MILLIS - 1] {
+        let (lost, new) = (last(millis, MAX_NEW_EFFECTS), last(millis + 10, 1));
+        assert!(new.epoch == lost.epoch && new.serial > lost.serial, "{lost:?} and {new:?}");
+        assert_eq!(lost.since, LogTime::from_millis(0), "the number stays in its hour");
+    }
+}
+
+#[test]
 fn a_restore_keeps_a_thousand_saved_effects_apart_from_newer_ones() {
     let saved = Outbox::with(None, &lossless(0), commands(1_000), 1).unwrap();
     let held = Outbox::held(saved, &lossless(50));
