@@ -20,7 +20,7 @@ pub(super) fn waiting(client: &Client, args: &EffectArgs) -> Result<Answer, CtlE
     let path = format!("{}/effects", path(&args.quota, &json!({"module": module, "key": key})));
     let Some(id) = &args.give_up else { return Ok(listed(client.get(&path)?)) };
     let path = format!("{path}/{}/give_up", encode(id));
-    let json = client.once(&Method::POST, &path, None, None).map_err(without_key)?.json()?;
+    let json = client.once(&Method::POST, &path, None, None).map_err(|error| without_key(error, false))?.json()?;
     Ok(Answer { json, text: "the effect is now a dead letter\n".to_owned(), failure: None })
 }
 
@@ -74,7 +74,8 @@ fn change(client: &Client, args: &DeadLetterArgs, agents: &[Value]) -> Answer {
     let (mut handled, mut left) = (0, 0);
     let result = agents.iter().try_for_each(|agent| {
         let path = format!("{}/dead_letters{one}", path(&args.quota, agent));
-        let answer = client.once(&method, &path, None, None).map_err(without_key)?.json()?;
+        let answer =
+            client.once(&method, &path, None, None).map_err(|error| without_key(error, args.id.is_some()))?.json()?;
         handled += answer[field].as_u64().unwrap_or(0);
         left += answer["left"].as_u64().unwrap_or(0);
         Ok(())
@@ -89,14 +90,30 @@ fn change(client: &Client, args: &DeadLetterArgs, agents: &[Value]) -> Answer {
     Answer { json, text, failure: result.err() }
 }
 
-/// Removes the advice to retry with an idempotency key. This command needs no such key. A dead letter is gone once it
-/// has been sent or dropped, so a retry cannot handle it twice.
-fn without_key(error: CtlError) -> CtlError {
+/// Removes the advice to retry with an idempotency key. These commands have no such key. A dead letter is gone once it
+/// has been sent or dropped, so a retry cannot handle it twice. But a retry with `--id` could take an equal letter.
+fn without_key(error: CtlError, names_letter: bool) -> CtlError {
+    let advice = match names_letter {
+        true => "equal letters share an id, so list the letters with `ctl effects` before you repeat this command",
+        false => "repeat this command",
+    };
     match error {
         CtlError::Unknown { why, .. } => CtlError::Refused {
             code: "unknown_outcome".to_owned(),
-            message: format!("the last request may or may not have happened: {why}; repeat this command"),
+            message: format!("the last request may or may not have happened: {why}; {advice}"),
         },
         error => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_letter_must_be_looked_up_before_a_retry() {
+        let unknown = || CtlError::Unknown { why: "timed out".to_owned(), key: "k".parse().unwrap() };
+        assert!(without_key(unknown(), true).to_string().contains("list the letters"));
+        assert!(without_key(unknown(), false).to_string().ends_with("timed out; repeat this command"));
     }
 }
