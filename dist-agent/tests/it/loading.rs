@@ -119,18 +119,24 @@ fn a_shard_without_a_leader_delays_only_its_own_commands() {
     let items: Vec<Value> = (0..AGENTS).map(add).collect();
     let has_replies = |results: &Vec<Value>| results.iter().all(|result| result["reply"].is_i64());
     until(START, "all agents exist", || Some(send(client, &[], &items)).filter(has_replies));
+    until(START, "all replicas exist", || client.try_get("/v1/redundancy").filter(|it| it.json()["safe"] == true));
     let replicas = |key| client.get(&format!("/v1/agents/q/counter/{key}")).expect(200).json()["replicas"].take();
     let replicas: Vec<Value> = (0..AGENTS).map(replicas).collect();
     let has_both = |replicas: &Value, pair: [usize; 2]| {
         pair.iter().all(|at| replicas.as_array().unwrap().contains(&format!("n{}", at + 1).into()))
     };
-    // Kill the two nodes whose loss stops the most agents.
+    let groups = client.get("/v1/groups").expect(200).json()["groups"].take();
+    let quotas = groups.as_array().unwrap().iter().find(|group| group["name"] == "agents.quotas").unwrap();
+    // Kill the two nodes whose loss stops the most agents. Spare the quotas, which any command may need. The
+    // other internal groups have a replica on each node.
     let pairs = (1..5).flat_map(|one| (one + 1..5).map(move |other| [one, other]));
+    let pairs = pairs.filter(|pair| !has_both(&quotas["places"], *pair));
     let stopped = |pair: &[usize; 2]| replicas.iter().filter(|replicas| has_both(replicas, *pair)).count();
     let pair = pairs.filter(|pair| stopped(pair) < AGENTS).max_by_key(stopped).unwrap();
     assert!(stopped(&pair) > 0);
     pair.into_iter().for_each(|at| cluster.nodes[at].kill());
-    until(START, "exactly the commands for shards with a majority run", || {
+    let [one, other] = pair.map(|at| at + 1);
+    until(START, &format!("without n{one} and n{other}, exactly the commands for shards with a majority run"), || {
         let results = send(client, &[], &items);
         let mut both = results.iter().zip(&replicas);
         both.all(|(result, replicas)| result["reply"].is_i64() != has_both(replicas, pair)).then_some(())
