@@ -189,7 +189,7 @@ impl World {
         let allowed_moves = AllowedMoves::new(shards.len(), &policy);
         let mut ranges: Vec<HashRange> = shards.values().copied().collect();
         ranges.sort();
-        let demands = demands(&policy, &ranges, self.nodes);
+        let demands = demands(&policy, &ranges, self.nodes, policy.replicas() as usize);
         let mut reports = Vec::new();
         for (&shard, &range) in &shards {
             let demand = demands[ranges.binary_search(&range).unwrap()];
