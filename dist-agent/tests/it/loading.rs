@@ -66,6 +66,35 @@ fn each_command_has_its_own_outcome_and_runs_once() {
     assert!(long[0]["message"].as_str().unwrap().len() < 4_000);
 }
 
+fn send_unordered(client: &Client, headers: &[(&str, &str)], items: &[Value]) -> Vec<Value> {
+    let body = json!({"commands": items, "ordered": false}).to_string();
+    let answer = client.send("POST", "/v1/agents/q", headers, Some(body.as_bytes())).expect(200).json();
+    answer["results"].as_array().unwrap().clone()
+}
+
+#[test]
+fn unordered_commands_for_one_agent_share_log_entries_and_fail_alone() {
+    // Only a node with a disk counts its log entries.
+    let cluster = Cluster::start(1, false, &[]);
+    let client = cluster.client(0);
+    client.put_quota("q", "null");
+    let entries = || -> f64 {
+        let text = String::from_utf8(client.get("/metrics").body).unwrap();
+        let lines = text.lines().filter(|line| line.starts_with("rafted_value_log_entries_total"));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+    };
+    let before = entries();
+    let results = send_unordered(client, &[("X-Timeout-Ms", "25000")], &vec![add("a"); 500]);
+    let mut replies: Vec<_> = results.iter().map(|result| result["reply"].as_u64().unwrap()).collect();
+    replies.sort_unstable();
+    assert!(replies.into_iter().eq(1..=500));
+    let used = entries() - before;
+    assert!((1.0..250.0).contains(&used), "{used} log entries");
+
+    let results = send_unordered(client, &[("X-Rate-Limit", "3600000,6")], &["r"; 4].map(add));
+    assert_eq!(results.iter().filter(|result| result["error"] == "rate_limited").count(), 2, "{results:?}");
+}
+
 #[test]
 #[ignore = "long"]
 fn an_answer_has_a_bounded_size() {
@@ -76,14 +105,22 @@ fn an_answer_has_a_bounded_size() {
     // has a size limit, and may omit only the replies that do not fit. Without optimization, each of these commands
     // takes 0.3 s of CPU, so the default timeout is too short for a busy machine.
     let (slow, body) = ([("X-Timeout-Ms", "25000")], json!({"set": large}).to_string());
-    for key in 0..18 {
-        client.send("POST", &format!("/v1/agents/q/register/{key}/command"), &slow, Some(body.as_bytes())).expect(200);
-    }
+    let fill = || {
+        for key in 0..18 {
+            let path = format!("/v1/agents/q/register/{key}/command");
+            client.send("POST", &path, &slow, Some(body.as_bytes())).expect(200);
+        }
+    };
+    fill();
     let items: Vec<Value> = (0..18).map(|key| item("register", key, json!({"set": 1}))).collect();
     let results = send(client, &slow, &items);
     assert_eq!(results.iter().filter(|result| result["reply"] == large).count(), 16);
     let mut others = results.iter().filter(|result| result["reply"] != large);
     assert!(others.all(|result| result["error"] == "already_done" || result["error"] == "not_run"));
+
+    fill();
+    let results = send_unordered(client, &slow, &items);
+    assert!(results.iter().all(|result| result["reply"] == large || result["error"] == "not_run"), "a reply is lost");
 }
 
 #[test]

@@ -4,6 +4,9 @@
 //! The commands for one agent run one after another. If one of them fails with a temporary error, the agent's later
 //! commands are skipped. The client then sends the failed command and the skipped commands again, so they still run in
 //! their original order.
+//!
+//! With `"ordered": false`, the commands are independent, like concurrent single requests. Commands for one agent can
+//! then share a log entry. The client libraries send concurrent calls in this way.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -46,6 +49,8 @@ struct Commands<'a> {
     /// Each item is parsed separately, so that a malformed item fails alone.
     #[serde(borrow)]
     commands: Vec<&'a RawValue>,
+    /// Whether the commands for one agent run in the given order. The default is `true`.
+    ordered: Option<bool>,
 }
 
 /// One command of a request. The fields `idempotency_…` replace the `Idempotency-…` headers, which a client uses when
@@ -78,6 +83,7 @@ struct Batch<'a> {
     agents: &'a Agents,
     caller: Caller,
     options: Options,
+    is_ordered: bool,
     /// The total size of the large replies so far, including those that did not fit into the answer.
     large_replies_bytes: AtomicUsize,
 }
@@ -94,7 +100,7 @@ pub(in crate::node::http) async fn commands(
     check_name("quota", &quota)?;
     refuse_idempotency_headers(&headers)?;
     let body = options.json(body).await?;
-    let Commands { commands } = serde_json::from_slice(&body)
+    let Commands { commands, ordered } = serde_json::from_slice(&body)
         .map_err(|error| ApiError::invalid(format!("the body is not an object with the list \"commands\": {error}")))?;
     if commands.len() > MAX_BATCH_COMMANDS {
         let count = commands.len();
@@ -103,8 +109,8 @@ pub(in crate::node::http) async fn commands(
         );
         return Err(ApiError::new(Code::TOO_LARGE, message));
     }
-    let large_replies_bytes = AtomicUsize::new(0);
-    let batch = Batch { shared: &shared, agents: &serving.agents, caller, options, large_replies_bytes };
+    let (is_ordered, large_replies_bytes) = (ordered.unwrap_or(true), AtomicUsize::new(0));
+    let batch = Batch { shared: &shared, agents: &serving.agents, caller, options, is_ordered, large_replies_bytes };
     Ok(answer("results", &format!("[{}]", batch.run(&quota, &commands).await.join(","))))
 }
 
@@ -121,14 +127,16 @@ impl Batch<'_> {
     async fn run(&self, quota: &str, items: &[&RawValue]) -> Vec<String> {
         let mut results = vec![String::new(); items.len()];
         let mut by_agent: HashMap<AgentId, Vec<Waiting<'_>>> = HashMap::new();
+        let mut independent = Vec::new();
         for (index, item) in items.iter().enumerate() {
             match read(quota, index, item) {
-                Ok((id, waiting)) => by_agent.entry(id).or_default().push(waiting),
+                Ok((id, waiting)) if self.is_ordered => by_agent.entry(id).or_default().push(waiting),
+                Ok((id, waiting)) => independent.push((id, vec![waiting])),
                 Err(error) => results[index] = failure(error),
             }
         }
         let mut by_shard: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (id, commands) in by_agent {
+        for (id, commands) in by_agent.into_iter().chain(independent) {
             by_shard.entry(self.agents.shard_of(&id)).or_default().push(Box::pin(self.run_in_order(id, commands)));
         }
         let mut shards = FuturesUnordered::new();
@@ -187,9 +195,11 @@ impl Batch<'_> {
             ApiError::new(Code::ALREADY_DONE, format!("the command has run, but its reply is not valid JSON: {error}"))
         })?;
         let bytes = reply.len();
-        if bytes > MAX_SMALL_REPLY_BYTES
-            && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES
-        {
+        let is_beyond_limit = bytes > MAX_SMALL_REPLY_BYTES
+            && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES;
+        // An independent command keeps its reply, because its caller has not chosen the other commands of the request.
+        // The answer is still bounded, because no further command begins.
+        if is_beyond_limit && self.is_ordered {
             let message = format!(
                 "the command has run, but its reply of {bytes} bytes is lost, because an answer has room for only \
                  {MAX_LARGE_REPLIES_BYTES} bytes of large replies: send fewer such commands in one request"
