@@ -180,7 +180,7 @@ impl Keys {
         Self { max_age, ..self }
     }
 
-    /// Creates the keyspace with the default policy, unless it exists. Waits up to 30 s for its shards. Only a node can
+    /// Creates the keyspace with [`Policy::by_load`], unless it exists. Waits up to 30 s for its shards. Only a node can
     /// create a keyspace.
     pub fn create(&self) -> impl Future<Output = Result<(), KeysError>> + Send {
         async move {
@@ -189,7 +189,7 @@ impl Keys {
                 let reason = format!("only a node can create the keyspace {name:?}: use `ctl keyspace put {name}`");
                 return Err(KeysError::Invalid(reason));
             };
-            match kv.create_keyspace_of_type(name, Blob::NAME, Policy::default()).await {
+            match kv.create_keyspace_of_type(name, Blob::NAME, Policy::by_load()).await {
                 // Another node may be creating the keyspace right now. `find` waits for it, and checks its type.
                 Err(KvError::AlreadyExists { .. }) => Ok(self.keyspace.find().timeout(CREATE_TIMEOUT).await?),
                 created => Ok(created?),

@@ -101,6 +101,20 @@ async fn a_full_node_refuses_only_writes_that_add_data() {
 }
 
 #[test]
+fn a_new_keyspace_has_one_shard_unless_its_policy_asks_for_more() {
+    let cluster = Cluster::start(1, true, &[]);
+    let client = cluster.client(0);
+    let put = |name: &str, policy: &str, status| {
+        let path = format!("/v1/keyspaces/{name}");
+        client.send("PUT", &path, &[("X-Timeout-Ms", "30000")], Some(policy.as_bytes())).expect(status);
+        let found = client.get(&path).expect(200).json();
+        [&found["shards"], &found["policy"]["min_shards"]].map(|number| number.as_u64().unwrap())
+    };
+    assert_eq!([put("new", "", 201), put("new", "{}", 204)], [[1, 1]; 2]);
+    assert_eq!([put("old", r#"{"replicas": 3}"#, 201), put("old", "", 204)], [[8, 8]; 2]);
+}
+
+#[test]
 fn a_full_node_shows_the_size_of_its_idempotency_keys_and_when_they_expire() {
     let (cluster, timeout) = (Cluster::start(1, true, &["--max-data", "1MiB"]), Duration::from_secs(30));
     let client = cluster.client(0);

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Json;
-use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, KvError, Policy, PutOutcome};
+use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, Kv, KvError, Policy, PutOutcome};
 use serde_json::{Map, Value, json};
 
 use super::Shared;
@@ -71,7 +71,10 @@ pub(super) async fn put(
 ) -> Result<StatusCode, ApiError> {
     let kv = &shared.serving()?.kv;
     check_name("keyspace", &keyspace)?;
-    let policy = read_policy(&options.json(body).await?)?;
+    let policy = match read_policy(&options.json(body).await?)? {
+        Some(policy) => policy,
+        None => reading(&options, default_policy(kv, &keyspace)).await?,
+    };
     let type_name = if keyspace == AGENTS_KEYSPACE { AgentCell::NAME } else { Blob::NAME };
     let put = |type_name: &str| kv.put_keyspace(&keyspace, type_name, policy.clone()).timeout(options.timeout());
     let outcome = match put(type_name).await {
@@ -111,14 +114,24 @@ fn row(keyspace: &KeyspaceInfo) -> Value {
     })
 }
 
-/// Parses a keyspace's sharding policy. An empty body stands for the default policy.
-fn read_policy(body: &[u8]) -> Result<Policy, ApiError> {
+/// Returns the policy for a request that names none. A new keyspace adapts to the load, and a repeated request leaves
+/// it so. Any other keyspace gets the default of each field, so a keyspace that has these defaults keeps its shards.
+async fn default_policy(kv: &Kv, keyspace: &str) -> Result<Policy, KvError> {
+    match kv.keyspace_info(keyspace).await {
+        Ok(found) if found.policy != Policy::by_load() => Ok(Policy::default()),
+        Ok(_) | Err(KvError::KeyspaceNotFound { .. }) => Ok(Policy::by_load()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Parses a keyspace's sharding policy. Returns `None` if the body is empty or has no field.
+fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
     if body.is_empty() {
-        return Ok(Policy::default());
+        return Ok(None);
     }
     // Accept only a JSON object. serde would also accept an array, and take its items as the fields in order.
-    let _: Map<String, Value> = from_json(body)?;
-    from_json(body)
+    let fields: Map<String, Value> = from_json(body)?;
+    if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) }
 }
 
 async fn reading<T>(options: &Options, request: impl Future<Output = Result<T, KvError>>) -> Result<T, ApiError> {
@@ -130,7 +143,7 @@ async fn reading<T>(options: &Options, request: impl Future<Output = Result<T, K
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Policy, Code> {
+    fn read(text: &str) -> Result<Option<Policy>, Code> {
         read_policy(text.as_bytes()).map_err(|error| error.code)
     }
 
@@ -146,8 +159,9 @@ mod tests {
 
     #[test]
     fn a_policy_is_read_or_refused() {
-        assert_eq!(read("").unwrap(), Policy::default());
-        let shards = |text: &str| read(text).unwrap().shards();
+        assert_eq!((read(""), read("{ }")), (Ok(None), Ok(None)));
+        let shards = |text: &str| read(text).unwrap().unwrap().shards();
+        assert_eq!(shards(r#"{"replicas": 1}"#), 8..=64);
         assert_eq!(shards(r#"{"min_shards": 4}"#), 4..=64);
         assert_eq!(shards(r#"{"min_shards": 4, "max_shards": 4, "replicas": 1}"#), 4..=4);
         for wrong in ["{", "[]", r#"{"min_shards": 0}"#, r#"{"shards": 4}"#, r#"{"min_shards": 4, "max_shards": 3}"#] {
