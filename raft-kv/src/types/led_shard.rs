@@ -12,7 +12,7 @@ use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
 
 /// The normal number of timeouts in one tick. It limits how long other commands wait behind a tick. `run_timeouts`
-/// raises the number if some keys stay due although their timeouts have run.
+/// raises the number while more keys are due.
 const TIMEOUTS_PER_ENTRY: u32 = 200;
 
 /// A shard that this node leads, or led a moment ago.
@@ -75,9 +75,9 @@ impl<K: KeyedValue> LedShard<K> {
 
     /// Proposes ticks until no more keys are due.
     ///
-    /// A key may stay due after its timeout has run, so that every further tick repeats that key. A tick handles a
-    /// limited number of keys, so repeated keys could crowd out the others. This method therefore raises the next
-    /// tick's limit by the number of repeated keys, up to `MAX_KEYS_PER_REQUEST`.
+    /// Each tick has twice the limit of the previous one, up to `MAX_KEYS_PER_REQUEST`, so that a burst of timeouts
+    /// needs few round trips. This also makes room beside keys that stay due after their timeouts have run, which every
+    /// further tick repeats.
     ///
     /// To avoid an endless loop, the method returns once a tick with that maximum limit finds no new key. The keys that
     /// are still due then wait for the next call.
@@ -86,12 +86,11 @@ impl<K: KeyedValue> LedShard<K> {
         loop {
             match self.propose_tick(limit).await {
                 Ok(ticked) => {
-                    // The cast is lossless, because a tick runs at most `limit` timeouts.
-                    let new = ticked.ran.into_iter().map(|key| ran.insert(key)).filter(|is_new| *is_new).count() as u32;
+                    let new = ticked.ran.into_iter().map(|key| ran.insert(key)).filter(|is_new| *is_new).count();
                     if !ticked.more || (new == 0 && limit == MAX_KEYS_PER_REQUEST) {
                         return;
                     }
-                    limit = (TIMEOUTS_PER_ENTRY + limit.saturating_sub(new)).min(MAX_KEYS_PER_REQUEST);
+                    limit = (2 * limit).min(MAX_KEYS_PER_REQUEST);
                 }
                 Err(error) => {
                     tracing::debug!(group = self.group(), %error, "timeouts did not run, will retry at the next tick");
