@@ -1,18 +1,20 @@
 //! Files that are reloaded while the node runs: its certificates, its HTTP clients, and the options of its sinks.
 
 use std::fmt::Display;
+use std::hash::{DefaultHasher, Hasher as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-/// How often the files are read. They are small, so changes are detected by comparing their contents. Comparing
-/// modification times would miss some changes, such as a symbolic link that points to a new target.
+/// How often the files are read. Changes are detected by comparing their contents. Comparing modification times would
+/// miss some changes, such as a symbolic link that points to a new target.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The contents of each file; `None` for one that cannot be read.
-type Contents = Vec<Option<Vec<u8>>>;
+/// A hash of each file's contents; `None` for a file that cannot be read. The contents are not kept, because a list of
+/// clients may have many megabytes.
+type Contents = Vec<Option<u64>>;
 
 /// Loads a value from files, and loads it again whenever they change. The function `make` does the loading. Reloading
 /// stops when the returned receiver and all its clones are dropped. If the files become invalid or disappear, the last
@@ -81,7 +83,12 @@ async fn read_again<T, E>(
 }
 
 fn contents(files: &[PathBuf]) -> Contents {
-    files.iter().map(|file| std::fs::read(file).ok()).collect()
+    let hash = |bytes: Vec<u8>| {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&bytes);
+        hasher.finish()
+    };
+    files.iter().map(|file| std::fs::read(file).ok().map(hash)).collect()
 }
 
 #[cfg(test)]

@@ -3,13 +3,12 @@
 
 mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Deserializer};
-use subtle::ConstantTimeEq as _;
 use toml::Spanned;
 
 pub(crate) use crate::caller::Role;
@@ -18,9 +17,6 @@ use crate::node::settings::toml_file::FileError;
 
 pub(crate) use self::file::follow;
 
-/// The maximum number of clients in a file. There is a limit because each request's token is compared with the token of
-/// every client.
-const MAX_CLIENTS: usize = 1_000;
 /// The minimum length of a token. A shorter token could be guessed.
 const MIN_TOKEN_BYTES: usize = 16;
 
@@ -43,7 +39,7 @@ impl ApiClient {
 /// All clients of the file. Only the hashes of the tokens are kept in memory.
 #[derive(Default)]
 pub(crate) struct Clients {
-    by_token: Vec<(TokenHash, Arc<ApiClient>)>,
+    by_token: HashMap<TokenHash, Arc<ApiClient>>,
     by_certificate: BTreeMap<String, Arc<ApiClient>>,
     /// Whether the file contains any token in plain text, rather than as a hash.
     has_secrets: bool,
@@ -52,14 +48,10 @@ pub(crate) struct Clients {
 type TokenHash = [u8; SHA256_OUTPUT_LEN];
 
 impl Clients {
-    /// The client with this token. The search takes as long for a wrong token as for a right one.
+    /// The client with this token. The time of the search does not show how close a wrong token is to a right one,
+    /// because only hashes are compared, and the map places them by a random key.
     pub(crate) fn by_token(&self, token: &[u8]) -> Option<&Arc<ApiClient>> {
-        let hash = hash(token);
-        // Compare the hash with every known hash, even after a match, so that the timing reveals nothing.
-        self.by_token.iter().fold(None, |found, (known, client)| {
-            let is_it: bool = known[..].ct_eq(&hash[..]).into();
-            if is_it { Some(client) } else { found }
-        })
+        self.by_token.get(&hash(token))
     }
 
     /// The client with this name in its certificate.
@@ -70,12 +62,11 @@ impl Clients {
     /// Parses the contents of a clients file. `path` is used only in errors.
     fn read(path: &Path, text: &str) -> Result<Self, FileError> {
         let file: ClientsFile = toml::from_str(text).map_err(|error| FileError::wrong_toml(path, text, &error))?;
-        if file.client.is_empty() || file.client.len() > MAX_CLIENTS {
-            let reason = format!("it has {} [[client]] entries, but must have 1 to {MAX_CLIENTS}", file.client.len());
-            return Err(FileError::new(path, reason));
+        if file.client.is_empty() {
+            return Err(FileError::new(path, "it has 0 [[client]] entries, but must have at least 1"));
         }
         let mut clients = Self::default();
-        let mut names = Vec::new();
+        let mut names = HashSet::new();
         for entry in file.client {
             let start = entry.span().start;
             let entry = entry.into_inner();
@@ -83,7 +74,7 @@ impl Clients {
             let added =
                 if names.contains(&name) { Err("an earlier client has this name".into()) } else { clients.add(entry) };
             added.map_err(|reason| FileError::at(path, text, start, format!("client {name:?}: {reason}")))?;
-            names.push(name);
+            names.insert(name);
         }
         Ok(clients)
     }
@@ -118,11 +109,10 @@ impl Clients {
                 );
             }
         };
-        if let Some((_, earlier)) = self.by_token.iter().find(|(known, _)| *known == hash) {
-            return Err(format!("the client {:?} already has this token", earlier.name));
+        match self.by_token.insert(hash, client) {
+            None => Ok(()),
+            Some(earlier) => Err(format!("the client {:?} already has this token", earlier.name)),
         }
-        self.by_token.push((hash, client));
-        Ok(())
     }
 }
 
@@ -205,6 +195,15 @@ mod tests {
     }
 
     #[test]
+    fn each_of_many_tenants_can_have_a_token() {
+        let client = |n| format!("[[client]]\nname = \"c{n}\"\ntoken = \"{TOKEN}{n}\"\nrole = \"read\"\n");
+        let clients = read(&(0..3_000).map(client).collect::<String>()).unwrap();
+        for n in 0..3_000 {
+            assert_eq!(clients.by_token(format!("{TOKEN}{n}").as_bytes()).unwrap().name, format!("c{n}"));
+        }
+    }
+
+    #[test]
     fn the_documented_sample_is_valid_and_its_hash_matches_sha256sum() {
         let page = include_str!("../../../../docs/security.md");
         let section = page.split("## Clients and roles").nth(1).unwrap();
@@ -220,7 +219,7 @@ mod tests {
         let token = format!("token = \"{TOKEN}\"");
         let good = client("a", &token);
         let table = [
-            (String::new(), "1 to 1000"),
+            (String::new(), "at least 1"),
             (client("a", ""), "exactly one"),
             (client("a", &format!("{token}\ncertificate = \"n1\"")), "exactly one"),
             (client("a", "token = \"short\""), "at least 16"),
