@@ -1,5 +1,5 @@
 """Three fake nodes on loopback that send scripted responses, in the format of `answers` in `cases.json`. In addition,
-`{"no_content": HEADERS}` is a 204 with these headers."""
+`{"no_content": HEADERS}` is a 204 with these headers, and a function computes the response from the request."""
 
 from __future__ import annotations
 
@@ -26,6 +26,28 @@ class Asked:
     """Set when the client closes a stream that stays open."""
 
 
+def items(asked: Asked) -> list[dict[str, Any]]:
+    """Returns the commands of a request as the items of a batch, even if the request has a single command."""
+    if asked.target.endswith("/command"):
+        return [{"command": json.loads(asked.body), "idempotency_key": asked.headers["idempotency-key"]}]
+    return list(json.loads(asked.body)["commands"])
+
+
+def echo(asked: Asked) -> Any:
+    """Replies to each command of a request with the command itself."""
+    results = [{"reply": item["command"]} for item in items(asked)]
+    return results[0] if asked.target.endswith("/command") else {"results": results}
+
+
+def all_keys(asked: list[Asked]) -> list[str]:
+    """Returns the idempotency keys of all commands in these requests."""
+    return [item["idempotency_key"] for one in asked for item in items(one)]
+
+
+class _Server(ThreadingHTTPServer):
+    request_queue_size = 256
+
+
 class Servers:
     """Three servers that share one list of responses. Each incoming request gets the next response in the list."""
 
@@ -34,7 +56,7 @@ class Servers:
         self._answers = answers
         self._lock = threading.Lock()
         self._ended = threading.Event()
-        self._servers = [ThreadingHTTPServer(("127.0.0.1", 0), self._handler(number)) for number in range(3)]
+        self._servers = [_Server(("127.0.0.1", 0), self._handler(number)) for number in range(3)]
         self.addresses = [f"http://127.0.0.1:{server.server_port}" for server in self._servers]
         for number, server in enumerate(self._servers):
             server.daemon_threads = True
@@ -68,6 +90,8 @@ class Servers:
                     servers.asked.append(Asked(number, time.monotonic(), headers, body, port, target))
                     count = len(servers.asked)
                 answer = servers._answers[count - 1] if count <= len(servers._answers) else [400, "one_too_many"]
+                if callable(answer):
+                    answer = answer(servers.asked[count - 1])
                 if answer == "hang":
                     servers._ended.wait()
                 if answer in ("hang", "break"):

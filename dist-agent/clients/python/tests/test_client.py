@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from servers import Servers
+from servers import Servers, all_keys, echo
 
 from dist_agent import Agent, AsyncClient, Client, NotHappened, UnknownOutcome, _cluster
 from dist_agent._requests import put
@@ -176,7 +176,7 @@ def test_a_forked_process_generates_its_own_idempotency_keys() -> None:
 
 def test_threads_of_a_forked_process_share_no_keys_or_connections_with_the_parent() -> None:
     count, threads = 10, 8
-    with Servers([{"reply": None}] * count * (threads + 2), []) as servers:
+    with Servers([echo] * count * (threads + 2), []) as servers:
         for _ in range(count):
             with Client(servers.addresses[0], timeout=60) as client:
                 agent = client.agent("acme", "counter", "c1")
@@ -199,15 +199,15 @@ def test_threads_of_a_forked_process_share_no_keys_or_connections_with_the_paren
                             caller.start()
                         for caller in callers:
                             caller.join()
-                        end = 0 if replies == [None] * threads else 1
+                        end = 0 if replies == ["child"] * threads else 1
                     finally:
                         os._exit(end)
                 agent.command("parent")
                 assert os.waitpid(child, 0)[1] == 0
-        assert len({one.headers["idempotency-key"] for one in servers.asked}) == count * (threads + 2)
-        parents = [one.connection for one in servers.asked if one.body != b'"child"']
-        children = [one.connection for one in servers.asked if one.body == b'"child"']
-        assert len(children) == count * threads
+        assert len({*all_keys(servers.asked)}) == count * (threads + 2)
+        parents = [one.connection for one in servers.asked if b'"child"' not in one.body]
+        children = [one.connection for one in servers.asked if b'"child"' in one.body]
+        assert sum(one.body.count(b'"child"') for one in servers.asked) == count * threads
         assert not {*parents} & {*children}
 
 
@@ -227,14 +227,14 @@ def test_a_fork_is_detected_by_the_hook_or_by_the_pid(monkeypatch: pytest.Monkey
 
 
 def test_threads_never_share_an_idempotency_key() -> None:
-    with Servers([{"reply": None}] * 400, []) as servers, Client(servers.addresses, timeout=60) as client:
+    with Servers([echo] * 400, []) as servers, Client(servers.addresses, timeout=60) as client:
         agent = client.agent("acme", "counter", "c1")
         threads = [threading.Thread(target=lambda: [agent.command(None) for _ in range(20)]) for _ in range(20)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert len({one.headers["idempotency-key"] for one in servers.asked}) == len(servers.asked) == 400
+        assert len({*all_keys(servers.asked)}) == len(all_keys(servers.asked)) == 400
 
 
 def test_the_constructor_refuses_invalid_settings() -> None:

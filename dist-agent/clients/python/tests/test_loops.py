@@ -11,10 +11,10 @@ from typing import Any
 
 import anyio
 import pytest
-from servers import Servers
+from servers import Servers, all_keys, echo
 
 from dist_agent import AsyncClient, Client, NotHappened, UnknownOutcome
-from dist_agent._core import Serial
+from dist_agent._core import Names, Serial
 from dist_agent._requests import command
 
 
@@ -48,7 +48,7 @@ def test_each_event_loop_has_its_own_connections_and_closes_them(backend: str) -
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(one)
                 tasks.start_soon(one)
-            opened.append(await client._open())
+            opened.append((await client._connections()).http)
             return replies
 
         replies = [reply for _ in range(30) for reply in anyio.run(two, backend=backend)]
@@ -74,7 +74,7 @@ def test_connections_are_dropped_if_their_loop_is_closed_without_a_shutdown() ->
 
 
 def test_loops_of_several_threads_use_one_client_at_the_same_time() -> None:
-    with Servers([{"reply": None}] * 200, []) as servers:
+    with Servers([echo] * 200, []) as servers:
         agent = AsyncClient(servers.addresses, timeout=60).agent("acme", "counter", "c1")
         errors: list[BaseException] = []
 
@@ -94,7 +94,7 @@ def test_loops_of_several_threads_use_one_client_at_the_same_time() -> None:
         for thread in threads:
             thread.join()
         assert errors == []
-        assert len({*keys(servers)}) == len(servers.asked) == 200
+        assert len({*all_keys(servers.asked)}) == len(all_keys(servers.asked)) == 200
 
 
 def test_retry_works_in_another_event_loop() -> None:
@@ -202,8 +202,7 @@ def test_commands_may_end_and_start_while_the_same_thread_generates_a_key() -> N
 
     keys: list[str] = []
     ended, names = prepare(), ["inner", "outer"]
-    client._own.names._lanes.clear()
-    client._own.names._new_name = new_name
+    client._own.names = Names(new_name)
     taking = threading.Thread(target=lambda: keys.append(prepare().key), daemon=True)
     taking.start()
     taking.join(10)

@@ -97,6 +97,20 @@ def test_many_commands_run_in_order_and_fail_alone(nodes: Nodes) -> None:
         assert [first, *client.commands("acme", [own, ("register", "many/é", {"set": 1})])] == [None, None, 2**64 - 1]
 
 
+def test_a_burst_of_concurrent_calls_succeeds(nodes: Nodes) -> None:
+    async def main() -> None:
+        async with AsyncClient(nodes.addresses, timeout=TIMEOUT) as client:
+            budget = client.budget("acme", "burst")
+            await budget.set({"calls": {"units": COUNT}})
+            taken = await asyncio.gather(*(budget.take({"calls": 1}) for _ in range(COUNT)))
+            assert sorted(left["calls"] for left in taken) == list(range(COUNT))
+            counters = [client.agent("acme", "counter", f"burst/é%{number}") for number in range(COUNT)]
+            assert await asyncio.gather(*(one.command({"add": 1}) for one in counters)) == [1] * COUNT
+            assert await asyncio.gather(*(one.query("get") for one in counters)) == [1] * COUNT
+
+    asyncio.run(main())
+
+
 class Interruption:
     """Kills the second node after a third of the commands, and restarts the node after two thirds."""
 

@@ -6,7 +6,7 @@
 import type { Client, Sending } from "./client.js";
 import type { Answer, Call, Lost, Send, Step } from "./core.js";
 import { DistAgentError, NotHappened, UnknownOutcome, type CallOptions } from "./errors.js";
-import { parse, write } from "./json.js";
+import { objectsInList } from "./json.js";
 import * as requests from "./requests.js";
 
 /** One command for `Client.commands`. */
@@ -28,10 +28,10 @@ export type BatchResult<Reply = unknown> =
 
 /** The limits of one request. */
 const MAX_COMMANDS = 1_000;
-const MAX_BYTES = 1 << 20;
+export const MAX_BYTES = 1 << 20;
 
 /** The bytes that a request reserves for one command's idempotency key and the key's settings. */
-const KEY_BYTES = 640;
+export const KEY_BYTES = 640;
 
 const EXACT = "X-Exact-Integers";
 
@@ -41,8 +41,6 @@ interface Checked<Reply> {
   readonly position: number;
   /** The request that sends this command alone. Its path identifies the agent. */
   readonly request: requests.Request<Reply>;
-  /** The JSON fields with the agent and the command. */
-  readonly fields: string;
 }
 
 /** A command that has no result yet. */
@@ -101,8 +99,8 @@ export class Batch<Reply> {
     const firsts = new Map(this.#open.toReversed().map(({ request, step }) => [request.path, step]));
     const sends = [...firsts.values()].flatMap((step): Send[] => ("send" in step ? [step.send] : []));
     const send = sends.reduce((longest, other) => (other.pause > longest.pause ? other : longest));
-    const body = `{"commands":[${this.#open.map(itemOf).join(",")}]}`;
-    const request = requests.commands(this.#quota, body, this.#open.some(isExact));
+    const body = `{"commands":[${this.#open.map((one) => itemOf(one.sending)).join(",")}]}`;
+    const request = requests.commands(this.#quota, body, this.#open.some((one) => isExact(one.request)));
     const got = await this.#client.attempt(this.#client.prepare(request, this.#options), send, this.#options.signal);
     this.#isNodeOld = "status" in got && got.status === 405;
     if (this.#isNodeOld) return;
@@ -157,11 +155,11 @@ export class Batch<Reply> {
 function checked<Reply>(quota: string, given: BatchCommand, position: number): Checked<Reply> {
   const path = requests.agentPath(quota, given.module, given.key);
   const request = requests.command<Reply>(path, given.command, { key: given.idempotencyKey, keep: given.keep });
-  const [module, key] = [given.module, given.key].map((name) => write(requests.textOfName(name)));
-  return { position, request, fields: `"module":${module},"key":${key},"command":${request.body as string}` };
+  return { position, request };
 }
 
-function isExact({ request }: Checked<unknown>): boolean {
+/** Whether the request has the header `X-Exact-Integers`. */
+export function isExact(request: requests.Request<unknown>): boolean {
   return request.headers?.[EXACT] !== undefined;
 }
 
@@ -174,9 +172,9 @@ function* split<Reply>(commands: readonly Checked<Reply>[]): Generator<Checked<R
   let [part, size]: [Checked<Reply>[], number] = [[], 0];
   for (const command of commands) {
     const [first] = part;
-    const more = encoder.encode(command.fields).length + KEY_BYTES;
+    const more = encoder.encode(fieldsOf(command.request)).length + KEY_BYTES;
     const isFull = part.length === MAX_COMMANDS || size + more > MAX_BYTES;
-    if (first !== undefined && (isFull || isExact(first) !== isExact(command))) {
+    if (first !== undefined && (isFull || isExact(first.request) !== isExact(command.request))) {
       yield part;
       [part, size] = [[], 0];
     }
@@ -186,22 +184,36 @@ function* split<Reply>(commands: readonly Checked<Reply>[]): Generator<Checked<R
   yield part;
 }
 
-function itemOf({ fields, request, sending: { serial, kept } }: Open<unknown>): string {
+/** Returns the JSON fields with the agent and the command. */
+function fieldsOf(request: requests.Request<unknown>): string {
+  const { module, key } = requests.agentOf(request);
+  return `"module":${JSON.stringify(module)},"key":${JSON.stringify(key)},"command":${request.body as string}`;
+}
+
+/**
+ * Returns a command as an item of a batch.
+ *
+ * @internal
+ */
+export function itemOf({ request, serial, kept }: Sending<unknown>): string {
   const key = {
     idempotency_key: serial?.key ?? request.key,
     idempotency_keep_ms: Math.ceil(kept),
     idempotency_refusals: serial === undefined ? undefined : "keep",
   };
-  return `{${fields},${JSON.stringify(key).slice(1)}`;
+  return `{${fieldsOf(request)},${JSON.stringify(key).slice(1)}`;
 }
 
 /** Splits a response into one response per command, as if each command had been sent alone. */
-function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] {
+export function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] {
   const forAll = (answer: Answer | Lost): (Answer | Lost)[] => Array.from({ length: count }, () => answer);
   if ("reason" in got || got.status < 200 || got.status >= 300) return forAll(got);
   try {
-    const { results } = parse(new TextDecoder().decode(got.body)) as { results: Record<string, unknown>[] };
-    if (results.length === count) return results.map(answerOf);
+    const text = new TextDecoder().decode(got.body);
+    const { results } = JSON.parse(text) as { results: Record<string, unknown>[] };
+    // Keep the text of each result, because parsing it and writing it again would change some numbers.
+    const texts = objectsInList(text);
+    if (results.length === count && texts.length === count) return results.map((one, at) => answerOf(one, texts[at]));
   } catch {
     // The return below handles this case.
   }
@@ -209,7 +221,7 @@ function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] {
   return forAll({ status: got.status, body: new Uint8Array() });
 }
 
-function answerOf(result: Readonly<Record<string, unknown>>): Answer {
+function answerOf(result: Readonly<Record<string, unknown>>, text = JSON.stringify(result)): Answer {
   const { status } = result;
-  return { status: typeof status === "number" ? status : 200, body: new TextEncoder().encode(write(result)) };
+  return { status: typeof status === "number" ? status : 200, body: new TextEncoder().encode(text) };
 }

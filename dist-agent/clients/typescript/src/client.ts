@@ -7,10 +7,12 @@ import { Call, FirstNodes, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Serial, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
+import { Gate } from "./gate.js";
 import { KeyChanges, type KeyChange } from "./key-changes.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
 import type { AgentAnswer, MaxAge, Received, Request, Seen, SentLetters, Value } from "./requests.js";
+import { AttemptTimer, now, onAbort, sleep } from "./timers.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -102,6 +104,7 @@ export class Client {
   readonly #timeout: number;
   readonly #names = new Names(() => requests.randomName(8));
   readonly #first: FirstNodes;
+  readonly #gates: Gate[] = [];
 
   /**
    * Creates a client. `nodes` is one or more node addresses, such as `https://n1:8101`. In a browser, pass `""` to use
@@ -279,7 +282,7 @@ export class Client {
       call = this.callOf(sending, options);
       step = call.begin(now());
       while ("send" in step) {
-        const got = await this.attempt(sending, step.send, options.signal);
+        const got = await this.attempt(sending, step.send, options.signal, call.deadline);
         step = call.after(now(), got);
       }
     } catch (error) {
@@ -320,21 +323,27 @@ export class Client {
   }
 
   /** @internal */
-  async attempt(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost> {
+  async attempt(
+    sending: Sending<unknown>,
+    send: Send,
+    signal: AbortSignal | undefined,
+    deadline = now() + send.pause + send.timeout,
+  ): Promise<NodeAnswer | Lost> {
     await sleep(send.pause, signal);
-    sending.attempts += 1;
+    const gate = (this.#gates[send.node] ??= new Gate(this.#first, (...given) => this.#transmit(...given)));
+    return await gate.pass(sending, send, deadline, signal);
+  }
+
+  async #transmit(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost> {
     const timer = new AttemptTimer(send.timeout, signal);
-    let got: NodeAnswer | Lost | undefined;
     try {
-      got = await answerOf(await this.#fetch(sending, send, timer));
+      return await answerOf(await this.#fetch(sending, send, timer));
     } catch (error) {
       signal?.throwIfAborted();
-      got = lost(error, timer.hasBegun);
+      return lost(error, timer.hasBegun);
     } finally {
       timer.end();
-      this.#first.after(send.node, sending.request.mayBeOld === true, got);
     }
-    return got;
   }
 
   /** @internal */
@@ -605,86 +614,10 @@ function isStream({ status, headers }: Response): boolean {
   return status === 200 && (headers.get("Content-Type") ?? "").startsWith("text/event-stream");
 }
 
-/** Aborts an attempt when its timeout expires, or when the caller's signal is aborted. */
-class AttemptTimer {
-  /** Whether the node may have received any part of the request. */
-  hasBegun = true;
-  readonly #controller = new AbortController();
-  readonly #forget: () => void;
-  #timer: ReturnType<typeof setTimeout> | undefined;
-
-  constructor(timeout: number, caller: AbortSignal | undefined) {
-    this.#forget = onAbort(caller, () => this.abort());
-    this.renew(timeout);
-  }
-
-  get signal(): AbortSignal {
-    return this.#controller.signal;
-  }
-
-  renew(timeout: number): void {
-    clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => this.abort(), timeout);
-  }
-
-  hold(): void {
-    clearTimeout(this.#timer);
-  }
-
-  end(): void {
-    this.hold();
-    this.#forget();
-  }
-
-  abort(): void {
-    this.end();
-    this.#controller.abort(new Error("the attempt timed out"));
-  }
-}
-
-/**
- * The abort callbacks of each signal. All callbacks of a signal share one listener, because Node.js warns of a leak if
- * a signal has more than ten listeners.
- */
-const endedBy = new WeakMap<AbortSignal, Set<() => void>>();
-
-/** Calls `end` when the signal is aborted, unless the returned function was called before. */
-function onAbort(signal: AbortSignal | undefined, end: () => void): () => void {
-  if (signal === undefined) return () => {};
-  const ends = endedBy.get(signal) ?? new Set();
-  if (!endedBy.has(signal)) {
-    endedBy.set(signal, ends);
-    signal.addEventListener("abort", () => {
-      for (const one of ends) one();
-    });
-  }
-  ends.add(end);
-  return () => void ends.delete(end);
-}
-
 async function answerOf(response: Response): Promise<NodeAnswer> {
   const body = new Uint8Array(await response.arrayBuffer());
   const { status, headers } = response;
   return { status, body, etag: headers.get("etag"), confirmsExpiry: headers.has("x-expires-in-ms") };
-}
-
-function now(): number {
-  return performance.now();
-}
-
-async function sleep(pause: number, signal: AbortSignal | undefined): Promise<void> {
-  if (pause > 0) {
-    await new Promise<void>((resolve) => {
-      const end = (): void => {
-        clearTimeout(timer);
-        forget();
-        resolve();
-      };
-      const timer = setTimeout(end, pause);
-      const forget = onAbort(signal, end);
-    });
-  }
-  signal?.throwIfAborted();
 }
 
 function shuffled<T>(given: readonly T[]): T[] {

@@ -178,6 +178,11 @@ function readError({ status, body }: Answer): { code: string; message: string; r
   return { code: `http_${status}`, message: `status ${status} is not from a node: ${text.slice(0, 200).trim()}` };
 }
 
+/** Returns the timeout to send to the node for an attempt with this timeout. */
+export function nodeTimeoutOf(timeout: number): number {
+  return Math.max(1, Math.floor(timeout - Math.min(timeout / 10, LONGEST_RESERVE)));
+}
+
 /** The retry state of one request. The request is retried, round after round, until its deadline. */
 export class Call {
   node: number;
@@ -214,6 +219,11 @@ export class Call {
   /** Whether an attempt so far may have taken effect. */
   get mayHaveHappened(): boolean {
     return this.#mayHaveHappened;
+  }
+
+  /** When the call must end. */
+  get deadline(): number {
+    return this.#deadline;
   }
 
   /** Returns the first attempt. */
@@ -289,7 +299,7 @@ export class Call {
 
   #send(now: number, pause: number, longest = this.#attemptTimeout): Step {
     const timeout = Math.min(this.#deadline - now - pause, longest);
-    const nodeTimeout = Math.max(1, Math.floor(timeout - Math.min(timeout / 10, LONGEST_RESERVE)));
+    const nodeTimeout = nodeTimeoutOf(timeout);
     return { send: { node: this.node, pause, timeout, nodeTimeout, isLastOfConnection: this.#closesConnection } };
   }
 
@@ -369,6 +379,7 @@ export class Serial {
 export class Names {
   readonly #newName: () => string;
   #lanes: Lane[] = [];
+  #latest: Lane | undefined;
 
   constructor(newName: () => string) {
     this.#newName = newName;
@@ -376,12 +387,16 @@ export class Names {
 
   /** Returns the idempotency key for a new write. */
   take(): Serial {
-    this.#lanes = this.#lanes.filter((lane) => !lane.isStuck);
-    let lane = this.#lanes.find((one) => one.hasRoom);
+    let lane = this.#latest;
+    if (!lane?.hasRoom) {
+      this.#lanes = this.#lanes.filter((one) => !one.isStuck);
+      lane = this.#lanes.find((one) => one.hasRoom);
+    }
     if (lane === undefined) {
       lane = new Lane(this.#newName());
       this.#lanes.push(lane);
     }
+    this.#latest = lane;
     const serial = new Serial(lane, lane.next);
     lane.open.add(lane.next);
     lane.next += 1;

@@ -16,6 +16,9 @@ const LARGE_EXPONENT = /\d[eE]\+?\d{3}/;
 /** Matches quotes, escape sequences and numbers. These tokens suffice to distinguish numbers from digits in strings. */
 const QUOTE_ESCAPE_OR_NUMBER = /"|\\.|-?\d[\d.eE+-]*/g;
 
+/** Matches the tokens that suffice to find the start and the end of an object. */
+const QUOTE_ESCAPE_OR_BRACE = /["{}]|\\./g;
+
 /** Parses JSON. If a number overflows to infinity, throws a `RangeError` that quotes the number. */
 export function parse(text: string): unknown {
   // Parse the text as it is first. This throws if the text is not valid JSON.
@@ -33,6 +36,19 @@ export function parse(text: string): unknown {
   return JSON.parse(marked, (_, value: unknown) =>
     typeof value === "string" && value.startsWith(start.read) ? BigInt(value.slice(start.read.length)) : value,
   );
+}
+
+/** Takes valid JSON of the form `{"name": [{…}, {…}]}`, and returns the text of each object in the list. */
+export function objectsInList(text: string): string[] {
+  const found: string[] = [];
+  let [depth, start, isInString] = [0, 0, false];
+  for (const { 0: token, index } of text.matchAll(QUOTE_ESCAPE_OR_BRACE)) {
+    if (token === '"') isInString = !isInString;
+    if (isInString) continue;
+    if (token === "{" && ++depth === 2) start = index;
+    if (token === "}" && depth-- === 2) found.push(text.slice(start, index + 1));
+  }
+  return found;
 }
 
 /** Serializes a value as JSON. Throws a `TypeError` if JSON cannot represent the value. */

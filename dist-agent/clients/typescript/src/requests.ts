@@ -27,6 +27,8 @@ export interface Request<T> {
   readonly hold?: { readonly name: string; readonly duration: number };
   /** Whether the request is a read that allows an old answer. */
   readonly mayBeOld?: boolean;
+  /** Whether the request is a command for an agent, and so can be part of a batch. */
+  readonly isCommand?: boolean;
 }
 
 /** Allows a read to return an old answer. */
@@ -176,7 +178,14 @@ export function command<T>(path: string, body: unknown, own: OwnKey = {}): Reque
   // this, a delayed attempt could run after the client has reported that a later attempt was refused. If the caller
   // supplies the key, omit the header, because the caller must be able to use the key again after a refusal.
   const headers = { ...content.headers, ...(own.key === undefined ? { "Idempotency-Refusals": "keep" } : {}) };
-  return { method: "POST", path: `${path}/command`, read, changes: true, ...checkedKey(own), ...content, headers };
+  const kind = { method: "POST", changes: true, isCommand: true } as const;
+  return { ...kind, path: `${path}/command`, read, ...checkedKey(own), ...content, headers };
+}
+
+/** Returns the names of the agent that gets a command. */
+export function agentOf({ path }: Request<unknown>): Record<"quota" | "module" | "key", string> {
+  const [quota = "", module = "", key = ""] = path.split("/").slice(-4, -1).map(decodeURIComponent);
+  return { quota, module, key };
 }
 
 /** Builds the request with many commands. It needs no idempotency key, because each command has its own. */

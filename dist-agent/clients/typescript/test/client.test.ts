@@ -285,7 +285,7 @@ test("one signal can abort any number of calls", async (context) => {
   const agent = new Client(servers.addresses).agent("acme", "counter", "c1");
   const controller = new AbortController();
   const { signal } = controller;
-  const calls = Array.from({ length: 40 }, () => assert.rejects(agent.command({ add: 1 }, { signal }), /enough/));
+  const calls = Array.from({ length: 40 }, () => assert.rejects(agent.query("get", { signal }), /enough/));
   while (servers.asked.length < 40) await new Promise(setImmediate);
   controller.abort(new Error("enough"));
   await Promise.all(calls);

@@ -91,6 +91,18 @@ void describe("on real nodes", { skip }, () => {
   });
   after(() => nodes.stop());
 
+  test("a burst of concurrent calls succeeds", async () => {
+    const client = new Client(nodes.known.nodes, { timeout });
+    const [numbers, budget] = [Array.from({ length: count }, (_, number) => number), client.budget("acme", "burst")];
+    await budget.set({ calls: { units: numbers.length } });
+    const taken = await Promise.all(numbers.map(() => budget.take({ calls: 1 })));
+    assert.deepEqual(inOrder(taken.map((left) => Number(left["calls"]))), numbers);
+    const counters = numbers.map((number) => counter(client, `burst/é%${number}`));
+    assert.deepEqual(new Set(await Promise.all(counters.map((one) => one.command({ add: 1 })))), new Set([1]));
+    const queries = counters.map((one) => one.query("get"));
+    assert.deepEqual(new Set(await Promise.all(queries)), new Set([1]));
+  });
+
   test("many commands run in order and fail alone", async () => {
     const client = new Client(nodes.known.nodes, { timeout });
     const keys = Array.from({ length: 1_010 }, (_, number) => `many-${number % 101}`);

@@ -8,6 +8,8 @@ import { Client } from "../src/index.js";
 import { write } from "../src/json.js";
 
 export type Answer =
+  // A function computes the response from the request.
+  | ((asked: Asked) => Answer | Promise<Answer>)
   | "break"
   | "hang"
   | readonly [status: number, code: string | null, retryAfter?: number]
@@ -46,8 +48,9 @@ export class Servers {
           const { headers, socket, method, url } = request;
           const [connection, target] = [socket.remotePort, `${method} ${url}`];
           const closed = new Promise((resolve) => response.on("close", resolve));
-          servers.asked.push({ server: number, at: performance.now(), headers, body, connection, target, closed });
-          give(response, answers[servers.asked.length - 1] ?? [400, "one_too_many"]);
+          const asked = { server: number, at: performance.now(), headers, body, connection, target, closed };
+          servers.asked.push(asked);
+          give(response, answers[servers.asked.length - 1] ?? [400, "one_too_many"], asked);
         });
       });
       await new Promise<void>((resolve) => server.listen(0, "127.0.0.1", resolve));
@@ -86,9 +89,11 @@ export async function failure<E>(call: Promise<unknown>, kind: new (...given: ne
   throw error;
 }
 
-function give(response: ServerResponse, answer: Answer): void {
+function give(response: ServerResponse, answer: Answer, asked: Asked): void {
   if (answer === "hang") return;
-  if (answer === "break") {
+  if (typeof answer === "function") {
+    void Promise.resolve(answer(asked)).then((computed) => give(response, computed, asked));
+  } else if (answer === "break") {
     response.destroy();
   } else if (Array.isArray(answer)) {
     const [status, code, retryAfter] = answer as readonly [number, string | null, number?];

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import closing
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 import anyio
-import httpx2
 from anyio.lowlevel import current_token
 
 from . import _requests as requests
 from ._async_budget import AsyncBudget
 from ._batch import Batch, Command
-from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
+from ._cluster import BROKEN, Cluster, Sending, answer_of, is_stream, lost
+from ._connections import AsyncConnections
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
-from ._hold import BACKGROUND_TIMEOUT, CLEANUP_TIMEOUT
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
-from ._network import AsyncTransport, AttemptTimeouts, no_cookies
+from ._network import AttemptTimeouts
 from ._requests import (
     AgentAnswer,
     AgentWithDeadLetters,
@@ -40,56 +38,7 @@ from ._requests import (
 T = TypeVar("T")
 
 
-class _Connections:
-    """The connections of one event loop. A loop cannot use the connections of another loop."""
-
-    def __init__(self, loop: object, http: httpx2.AsyncClient) -> None:
-        self.http = http
-        self._loop = loop
-        self._cleanups: set[asyncio.Future[None]] = set()
-        self._end = self._close_at_end()
-
-    async def open(self) -> None:
-        """Starts the async generator that closes the connections when the event loop shuts down."""
-        await anext(self._end)
-
-    def are_closed(self) -> bool:
-        """Whether the connections or their loop are closed. The loop is checked, too, because some programs close a
-        loop without finalizing its async generators."""
-        return self.http.is_closed or (isinstance(self._loop, asyncio.AbstractEventLoop) and self._loop.is_closed())
-
-    async def clean_up(self, cleanup: Callable[[float], Awaitable[None]]) -> None:
-        """Runs the cleanup of a cancelled call, and passes it the timeout for each request. With asyncio, the cleanup
-        runs in the background. With trio, no task may outlive its parent, so the caller waits."""
-        if isinstance(self._loop, asyncio.AbstractEventLoop):
-            task = asyncio.ensure_future(cleanup(BACKGROUND_TIMEOUT))
-            self._cleanups.add(task)
-            task.add_done_callback(self._cleanups.discard)
-        else:
-            with anyio.CancelScope(shield=True):
-                await cleanup(CLEANUP_TIMEOUT / 2)
-
-    async def close(self) -> None:
-        """Waits up to `CLEANUP_TIMEOUT` for the cleanups in the background, and closes the connections."""
-        try:
-            if self._cleanups:
-                with anyio.CancelScope(shield=True):
-                    await asyncio.wait(self._cleanups, timeout=CLEANUP_TIMEOUT)
-        finally:
-            for task in self._cleanups:
-                task.cancel()
-            await self.http.aclose()
-
-    async def _close_at_end(self) -> AsyncGenerator[None]:
-        # An event loop finalizes its remaining async generators when it shuts down, which runs this `finally`.
-        # Otherwise, a program that starts a new loop for each task would soon have too many open sockets.
-        try:
-            yield
-        finally:
-            await self.close()
-
-
-class AsyncClient(Cluster[dict[object, _Connections]]):
+class AsyncClient(Cluster[dict[object, AsyncConnections]]):
     """An async client for a dist-agent cluster. Any number of tasks and event loops can share one client.
 
     Each event loop has its own connections, which are closed when the loop shuts down. To close them earlier, call
@@ -121,15 +70,13 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
         request has up to 1,000 commands, and `timeout` applies to each request with its retries.
         """
-        http = await self._open()
-        if http.is_closed:
-            raise RuntimeError("the client is closed: create a new client")
+        connections = await self._open()
         with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
             while (request := batch.next_request()) is not None:
                 sending, send = request
                 if send is not None:
                     await anyio.sleep(send.pause)
-                    batch.after(await self._try(http, sending, send))
+                    batch.after(await connections.attempt(sending, send, time.monotonic() + send.timeout))
                     continue
                 try:
                     result = await self._run_again(sending, timeout)
@@ -181,14 +128,17 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
     ) -> None:
         await self.aclose()
 
-    def _connect(self) -> dict[object, _Connections]:
+    def _connect(self) -> dict[object, AsyncConnections]:
         return {}
 
-    async def _open(self) -> httpx2.AsyncClient:
-        """Returns the HTTP client of the current event loop."""
-        return (await self._connections()).http
+    async def _open(self) -> AsyncConnections:
+        """Returns the connections for a new call."""
+        connections = await self._connections()
+        if connections.http.is_closed:
+            raise RuntimeError("the client is closed: create a new client")
+        return connections
 
-    async def _connections(self) -> _Connections:
+    async def _connections(self) -> AsyncConnections:
         """Returns the connections of the current event loop, and creates them on first use."""
         token: Any = current_token()
         # In anyio 4.10 and older, the token is the loop itself.
@@ -198,10 +148,7 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
             for other, connections in list(loops.items()):
                 if connections.are_closed():
                     loops.pop(other, None)
-            http = httpx2.AsyncClient(
-                transport=AsyncTransport(self._tls), headers=self._headers, cookies=no_cookies(), trust_env=False
-            )
-            found = loops[loop] = _Connections(loop, http)
+            found = loops[loop] = AsyncConnections(self, loop)
             await found.open()
         return found
 
@@ -209,20 +156,19 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
         return await self._run_again(await self._begin(request, timeout), timeout)
 
     async def _begin(self, request: Request[T], timeout: float | None) -> Sending[T]:
-        if (await self._open()).is_closed:
-            raise RuntimeError("the client is closed: create a new client")
+        await self._open()
         return self._prepare(request, timeout)
 
     async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
             return sending.read(sending.answer)
-        http = await self._open()
+        connections = await self._connections()
         try:
             call = self._call(sending, timeout)
             step: Step = call.begin(time.monotonic())
             while isinstance(step, Send):
                 await anyio.sleep(step.pause)
-                got = await self._try(http, sending, step)
+                got = await connections.attempt(sending, step, call.deadline)
                 step = call.after(time.monotonic(), got)
         except BaseException:
             if sending.serial is not None:
@@ -230,30 +176,18 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
             raise
         return self._settle(sending, call, step, lambda timeout: self._run_again(sending, timeout))
 
-    async def _try(self, http: httpx2.AsyncClient, sending: Sending[Any], step: Send) -> Answer | Lost:
-        if http.is_closed:
-            return CLOSED
-        request = self._build(http, sending, step, AttemptTimeouts(step.timeout))
-        got: Answer | Lost | None = None
-        try:
-            got = answer_of(await http.send(request))
-        except Exception as error:
-            got = lost(error)
-        finally:
-            self._first.after(step.node, sending.request.may_be_old, got)
-        return got
-
     async def _stream(self, request: Request[None], events: Events[T], timeout: float | None) -> AsyncGenerator[T]:
-        sending, http = self._prepare(request, timeout), await self._open()
+        sending = self._prepare(request, timeout)
         call = self._call(sending, timeout)
         step: Step = call.begin(time.monotonic())
         while isinstance(step, Send):
             await anyio.sleep(step.pause)
             sending.request = events.resume(request)
-            timeouts, response = AttemptTimeouts(step.timeout), None
+            connections, timeouts, response = await self._open(), AttemptTimeouts(step.timeout), None
+            transport = connections.transport.for_stream()
             got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
             try:
-                response = await http.send(self._build(http, sending, step, timeouts), stream=True)
+                response = await transport.handle_async_request(self._build(connections.http, sending, step, timeouts))
                 if is_stream(response):
                     timeouts.wait_for_events()
                     events.connect()
@@ -275,6 +209,7 @@ class AsyncClient(Cluster[dict[object, _Connections]]):
                     self._first.after(step.node, may_be_old=False, got=None)
                 if response is not None:
                     await response.aclose()
+                await transport.aclose()
             step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
         self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout))
 

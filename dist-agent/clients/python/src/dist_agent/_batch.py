@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 from . import _requests as requests
 from ._cluster import Cluster, Sending
@@ -48,8 +49,6 @@ class _Checked(NamedTuple):
     position: int
     request: requests.Request[Any]
     """The request that sends this command alone. Its path identifies the agent."""
-    fields: bytes
-    """The JSON fields with the agent and the command."""
 
 
 @dataclass
@@ -102,7 +101,7 @@ class Batch:
         send = max(firsts.values(), key=lambda send: send.pause)
         for one in self._open:
             one.call.node = send.node
-        body = b'{"commands":[%b]}' % b",".join(_item(one) for one in self._open)
+        body = b'{"commands":[%b]}' % b",".join(item_of(one.sending) for one in self._open)
         return self._cluster._prepare(requests.commands(self._path, body), self._timeout), send
 
     def after(self, got: Answer | Lost) -> None:
@@ -111,7 +110,7 @@ class Batch:
             self._is_node_old = True
             return
         sent, self._open, now = self._open, [], time.monotonic()
-        for one, answer in zip(sent, _answers(got, len(sent)), strict=True):
+        for one, answer in zip(sent, answers_of(got, len(sent)), strict=True):
             step = one.call.after(now, answer)
             if isinstance(step, Send):
                 one.send = step
@@ -171,16 +170,14 @@ class Batch:
 
 def _checked(position: int, quota: str, given: Command) -> _Checked:
     path = requests.agent_path(quota, given.module, given.key)
-    request = requests.command(path, given.command, given.idempotency_key, given.keep)
-    names = json.dumps(given.module).encode(), json.dumps(given.key).encode()
-    return _Checked(position, request, b'"module":%b,"key":%b,"command":%b' % (*names, request.body or b""))
+    return _Checked(position, requests.command(path, given.command, given.idempotency_key, given.keep))
 
 
 def _split(commands: list[_Checked]) -> Iterator[list[_Checked]]:
     part: list[_Checked] = []
     size = 0
     for command in commands:
-        more = len(command.fields) + KEY_BYTES
+        more = len(_fields(command.request)) + KEY_BYTES
         if part and (len(part) == MAX_COMMANDS or size + more > MAX_BYTES):
             yield part
             part, size = [], 0
@@ -189,16 +186,22 @@ def _split(commands: list[_Checked]) -> Iterator[list[_Checked]]:
     yield part
 
 
-def _item(one: _Open) -> bytes:
-    serial, keep_ms = one.sending.serial, math.ceil(one.sending.kept * 1000)
-    key = one.checked.request.key if serial is None else serial.key
-    fields = {"idempotency_key": key, "idempotency_keep_ms": one.checked.request.keep_ms or keep_ms}
-    if serial is not None:
-        fields["idempotency_refusals"] = "keep"
-    return b"{%b,%b" % (one.checked.fields, json.dumps(fields, separators=(",", ":")).encode()[1:])
+def _fields(request: requests.Request[Any]) -> bytes:
+    """Returns the JSON fields with the agent and the command."""
+    module, key = (json.dumps(unquote(name, errors="surrogateescape")) for name in request.path.split("/")[-3:-1])
+    return b'"module":%b,"key":%b,"command":%b' % (module.encode(), key.encode(), request.body or b"")
 
 
-def _answers(got: Answer | Lost, count: int) -> list[Answer | Lost]:
+def item_of(sending: Sending[Any]) -> bytes:
+    """Returns a command as an item of a batch."""
+    request, serial = sending.request, sending.serial
+    key = json.dumps(request.key if serial is None else serial.key).encode()
+    keep_ms = request.keep_ms or math.ceil(sending.kept * 1000)
+    refusals = b"" if serial is None else b',"idempotency_refusals":"keep"'
+    return b'{%b,"idempotency_key":%b,"idempotency_keep_ms":%d%b}' % (_fields(request), key, keep_ms, refusals)
+
+
+def answers_of(got: Answer | Lost, count: int) -> list[Answer | Lost]:
     """Splits a response into one response per command, as if each command had been sent alone."""
     if isinstance(got, Lost) or not 200 <= got.status < 300:
         return [got] * count

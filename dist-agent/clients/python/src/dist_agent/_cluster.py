@@ -224,7 +224,6 @@ class Cluster(Generic[H]):
     def _build(
         self, http: httpx2.Client | httpx2.AsyncClient, sending: Sending[Any], send: Send, timeouts: AttemptTimeouts
     ) -> httpx2.Request:
-        sending.attempts += 1
         request = sending.request
         headers = {"X-Timeout-Ms": str(send.node_timeout_ms), **request.headers}
         if send.is_last_of_connection:

@@ -228,6 +228,11 @@ class Call:
         """Whether an attempt so far may have taken effect."""
         return self._may_have_happened
 
+    @property
+    def deadline(self) -> float:
+        """When the call must end."""
+        return self._deadline
+
     def begin(self, now: float) -> Send:
         """Returns the first attempt."""
         send, left = self._send(now, 0.0), self._deadline - now
@@ -374,15 +379,12 @@ class _Lane:
         self.open: set[int] = set()
         self.abandoned: set[int] = set()
 
-    def oldest(self) -> int:
-        # Copy the set, because other threads may close their serials at any time.
-        return min(self.open.copy(), default=self.next)
-
     def has_room(self) -> bool:
-        return self.next - self.oldest() < WINDOW
+        # No open serial is older than this one, because a full lane gives out no serial.
+        return self.next - WINDOW not in self.open
 
     def is_stuck(self) -> bool:
-        return not self.has_room() and self.oldest() in self.abandoned
+        return not self.has_room() and self.next - WINDOW in self.abandoned
 
 
 class Names:
@@ -393,14 +395,18 @@ class Names:
     def __init__(self, new_name: Callable[[], str]) -> None:
         self._new_name = new_name
         self._lanes: list[_Lane] = []
+        self._latest: _Lane | None = None
 
     def take(self) -> Serial:
         """Returns the idempotency key for a new write."""
-        self._lanes = [lane for lane in self._lanes if not lane.is_stuck()]
-        lane = next((lane for lane in self._lanes if lane.has_room()), None)
+        lane = self._latest
+        if lane is None or not lane.has_room():
+            self._lanes = [lane for lane in self._lanes if not lane.is_stuck()]
+            lane = next((lane for lane in self._lanes if lane.has_room()), None)
         if lane is None:
             lane = _Lane(self._new_name())
             self._lanes.append(lane)
+        self._latest = lane
         number, lane.next = lane.next, lane.next + 1
         lane.open.add(number)
         return Serial(lane, number)

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from http.cookiejar import CookieJar, DefaultCookiePolicy
 from typing import Any, Self
+from weakref import WeakSet
 
 import anyio
 import httpcore2
@@ -95,21 +96,54 @@ class Transport(httpx2.HTTPTransport):
     """httpx's transport with the network backend `_Network`. httpx has no argument for a custom backend, so this class
     replaces the connection pool."""
 
-    def __init__(self, tls: ssl.SSLContext) -> None:
+    def __init__(self, tls: ssl.SSLContext, network: _Network | None = None) -> None:
         super().__init__(verify=tls, trust_env=False)
+        self._tls, self._network = tls, network or _Network()
         self._pool = httpcore2.ConnectionPool(
-            tls, max_connections=None, keepalive_expiry=IDLE_CONNECTION, network_backend=_Network()
+            tls, max_connections=None, keepalive_expiry=IDLE_CONNECTION, network_backend=self._network
         )
+        self._streams: WeakSet[Transport] = WeakSet()
+        self._lock = threading.RLock()
+
+    def for_stream(self) -> Transport:
+        """Returns a transport for one stream, which is closed with this transport at the latest. Streams must stay out
+        of the shared pool, because a pool examines all of its connections for each request."""
+        stream = Transport(self._tls, self._network)
+        with self._lock:
+            self._streams.add(stream)
+        return stream
+
+    def close(self) -> None:
+        """Closes the pool, and the connections of all streams."""
+        with self._lock:
+            streams = list(self._streams)
+        for stream in streams:
+            stream.close()
+        super().close()
 
 
 class AsyncTransport(httpx2.AsyncHTTPTransport):
     """The async version of `Transport`."""
 
-    def __init__(self, tls: ssl.SSLContext) -> None:
+    def __init__(self, tls: ssl.SSLContext, network: _AsyncNetwork | None = None) -> None:
         super().__init__(verify=tls, trust_env=False)
+        self._tls, self._network = tls, network or _AsyncNetwork()
         self._pool = httpcore2.AsyncConnectionPool(
-            tls, max_connections=None, keepalive_expiry=IDLE_CONNECTION, network_backend=_AsyncNetwork()
+            tls, max_connections=None, keepalive_expiry=IDLE_CONNECTION, network_backend=self._network
         )
+        self._streams: WeakSet[AsyncTransport] = WeakSet()
+
+    def for_stream(self) -> AsyncTransport:
+        """Returns a transport for one stream, which is closed with this transport at the latest."""
+        stream = AsyncTransport(self._tls, self._network)
+        self._streams.add(stream)
+        return stream
+
+    async def aclose(self) -> None:
+        """Closes the pool, and the connections of all streams."""
+        for stream in list(self._streams):
+            await stream.aclose()
+        await super().aclose()
 
 
 class _LookUps:

@@ -65,6 +65,8 @@ class Request(Generic[T]):
     """The hold that the request reserves or extends, if any."""
     may_be_old: bool = False
     """Whether the request is a read that allows an old answer."""
+    is_command: bool = False
+    """Whether the request is a command for an agent, and so can be part of a batch."""
 
 
 class Value(NamedTuple):
@@ -181,7 +183,9 @@ def command(path: str, command: Any, key: str | None, keep: float | None = None)
     # this, a delayed attempt could run after the client has reported that a later attempt was refused. If the caller
     # supplies the key, omit the header, because the caller must be able to use the key again after a refusal.
     headers = _JSON | ({"Idempotency-Refusals": "keep"} if key is None else {})
-    request = Request("POST", f"{path}/command", _member("reply"), _json(command), headers, changes=True)
+    request = Request(
+        "POST", f"{path}/command", _member("reply"), _json(command), headers, changes=True, is_command=True
+    )
     return _with_key(request, key, keep)
 
 

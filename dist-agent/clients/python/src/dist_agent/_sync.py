@@ -8,17 +8,16 @@ from contextlib import closing
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
-import httpx2
-
 from . import _requests as requests
 from ._batch import Batch, Command
 from ._budget import Budget
-from ._cluster import BROKEN, CLOSED, Cluster, Sending, answer_of, is_stream, lost
+from ._cluster import BROKEN, Cluster, Sending, answer_of, is_stream, lost
+from ._connections import Connections
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
-from ._network import AttemptTimeouts, Transport, no_cookies
+from ._network import AttemptTimeouts
 from ._requests import (
     AgentAnswer,
     AgentWithDeadLetters,
@@ -36,7 +35,7 @@ from ._requests import (
 T = TypeVar("T")
 
 
-class Client(Cluster[httpx2.Client]):
+class Client(Cluster[Connections]):
     """A blocking client for a dist-agent cluster. Any number of threads can share one client. Call `close` when you are
     done, or use the client in a `with` statement."""
 
@@ -65,15 +64,13 @@ class Client(Cluster[httpx2.Client]):
         `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
         request has up to 1,000 commands, and `timeout` applies to each request with its retries.
         """
-        http = self._own.connections
-        if http.is_closed:
-            raise RuntimeError("the client is closed: create a new client")
+        connections = self._open()
         with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
             while (request := batch.next_request()) is not None:
                 sending, send = request
                 if send is not None:
                     time.sleep(send.pause)
-                    batch.after(self._try(http, sending, send))
+                    batch.after(connections.attempt(sending, send, time.monotonic() + send.timeout))
                     continue
                 try:
                     result = self._run_again(sending, timeout)
@@ -112,7 +109,7 @@ class Client(Cluster[httpx2.Client]):
     def close(self) -> None:
         """Closes the client's connections. Calls in flight fail with an error that shows whether their request may have
         taken effect."""
-        self._own.connections.close()
+        self._own.connections.http.close()
 
     def __enter__(self) -> Self:
         return self
@@ -122,29 +119,33 @@ class Client(Cluster[httpx2.Client]):
     ) -> None:
         self.close()
 
-    def _connect(self) -> httpx2.Client:
-        return httpx2.Client(
-            transport=Transport(self._tls), headers=self._headers, cookies=no_cookies(), trust_env=False
-        )
+    def _connect(self) -> Connections:
+        return Connections(self)
+
+    def _open(self) -> Connections:
+        """Returns the connections for a new call."""
+        connections = self._own.connections
+        if connections.http.is_closed:
+            raise RuntimeError("the client is closed: create a new client")
+        return connections
 
     def _run(self, request: Request[T], timeout: float | None) -> T:
         return self._run_again(self._begin(request, timeout), timeout)
 
     def _begin(self, request: Request[T], timeout: float | None) -> Sending[T]:
-        if self._own.connections.is_closed:
-            raise RuntimeError("the client is closed: create a new client")
+        self._open()
         return self._prepare(request, timeout)
 
     def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
             return sending.read(sending.answer)
-        http = self._own.connections
+        connections = self._own.connections
         try:
             call = self._call(sending, timeout)
             step: Step = call.begin(time.monotonic())
             while isinstance(step, Send):
                 time.sleep(step.pause)
-                got = self._try(http, sending, step)
+                got = connections.attempt(sending, step, call.deadline)
                 step = call.after(time.monotonic(), got)
         except BaseException:
             if sending.serial is not None:
@@ -152,31 +153,19 @@ class Client(Cluster[httpx2.Client]):
             raise
         return self._settle(sending, call, step, lambda timeout: self._run_again(sending, timeout))
 
-    def _try(self, http: httpx2.Client, sending: Sending[Any], step: Send) -> Answer | Lost:
-        if http.is_closed:
-            return CLOSED
-        request = self._build(http, sending, step, AttemptTimeouts(step.timeout))
-        got: Answer | Lost | None = None
-        try:
-            got = answer_of(http.send(request))
-        except Exception as error:
-            got = lost(error)
-        finally:
-            self._first.after(step.node, sending.request.may_be_old, got)
-        return got
-
     def _stream(self, request: Request[None], events: Events[T], timeout: float | None, stop: Stop) -> Generator[T]:
-        sending, http = self._prepare(request, timeout), self._own.connections
+        sending = self._prepare(request, timeout)
         call = self._call(sending, timeout)
         step: Step = call.begin(time.monotonic())
         while isinstance(step, Send):
             if stop.requested.wait(step.pause):
                 return
             sending.request = events.resume(request)
-            timeouts, response = AttemptTimeouts(step.timeout), None
+            connections, timeouts, response = self._open(), AttemptTimeouts(step.timeout), None
+            transport = connections.transport.for_stream()
             got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
             try:
-                response = http.send(self._build(http, sending, step, timeouts), stream=True)
+                response = transport.handle_request(self._build(connections.http, sending, step, timeouts))
                 if is_stream(response):
                     stop.connection = response.extensions["network_stream"].get_extra_info("socket")
                     timeouts.wait_for_events()
@@ -199,6 +188,7 @@ class Client(Cluster[httpx2.Client]):
                     self._first.after(step.node, may_be_old=False, got=None)
                 if response is not None:
                     response.close()
+                transport.close()
             step = got if isinstance(got, Problem) else call.after(time.monotonic(), got)
         self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout, stop))
 
