@@ -2,11 +2,9 @@
 //! listeners of the agent in this process read the same copy. A listener that is behind the copy reads the agent's feed
 //! by itself. So a slow listener delays no other one, and a quiet agent's copy takes no memory.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::time::Instant;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use crate::agent::feed::{Feed, Position, Told};
 
@@ -47,6 +45,19 @@ pub(super) struct FeedCopy {
     bytes: usize,
 }
 
+/// The pages that listeners of an agent have just read by themselves, each with the time at which it expires. When many
+/// listeners continue at one position, as after the restart of a node, they share one page.
+#[derive(Debug, Default)]
+pub(super) struct OwnPages(HashMap<Position, (Instant, Weak<Page>)>);
+
+/// The result of a listener's own read.
+#[derive(Debug)]
+pub(super) struct OwnPage {
+    pub(super) page: Arc<Page>,
+    /// Whether the page is from an earlier read, so that it may lack the latest messages.
+    is_shared: bool,
+}
+
 /// A listener's place in the messages.
 #[derive(Debug)]
 pub(super) struct Place {
@@ -59,7 +70,7 @@ pub(super) struct Place {
     is_behind: bool,
 }
 
-/// What a listener does next.
+/// A listener's next step.
 #[derive(Debug)]
 pub(super) enum Next {
     /// It returns this message. `None` means that messages may be missing.
@@ -147,6 +158,25 @@ impl FeedCopy {
     }
 }
 
+impl OwnPages {
+    pub(super) fn after(&self, position: Position, now: Instant) -> Option<OwnPage> {
+        let (_, page) = self.0.get(&position).filter(|(expiry, _)| now < *expiry)?;
+        Some(OwnPage { page: page.upgrade()?, is_shared: true })
+    }
+
+    /// Offers a page to other listeners. If one of them was faster, returns that listener's page instead.
+    pub(super) fn share(&mut self, page: Page, now: Instant) -> OwnPage {
+        self.after(page.asked, now).unwrap_or_else(|| {
+            let page = Arc::new(page);
+            if !page.messages.is_empty() {
+                self.0.retain(|_, (expiry, page)| now < *expiry && page.strong_count() > 0);
+                self.0.insert(page.asked, (now + KEPT_FOR, Arc::downgrade(&page)));
+            }
+            OwnPage { page, is_shared: false }
+        })
+    }
+}
+
 impl Place {
     /// The place of a new listener, which must read the feed first. [`Position::END`] stands for the end of the feed.
     pub(super) fn new(position: Position, copy: &FeedCopy) -> Self {
@@ -154,11 +184,11 @@ impl Place {
     }
 
     /// Takes the result of the listener's own read.
-    pub(super) fn continue_with(&mut self, page: Page) {
+    pub(super) fn continue_with(&mut self, OwnPage { page, is_shared }: OwnPage) {
         if self.position == Position::END {
             self.position = page.end();
         }
-        (self.is_behind, self.page) = (page.may_continue, Some(Arc::new(page)));
+        (self.is_behind, self.page) = (is_shared || page.may_continue, Some(page));
     }
 
     pub(super) fn next(&mut self, copy: &FeedCopy) -> Next {
@@ -198,6 +228,18 @@ mod tests {
         Page::new(after, feed.map(|feed| feed.after(after)).as_ref())
     }
 
+    #[test]
+    fn listeners_at_one_position_share_a_page_and_then_read_what_it_lacks() {
+        let context = Context::new(LogTime::from_millis(1), 1, None);
+        let feed = Feed::new(&context).with(&context, &[Told { form: 0, bytes: Vec::new() }]);
+        let (mut pages, copy, now) = (OwnPages::default(), FeedCopy::default(), Instant::now());
+        let [first, second] = [(); 2].map(|()| pages.share(read(Some(&feed), Position::START), now));
+        assert!(Arc::ptr_eq(&first.page, &second.page) && pages.after(Position::START, now + KEPT_FOR).is_none());
+        let mut place = Place::new(Position::START, &copy);
+        place.continue_with(second);
+        assert!(matches!((place.next(&copy), place.next(&copy)), (Next::Return(Some(_)), Next::Read)));
+    }
+
     /// An agent sends numbers to its listeners, and sometimes ends. At random times, the copy gets a page that was read
     /// a while ago, old pages expire, and a listener reads.
     #[test]
@@ -229,7 +271,9 @@ mod tests {
                                 Next::Return(message) => message,
                                 Next::Read => {
                                     own_reads += 1;
-                                    place.continue_with(read(feed.as_ref(), place.position));
+                                    place.continue_with(
+                                        OwnPages::default().share(read(feed.as_ref(), place.position), now),
+                                    );
                                     continue;
                                 }
                                 Next::Wait => {

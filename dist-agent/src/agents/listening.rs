@@ -17,10 +17,9 @@ use parking_lot::Mutex;
 use raft_kv::{HashRange, KvError};
 use rafted_value::awaited;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::task::{AbortHandle, JoinSet};
 
-use super::feed_copy::{CopiedMessage, FeedCopy, Next, Page, Place};
+use super::feed_copy::{CopiedMessage, FeedCopy, Next, OwnPage, OwnPages, Page, Place};
 use super::{Agents, as_not_happened, unexpected_answer};
 use crate::agent::feed::Position;
 use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery, OUTGOING_FORMS};
@@ -32,7 +31,7 @@ use crate::id::AgentId;
 /// The maximum number of ranges in [`SwitchedShards`]. A limit is needed because outdated ranges stay in that set when
 /// shards split or merge.
 const MAX_SWITCHED_SHARDS: usize = 8_192;
-/// The pause after a hub has failed to read its agent.
+/// The pause after a failed read.
 const RETRY: Duration = Duration::from_millis(250);
 /// The timeout of one read of a feed. An election takes much less time.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,6 +101,8 @@ awaited!(ListenRequest<A: Tells> => Result<Listener<A>, AgentError>);
 #[derive(Debug)]
 pub(crate) struct EncodedListener {
     place: Place,
+    /// The listener's own read. It is a task, so that it advances even if the caller always gives up early.
+    reading: Option<JoinSet<Result<OwnPage, AgentError>>>,
     state: watch::Receiver<HubState>,
     /// The value of [`HubState::failures`] when this listener last returned an error, or when it began.
     failures: u64,
@@ -129,6 +130,7 @@ struct Hub {
 struct FeedReader {
     agents: Agents,
     id: AgentId,
+    own_pages: Mutex<OwnPages>,
 }
 
 #[derive(Debug, Default)]
@@ -160,7 +162,7 @@ impl Agents {
             return Err(AgentError::NotHappened { reason: format!("the agent {id} could not be read in {timeout:?}") });
         };
         place.continue_with(page?);
-        Ok(EncodedListener { place, state: hub.state.clone(), failures, hub })
+        Ok(EncodedListener { place, reading: None, state: hub.state.clone(), failures, hub })
     }
 
     /// The number of agents that have listeners in this process.
@@ -178,18 +180,21 @@ impl EncodedListener {
     /// Waits for the next message. `None` means that messages may be missing.
     pub(crate) async fn next(&mut self) -> Result<Option<Arc<CopiedMessage>>, AgentError> {
         loop {
+            if let Some(reading) = &mut self.reading {
+                let read = reading.join_next().await.and_then(Result::ok);
+                self.reading = None;
+                self.place.continue_with(read.ok_or_else(stopped)??);
+            }
             let next = self.place.next(&self.state.borrow_and_update().copy);
             match next {
                 Next::Return(message) => return Ok(message),
                 Next::Read => {
-                    let (reader, position) = (&*self.hub.reader, self.place.position);
-                    let read = reader.agents.inner.keyspace.in_turn(reader.id.as_stored(), || reader.read(position));
-                    self.place.continue_with(read.await?);
+                    let read = self.hub.reader.clone().catch_up(self.place.position);
+                    self.reading.insert(JoinSet::new()).spawn(read);
                 }
                 Next::Wait => {
                     self.take_failure()?;
-                    let stopped = |_| AgentError::NotHappened { reason: "this process has stopped listening".into() };
-                    self.state.changed().await.map_err(stopped)?;
+                    self.state.changed().await.map_err(|_| stopped())?;
                 }
             }
         }
@@ -198,6 +203,9 @@ impl EncodedListener {
     /// Like [`Self::next`], but returns `None` instead of waiting.
     #[cfg(feature = "node")]
     pub(crate) fn try_next(&mut self) -> Option<Option<Arc<CopiedMessage>>> {
+        if self.reading.is_some() {
+            return None;
+        }
         match self.place.next(&self.state.borrow().copy) {
             Next::Return(message) => Some(message),
             Next::Read | Next::Wait => None,
@@ -212,6 +220,14 @@ impl EncodedListener {
     }
 }
 
+fn now() -> std::time::Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+fn stopped() -> AgentError {
+    AgentError::NotHappened { reason: "this process has stopped listening".to_owned() }
+}
+
 impl Hubs {
     /// Returns the agent's hub, and starts it if necessary.
     fn hub_of(&self, agents: &Agents, id: &AgentId) -> Arc<Hub> {
@@ -220,7 +236,7 @@ impl Hubs {
             return hub;
         }
         let (publish, state) = watch::channel(HubState::default());
-        let reader = Arc::new(FeedReader { agents: agents.clone(), id: id.clone() });
+        let reader = Arc::new(FeedReader { agents: agents.clone(), id: id.clone(), own_pages: Mutex::default() });
         let task = tokio::spawn(reader.clone().copy_to(publish)).abort_handle();
         let hub = Arc::new(Hub { reader, state, task });
         hubs.insert(id.stored(), Arc::downgrade(&hub));
@@ -261,7 +277,7 @@ impl FeedReader {
         loop {
             let expiry = publish.borrow().copy.next_expiry();
             let change = match expiry {
-                Some(expiry) => tokio::time::timeout_at(expiry, subscription.changed()).await,
+                Some(expiry) => tokio::time::timeout_at(expiry.into(), subscription.changed()).await,
                 None => Ok(subscription.changed().await),
             };
             let read = match change {
@@ -269,7 +285,7 @@ impl FeedReader {
                 Ok(Err(error)) => Err(error.into()),
                 Err(_) => {
                     publish.send_if_modified(|state| {
-                        state.copy.drop_old(Instant::now());
+                        state.copy.drop_old(now());
                         false
                     });
                     continue;
@@ -284,7 +300,7 @@ impl FeedReader {
                     publish.send_if_modified(|state| {
                         state.error = None;
                         if has_news {
-                            state.copy.add(page, Instant::now());
+                            state.copy.add(page, now());
                         }
                         has_news
                     });
@@ -297,13 +313,30 @@ impl FeedReader {
         }
     }
 
-    /// Like [`Self::read`], but also checks that the agent's messages will be kept.
-    async fn read_first(&self, after: Position) -> Result<Page, AgentError> {
-        let page = self.read(after).await?;
-        if page.end() == Position::START {
+    /// Reads for a new listener, and checks that the agent's messages will be kept.
+    async fn read_first(&self, after: Position) -> Result<OwnPage, AgentError> {
+        let own = self.read_own(after).await?;
+        if own.page.end() == Position::START {
             self.require_kept_messages().await?;
         }
-        Ok(page)
+        Ok(own)
+    }
+
+    /// Reads for a listener that has fallen behind the hub.
+    async fn catch_up(self: Arc<Self>, after: Position) -> Result<OwnPage, AgentError> {
+        let read = self.agents.inner.keyspace.in_turn(self.id.as_stored(), || self.read_own(after)).await;
+        if read.is_err() {
+            tokio::time::sleep(RETRY).await;
+        }
+        read
+    }
+
+    async fn read_own(&self, after: Position) -> Result<OwnPage, AgentError> {
+        if let Some(shared) = self.own_pages.lock().after(after, now()) {
+            return Ok(shared);
+        }
+        let page = self.read(after).await?;
+        Ok(self.own_pages.lock().share(page, now()))
     }
 
     /// Reads the messages after a position.

@@ -124,7 +124,7 @@ fn every_node_streams_the_events_of_the_whole_cluster_and_a_reader_can_resume() 
 #[test]
 #[ignore = "long"]
 fn streams_are_bounded_and_one_that_nobody_reads_costs_the_others_nothing() {
-    let cluster = Cluster::start(1, true, &["--max-listeners", "2"]);
+    let cluster = Cluster::start(1, true, &["--max-listeners", "100"]);
     let client = cluster.client(0);
     let open = || {
         let mut stream = TcpStream::connect(client.address).unwrap();
@@ -134,8 +134,7 @@ fn streams_are_bounded_and_one_that_nobody_reads_costs_the_others_nothing() {
         assert_eq!(&start, b"HTTP/1.1 200");
         stream
     };
-    // Streams of events may exceed the limit by 64.
-    let mut streams: Vec<TcpStream> = (0..2 + 64).map(|_| open()).collect();
+    let mut streams: Vec<TcpStream> = (0..100).map(|_| open()).collect();
     streams[0].set_read_timeout(Some(TIMEOUT)).unwrap();
     client.get("/v1/events").expect_error(429, "overloaded");
     client.get("/readyz").expect(200);

@@ -312,7 +312,6 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
 
     let path = "/v1/agents/default/topic/l/listen";
     client.get(path).expect_error(429, "overloaded");
-    client.get("/v1/agents/default/counter/c/watch").expect_error(429, "overloaded");
     let problems = client.get("/v1/health").json()["problems"].to_string();
     assert!(problems.contains("streams_refused"), "{problems}");
     client.get(&format!("{path}?after=yesterday")).expect_error(400, "invalid_request");

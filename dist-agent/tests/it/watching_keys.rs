@@ -47,9 +47,10 @@ fn a_stream_has_the_keys_and_then_their_changes() {
     expect("removed", json!({"key": "o-2"}));
 
     let others: Vec<_> = (1..100).map(|_| watch(client, "o-").unwrap()).collect();
-    client.get("/v1/kv/orders?watch=true").expect_error(429, "overloaded");
+    client.get("/v1/agents/default/topic/t/listen").expect_error(429, "overloaded");
     drop(others);
-    until(START, "closed streams make room", || watch(client, "o-").ok().map(drop));
+    let metrics = || String::from_utf8(client.get("/metrics").body).unwrap();
+    until(START, "closed streams make room", || metrics().contains("\ndist_agent_streams 1\n").then_some(()));
     cluster.nodes[0].process().signal("TERM");
     assert_eq!(events.next(), None);
     cluster.nodes[0].process().wait(START);

@@ -27,7 +27,6 @@ use crate::shard::{
 };
 
 pub use self::subscription::Subscription;
-pub(crate) use self::subscription::Watches;
 pub use self::watch::{Watch, WatchedKey};
 pub use self::watch_prefix::{KeyChange, MAX_WATCHED_KEYS, PrefixWatch, PrefixWatchError};
 

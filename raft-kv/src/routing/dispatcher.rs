@@ -41,8 +41,8 @@ use tracing::{Instrument as _, debug_span};
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
-use crate::kv::keyspace::Watches;
 use crate::routing::request::{TimeLimit, attempt_timeout};
+use crate::routing::watches::Watches;
 use crate::routing::{Route, Routing};
 use crate::shard::{Destination, ShardAnswer, ShardReply};
 

@@ -12,8 +12,7 @@
 //! ends, or loses its place in the journal.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::Hash;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -38,7 +37,7 @@ pub(crate) struct Subscribers {
     followers: BTreeMap<KeyHash, Follower>,
 }
 
-/// What a subscriber waits for.
+/// The keys of a subscriber.
 #[derive(Debug, Clone)]
 pub(crate) enum Interest {
     Key(Arc<str>),
@@ -71,10 +70,6 @@ pub(crate) struct News {
     /// How often [`Mailbox::recheck`] has been called so far.
     pub(crate) rechecks: u64,
 }
-
-/// Shares one value for each key among the callers that hold it.
-#[derive(Debug)]
-pub(crate) struct SharedByKey<K, V>(Mutex<HashMap<K, Weak<V>>>);
 
 impl Subscribers {
     /// Adds a subscriber, which is unsure at first, and returns its id.
@@ -171,6 +166,10 @@ impl Subscribers {
         count
     }
 
+    pub(crate) fn has_prefixes(&self) -> bool {
+        !self.prefixes.is_empty()
+    }
+
     pub(crate) fn report_error(&self, range: HashRange, error: KvError) {
         let error = Arc::new(error);
         self.within(range).for_each(|mailbox| mailbox.update(|news| news.error = Some(error.clone())));
@@ -249,31 +248,6 @@ impl News {
         } else if !self.unsure.iter().any(|known| known.overlap(range) == Some(range)) {
             self.unsure.push(range);
         }
-    }
-}
-
-impl<K: Hash + Eq, V> SharedByKey<K, V> {
-    /// Returns the value of `key` if somebody still holds it, and otherwise a new one.
-    pub(crate) fn get(&self, key: K, new: impl FnOnce() -> V) -> Arc<V> {
-        let mut values = self.0.lock();
-        if let Some(value) = values.get(&key).and_then(Weak::upgrade) {
-            return value;
-        }
-        if values.len() == values.capacity() {
-            values.retain(|_, value| value.strong_count() > 0);
-            // Leave room, so that the next cleanup is as far away as this one was long.
-            let held = values.len();
-            values.reserve(held);
-        }
-        let value = Arc::new(new());
-        values.insert(key, Arc::downgrade(&value));
-        value
-    }
-}
-
-impl<K, V> Default for SharedByKey<K, V> {
-    fn default() -> Self {
-        Self(Mutex::default())
     }
 }
 

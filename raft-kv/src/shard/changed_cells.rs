@@ -19,7 +19,7 @@ use crate::keyed_value::KeyedValue;
 const PAGE_CELLS: usize = 128;
 
 /// Once a page has this many keys, it ends after the current cell.
-const PAGE_KEYS: usize = 512;
+const PAGE_KEYS: usize = 2_048;
 
 impl<K: KeyedValue> Shard<K> {
     pub(super) fn changed_cells(&self, context: &Context<'_>, asked: &ChangesSince) -> ShardAnswer<K::Answer> {

@@ -72,7 +72,7 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         for (name, count) in [
             (STUCK_EFFECTS, stuck),
             (LISTENERS, streams.listeners),
-            (STREAMS, streams.all),
+            (STREAMS, streams.all()),
             (LISTENED_AGENTS, serving.agents.listened_agents()),
         ] {
             head(&mut text, name, "gauge");

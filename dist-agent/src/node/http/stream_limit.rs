@@ -8,7 +8,9 @@ use parking_lot::Mutex;
 
 use super::error::{ApiError, Code};
 
-/// Streams of cluster events may exceed the limit by this many, so that operators can still see a full node.
+/// Watches always have this many places, even if listeners have reached the limit.
+const RESERVED_FOR_WATCHES: usize = 1_088;
+/// The same for streams of cluster events, so that operators can still see a full node.
 const RESERVED_FOR_EVENTS: usize = 64;
 /// For how long a refused stream is a health problem.
 const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(60);
@@ -20,12 +22,13 @@ pub(super) struct StreamLimit {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct OpenStreams {
-    pub(super) all: usize,
     pub(super) listeners: usize,
+    watches: usize,
+    events: usize,
     last_refusal: Option<Instant>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum StreamKind {
     Listener,
     Watch,
@@ -36,6 +39,21 @@ pub(super) enum StreamKind {
 pub(super) struct StreamPermit {
     kind: StreamKind,
     open: Arc<Mutex<OpenStreams>>,
+}
+
+impl OpenStreams {
+    pub(super) fn all(&self) -> usize {
+        self.listeners + self.watches + self.events
+    }
+
+    /// The number of streams of a kind, and the places that are reserved for them.
+    fn of(&mut self, kind: StreamKind) -> (&mut usize, usize) {
+        match kind {
+            StreamKind::Listener => (&mut self.listeners, 0),
+            StreamKind::Watch => (&mut self.watches, RESERVED_FOR_WATCHES),
+            StreamKind::Events => (&mut self.events, RESERVED_FOR_EVENTS),
+        }
+    }
 }
 
 impl StreamLimit {
@@ -53,7 +71,9 @@ impl StreamLimit {
 
     pub(super) fn enter(&self, kind: StreamKind) -> Result<StreamPermit, ApiError> {
         let mut open = self.open.lock();
-        if open.all >= self.max + if kind == StreamKind::Events { RESERVED_FOR_EVENTS } else { 0 } {
+        let is_full = open.all() >= self.max;
+        let (count, reserved) = open.of(kind);
+        if is_full && *count >= reserved {
             open.last_refusal = Some(Instant::now());
             let message = format!(
                 "this node has reached its limit of {} listeners and other streams: ask another node, or raise \
@@ -62,16 +82,32 @@ impl StreamLimit {
             );
             return Err(ApiError::new(Code::OVERLOADED, message));
         }
-        open.all += 1;
-        open.listeners += usize::from(kind == StreamKind::Listener);
+        *count += 1;
         Ok(StreamPermit { kind, open: self.open.clone() })
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let mut open = self.open.lock();
-        open.all -= 1;
-        open.listeners -= usize::from(self.kind == StreamKind::Listener);
+        *self.open.lock().of(self.kind).0 -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_can_fill_the_node_and_listeners_lock_out_no_other_kind() {
+        let fill = |limit: &StreamLimit, kind| std::iter::from_fn(|| limit.enter(kind).ok()).collect::<Vec<_>>();
+        let limit = StreamLimit::new(5_000);
+        assert!(!limit.has_refused_lately());
+        for kind in [StreamKind::Watch, StreamKind::Events] {
+            assert_eq!(fill(&limit, kind).len(), 5_000);
+        }
+        let full = [StreamKind::Listener, StreamKind::Watch, StreamKind::Events].map(|kind| fill(&limit, kind));
+        assert_eq!(full.each_ref().map(Vec::len), [5_000, RESERVED_FOR_WATCHES, RESERVED_FOR_EVENTS]);
+        drop(full);
+        assert!(limit.open().all() == 0 && limit.has_refused_lately());
     }
 }

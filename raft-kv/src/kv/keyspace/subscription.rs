@@ -10,13 +10,12 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Keyspace;
-use super::watch_prefix::PrefixCopy;
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::{Target, WaitForChange};
 use crate::routing::request::TimeLimit;
-use crate::routing::subscribers::{Follower, Interest, Mailbox, News, SharedByKey, Subscribers};
+use crate::routing::subscribers::{Follower, Interest, Mailbox, News, Subscribers};
 use crate::shard::{Follow, JournalPage, JournalPlace, Shard, ShardAnswer, ShardQuery};
 
 /// How long a shard may be unreachable before its subscribers get an error. An election, or a move of keys to another
@@ -30,22 +29,13 @@ const READ_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How often a waiting follower checks that it still has subscribers.
 const NEED_CHECK: Duration = Duration::from_secs(1);
-/// A leader of an earlier release has no journal. Its subscribers read again after [`RETRY_PAUSE`], plus this much for
-/// each of them.
+/// A leader of an earlier release has no journal, so its subscribers read again after a pause. The pause has these
+/// three parts.
+const PAUSE_WITHOUT_JOURNAL: Duration = Duration::from_millis(10);
+const PAUSE_FOR_PREFIXES: Duration = Duration::from_millis(200);
 const PAUSE_PER_SUBSCRIBER: Duration = Duration::from_millis(1);
 /// The maximum number of reads of one shard that [`Keyspace::in_turn`] runs at a time.
 const MAX_READS_AT_ONCE: usize = 128;
-
-/// What the watches of a process share.
-#[derive(Debug, Default)]
-pub(crate) struct Watches {
-    /// By the name of the keyspace and of its type.
-    subscribers: SharedByKey<(Arc<str>, &'static str), Mutex<Subscribers>>,
-    /// By the shard's group.
-    turns: SharedByKey<Arc<str>, Semaphore>,
-    /// By the id of the keyspace and the prefix.
-    pub(super) prefixes: SharedByKey<(u64, Arc<str>), PrefixCopy>,
-}
 
 /// Tells its owner when to read a key again. Drop it to end the subscription.
 pub struct Subscription<K> {
@@ -91,8 +81,16 @@ impl<K: KeyedValue> Keyspace<K> {
         key: &str,
         read: impl FnOnce() -> F,
     ) -> Result<T, E> {
+        self.in_turn_at(KeyHash::of(key), read).await
+    }
+
+    pub(super) async fn in_turn_at<T, E: From<KvError>, F: Future<Output = Result<T, E>>>(
+        &self,
+        hash: KeyHash,
+        read: impl FnOnce() -> F,
+    ) -> Result<T, E> {
         let route = self.dispatcher.routing.get(&self.name);
-        let group = route.and_then(|route| Some(route.shard(KeyHash::of(key))?.group.clone()));
+        let group = route.and_then(|route| Some(route.shard(hash)?.group.clone()));
         let group = group.unwrap_or_else(|| self.name.clone());
         let turns = self.dispatcher.watches.turns.get(group.clone(), || Semaphore::new(MAX_READS_AT_ONCE));
         let overloaded = |_| NotHappened::Overloaded { group: group.to_string(), queued: MAX_READS_AT_ONCE };
@@ -187,7 +185,8 @@ impl<K: KeyedValue> FollowerTask<K> {
                     Err(KvError::Failed(_)) => {
                         place = None;
                         let count = u32::try_from(subscribers.report_unsure(self.follower.range)).unwrap_or(u32::MAX);
-                        Instant::now() + RETRY_PAUSE + PAUSE_PER_SUBSCRIBER.saturating_mul(count)
+                        let for_prefixes = PAUSE_FOR_PREFIXES * u32::from(subscribers.has_prefixes());
+                        Instant::now() + PAUSE_WITHOUT_JOURNAL + for_prefixes + PAUSE_PER_SUBSCRIBER * count
                     }
                     // The wait may have used up the time for retries, so the failure may have been brief.
                     Err(_) if until.is_some() => began,

@@ -15,10 +15,9 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use itertools::{EitherOrBoth, Itertools as _};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::Keyspace;
@@ -28,7 +27,8 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::Target;
 use crate::routing::request::TimeLimit;
-use crate::routing::subscribers::{Interest, Mailbox, News};
+use crate::routing::subscribers::{Interest, News};
+use crate::routing::watches::{CopyState, PrefixCopy, Versions};
 use crate::shard::{ChangesSince, Shard, ShardAnswer, ShardQuery};
 
 /// Not a limit: any number of keys may have the prefix of a [`PrefixWatch`].
@@ -41,8 +41,8 @@ const MAX_READS_AT_ONCE: usize = 16;
 /// The maximum number of changed keys in one read.
 const MAX_KEYS_PER_READ: usize = 256;
 
-/// The hash and the version of each key.
-type Versions = OrdMap<Arc<str>, (KeyHash, u64)>;
+/// The maximum number of changes that one watch holds for its caller.
+const MAX_PENDING_CHANGES: usize = 1_024;
 
 /// Watches the keys with a prefix: see [`Keyspace::watch_prefix`]. Drop it to end the watch.
 pub struct PrefixWatch<K> {
@@ -56,7 +56,7 @@ pub struct PrefixWatch<K> {
 struct Reader {
     state: watch::Receiver<CopyState>,
     stage: Stage,
-    /// The keys as the caller knows them once it has taken the first list and `changes`.
+    /// The keys as the caller knows them once it has taken all pending changes.
     known: Versions,
     /// The keys that the caller has not taken yet, each with its version if it exists.
     changes: VecDeque<(Arc<str>, Option<u64>)>,
@@ -70,30 +70,13 @@ enum Stage {
     Joining {
         recheck: u64,
     },
-    /// The watch reports the keys that existed when it began.
-    Listing {
+    /// The watch reports how `known` differs from `old`, key by key. At first, `old` is empty.
+    Comparing {
+        old: Versions,
         after: Bound<Arc<str>>,
+        is_first: bool,
     },
-    Ready,
-}
-
-/// The copy of the keys with one prefix. Its task ends with the last watch.
-#[derive(Debug)]
-pub(crate) struct PrefixCopy {
-    state: watch::Receiver<CopyState>,
-    mailbox: Arc<Mailbox>,
-    task: AbortHandle,
-}
-
-#[derive(Debug, Default)]
-struct CopyState {
-    versions: Versions,
-    /// The last request to read all keys again that is complete ([`News::rechecks`]).
-    rechecked: u64,
-    /// The number of errors so far.
-    failures: u64,
-    /// The last error, unless the keys have been read since.
-    error: Option<KvError>,
+    Following,
 }
 
 /// Keeps a copy up to date.
@@ -210,17 +193,31 @@ impl<K: KeyedValue> PrefixWatch<K> {
 
 impl Reader {
     fn try_next(&mut self) -> Result<Option<KeyChange>, KvError> {
-        if self.changes.is_empty() && !matches!(self.stage, Stage::Listing { .. }) {
-            self.catch_up()?;
-        }
-        if let Stage::Listing { after } = &mut self.stage {
-            let Some((key, (_, version))) = self.known.range::<_, Arc<str>>((after.clone(), Bound::Unbounded)).next()
-            else {
-                self.stage = Stage::Ready;
-                return Ok(Some(KeyChange::Ready));
+        while self.changes.is_empty() {
+            let Stage::Comparing { old, after, is_first } = &mut self.stage else {
+                self.catch_up()?;
+                if matches!(self.stage, Stage::Comparing { .. }) {
+                    continue;
+                }
+                break;
             };
-            *after = Bound::Excluded(key.clone());
-            return Ok(Some(KeyChange::Put { key: key.to_string(), version: *version }));
+            let [old, new] =
+                [&*old, &self.known].map(|keys| keys.range::<_, Arc<str>>((after.clone(), Bound::Unbounded)));
+            let changes = old.merge_join_by(new, |old, new| old.0.cmp(new.0)).filter_map(|pair| match pair {
+                EitherOrBoth::Both(old, new) if old == new => None,
+                EitherOrBoth::Both(_, (key, new)) | EitherOrBoth::Right((key, new)) => Some((key.clone(), Some(new.1))),
+                EitherOrBoth::Left((key, _)) => Some((key.clone(), None)),
+            });
+            self.changes.extend(changes.take(MAX_PENDING_CHANGES));
+            if let Some((last, _)) = self.changes.back() {
+                *after = Bound::Excluded(last.clone());
+                continue;
+            }
+            let is_first = *is_first;
+            self.stage = Stage::Following;
+            if is_first {
+                return Ok(Some(KeyChange::Ready));
+            }
         }
         Ok(self.changes.pop_front().map(|(key, version)| match version {
             Some(version) => KeyChange::Put { key: key.to_string(), version },
@@ -237,19 +234,30 @@ impl Reader {
         };
         match self.stage {
             Stage::Joining { recheck } if rechecked < recheck => {}
-            Stage::Joining { .. } => (self.known, self.stage) = (versions, Stage::Listing { after: Bound::Unbounded }),
+            Stage::Joining { .. } => self.compare_with(versions, true),
             _ => {
+                // `diff` skips the parts that both maps share, but it cannot be continued later.
                 let changes = self.known.diff(&versions).map(|change| match change {
                     DiffItem::Add(key, (_, version)) | DiffItem::Update { new: (key, (_, version)), .. } => {
                         (key.clone(), Some(*version))
                     }
                     DiffItem::Remove(key, _) => (key.clone(), None),
                 });
-                self.changes = changes.collect();
-                self.known = versions;
+                self.changes.extend(changes.take(MAX_PENDING_CHANGES));
+                if self.changes.len() == MAX_PENDING_CHANGES {
+                    self.changes.clear();
+                    self.compare_with(versions, false);
+                } else {
+                    self.known = versions;
+                }
             }
         }
         failure.map_or(Ok(()), Err)
+    }
+
+    fn compare_with(&mut self, versions: Versions, is_first: bool) {
+        let old = std::mem::replace(&mut self.known, versions);
+        self.stage = Stage::Comparing { old, after: Bound::Unbounded, is_first };
     }
 }
 
@@ -355,10 +363,13 @@ impl<K: KeyedValue> CopyTask<K> {
             (_, other) => Err(other.into()),
         };
         let target = Target { id: Some(self.id), hash, ..self.keyspace.target(&self.prefix) };
-        match (
-            self.keyspace.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(READ_TIMEOUT), unpack).await,
-            read,
-        ) {
+        let ask =
+            || self.keyspace.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(READ_TIMEOUT), unpack);
+        let found = match read {
+            Read::Range(_) => self.keyspace.in_turn_at(hash, ask).await,
+            Read::Keys(_) => ask().await,
+        };
+        match (found, read) {
             // The new leader runs an earlier release, which can only list ranges.
             (Err(KvError::Failed(_)), Read::Keys(_)) => {
                 Ok(Found { keys: Vec::new(), range: None, rest: Some(Read::Range(HashRange::ALL)) })
@@ -387,12 +398,6 @@ fn remove_others(versions: &mut Versions, mut ranges: Vec<HashRange>, existing: 
     let removed = versions.iter().filter(|(key, (hash, _))| was_read(*hash) && !existing.contains(*key));
     for key in removed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
         versions.remove(&key);
-    }
-}
-
-impl Drop for PrefixCopy {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -22,7 +22,7 @@ pub const WATCHES: [&str; 2] = ["watches-p50", "watches-p99"];
 const TOP: usize = 20;
 /// The number of watches that are open at the same time.
 const STREAMS: usize = 32;
-/// With more keys, a watched prefix would match more keys than a watch allows.
+/// The maximum number of keys in the watched shard.
 const MAX_KEYS: u64 = 1_000_000;
 /// How long the client writes before the first round. The nodes can finish their snapshots of the new data meanwhile.
 const WARM_UP: Duration = Duration::from_secs(15);

@@ -9,7 +9,7 @@ use raft_kv::request::KeyChange;
 use serde_json::json;
 
 use crate::node::http::Shared;
-use crate::node::http::error::{ApiError, Code};
+use crate::node::http::error::ApiError;
 use crate::node::http::sse::respond;
 use crate::node::http::stream_limit::StreamKind;
 use crate::node::key_headers::to_etag;
@@ -24,19 +24,20 @@ pub(super) async fn watch(
 ) -> Result<Response, ApiError> {
     let keys = shared.serving()?.agents.keys(keyspace)?.with_timeout(timeout);
     let permit = shared.streams.enter(StreamKind::Watch)?;
-    let deadline = rafted_value::deadline_in(timeout);
+    let deadline = rafted_value::deadline_in(timeout / 2);
     let mut watch = keys.watch_prefix(prefix).await?;
-    // The first event comes when all shards have been read. Until then, an error can be reported as an HTTP status.
-    let first = tokio::time::timeout_at(deadline, watch.next()).await.map_err(|_| {
-        let message = format!("not all shards of {keyspace} have answered within {timeout:?}: retry");
-        ApiError::new(Code::NO_LEADER, message)
-    })??;
+    // The first event comes when all keys have been read. Until then, an error can be reported as an HTTP status. But
+    // very many keys may take longer than the timeout. It is then enough that all shards answer.
+    let first = tokio::time::timeout_at(deadline, watch.next()).await.ok().transpose()?;
+    if first.is_none() {
+        keys.with_timeout(timeout / 2).list(prefix, None, 1).await?;
+    }
     let later = stream::unfold((watch, permit), |(mut watch, permit)| async move {
         Some((watch.next().await.ok()?, (watch, permit)))
     });
     let mut serving = shared.serving.clone();
     let stopped = async move { drop(serving.wait_for(Option::is_none).await) };
-    Ok(respond(stream::iter([first]).chain(later).take_until(stopped).map(event)))
+    Ok(respond(stream::iter(first).chain(later).take_until(stopped).map(event)))
 }
 
 fn event(change: KeyChange) -> Event {
