@@ -267,6 +267,29 @@ pub trait KeyedValue: Wire + Clone {
         let _ = key;
         None
     }
+
+    /// Returns how the key is counted within its account, for `Shard::tally`. The result must depend on the value
+    /// alone, and the function must not panic.
+    #[doc(hidden)]
+    fn label(&self) -> Label {
+        Label::default()
+    }
+}
+
+/// How a key is counted within its account.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Label {
+    pub(crate) generation: u64,
+    pub(crate) batch: u64,
+    pub(crate) is_active: bool,
+}
+
+impl Label {
+    /// Creates a label. `generation` separates accounts that have had the same name. `batch` is a rising number that
+    /// names a group of keys of one account and generation, or 0 for none. Active keys are also counted separately.
+    pub fn new(generation: u64, batch: u64, is_active: bool) -> Self {
+        Self { generation, batch, is_active }
+    }
 }
 
 /// The inputs of [`KeyedValue::decide`], apart from the key and the command.

@@ -63,13 +63,14 @@ pub use crate::{
     blocking::{BeingRead, run_blocking, with_pauses},
     error::is_request_name,
     hash::HashRange,
+    keyed_value::Label,
     kv::KnownShards,
     kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,
     kv::keyspace::{PrefixCursor, Subscription},
     shard::{
-        Accounts, CellStats, KeyAnswer, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase, Position,
-        Remembered, ShardActivity, TEXT, Tenure, Ticked, time_of_version,
+        Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
+        Position, Remembered, ShardActivity, TEXT, Tally, Tenure, Ticked, time_of_version,
     },
     types::led_shard::LedShard,
 };

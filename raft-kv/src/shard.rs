@@ -20,6 +20,7 @@
 //! code that panics changes nothing.
 
 mod activity;
+mod counting;
 mod queries;
 mod changed_cells;
 mod journal;
@@ -38,6 +39,7 @@ mod changes;
 mod named_requests;
 mod receipts;
 mod keys;
+mod tally;
 mod idempotency;
 mod archive;
 mod schema_upgrade;
@@ -91,6 +93,7 @@ pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::sequences::Position;
 pub use self::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
+pub use self::tally::{KeyCount, Tally};
 
 /// The keys of one hash range, which a shard's group replicates.
 #[derive(Debug, Clone)]

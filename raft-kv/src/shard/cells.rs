@@ -28,6 +28,7 @@ use super::load::RecentLoad;
 use super::message::Once;
 use super::named_requests::{NamedRequests, Rules};
 use super::receipts::{NameHash, PageId, Receipt};
+use super::tally::Batches;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
 
@@ -52,6 +53,7 @@ pub(crate) struct Cells<K> {
     /// The memory for the records of named requests.
     request_bytes: u64,
     pub(super) clock: ChangeClock,
+    pub(super) batches: Batches,
 }
 
 /// The keys of one cell.
@@ -142,11 +144,20 @@ impl<K: KeyedValue> Cells<K> {
         (version, now): (u64, LogTime),
         run: impl FnOnce(Option<&Record<K>>) -> (Next<K>, (u32, T)),
     ) -> T {
-        self.change(hash, |cell| {
-            let (load, result) = cell.keys.update(key, version, run);
+        let (mut before, mut after) = Default::default();
+        let result = self.change(hash, |cell| {
+            let (load, result) = cell.keys.update(key, version, |record| {
+                let (next, result) = run(record);
+                if let Next::Set(value) = &next {
+                    (before, after) = (record.map(|record| record.value.label()).unwrap_or_default(), value.label());
+                }
+                (next, result)
+            });
             cell.recent_load.add(hash, load, now);
             result
-        })
+        });
+        self.batches.record(before, after, || K::account(key));
+        result
     }
 
     /// Returns the time until `key` has room for the record of this request. Call this after `check` has refused the
@@ -261,7 +272,7 @@ impl<K: KeyedValue> Cells<K> {
         };
         for (cell, is_whole) in self.overlapping_flagged(range) {
             if is_whole {
-                cell.keys.accounts().for_each(|(account, count)| add(account, count));
+                cell.keys.tally.accounts().for_each(|(account, count)| add(account, count));
                 continue;
             }
             let keys = cell.keys.entries().map(|(key, _)| key.as_str());
@@ -357,6 +368,8 @@ impl<K: KeyedValue> Cells<K> {
     /// Removes the cells of the range, and returns them.
     pub(crate) fn take_range(&mut self, range: HashRange) -> Self {
         self.cut_around(range);
+        // The batches include keys that are leaving.
+        self.batches = Batches::default();
         let mut taken = Self::default();
         let lowers: Vec<u32> = self.cells.range(range.lower().0..=range.upper().0).map(|(lower, _)| *lower).collect();
         for lower in lowers {
@@ -649,6 +662,7 @@ impl<K> Default for Cells<K> {
             bytes: 0,
             request_bytes: 0,
             clock: ChangeClock::default(),
+            batches: Batches::default(),
         }
     }
 }

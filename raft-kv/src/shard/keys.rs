@@ -10,6 +10,7 @@ use rafted_value::LogTime;
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
 use super::archive::{Entries, Key, SharedMap};
+use super::tally::CellTally;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next, OlderForm};
 
@@ -21,8 +22,8 @@ pub(crate) struct Keys<K> {
     deadlines: OrdSet<(LogTime, Key)>,
     /// The keys that need background work by the shard's leader (`KeyedValue::has_work`).
     working: OrdSet<Key>,
-    /// The number of keys of each account (`KeyedValue::account`). Accounts without keys have no entry.
-    accounts: OrdMap<Key, u64>,
+    /// The number of keys of each account (`KeyedValue::account`).
+    pub(super) tally: CellTally,
     /// The sum of the records' sizes.
     bytes: u64,
 }
@@ -85,10 +86,6 @@ impl<K: KeyedValue> Keys<K> {
         self.bytes
     }
 
-    pub(crate) fn accounts(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.accounts.iter().map(|(account, &count)| (account.as_str(), count))
-    }
-
     /// Passes a key's record to `run`, and stores the next value that `run` returns, with this version. The user's code
     /// may panic. It runs before anything changes, so a panic leaves the keys as they were.
     pub(crate) fn update<T>(
@@ -107,6 +104,12 @@ impl<K: KeyedValue> Keys<K> {
                 let record = Record::new(key.as_str(), value, version);
                 let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.size);
                 let (old_deadline, old_size) = (known.value.deadline(), known.size);
+                let (label, old_label) = (record.value.label(), known.value.label());
+                if label != old_label {
+                    let account = K::account(key.as_str());
+                    self.tally.count(account, label, 1);
+                    self.tally.count(account, old_label, -1);
+                }
                 let is_indexed = deadline != old_deadline || has_work || !self.working.is_empty();
                 let indexed = is_indexed.then(|| key.clone());
                 // The old value is dropped last, because its destructor is user code, which may panic.
@@ -167,18 +170,10 @@ impl<K: KeyedValue> Keys<K> {
     pub(crate) fn remove(&mut self, key: &str) {
         let Some((key, old)) = self.by_key.get_key_value(key) else { return };
         let (key, size, deadline) = (key.clone(), old.size, old.value.deadline());
-        let account = K::account(key.as_str());
+        self.tally.count(K::account(key.as_str()), old.value.label(), -1);
         self.bytes = self.bytes.saturating_sub(size);
         update_index(&mut self.deadlines, &key, deadline, None);
         self.set_working(&key, false);
-        if let Some(account) = account
-            && let Some(count) = self.accounts.get_mut(account)
-        {
-            *count -= 1;
-            if *count == 0 {
-                self.accounts.remove(account);
-            }
-        }
         self.by_key.remove(key.as_str());
     }
 
@@ -199,9 +194,7 @@ impl<K: KeyedValue> Keys<K> {
         self.bytes = self.bytes.saturating_add(record.size);
         update_index(&mut self.deadlines, &key, None, deadline);
         self.set_working(&key, has_work);
-        if let Some(account) = account {
-            *self.accounts.entry(Key::new(account)).or_insert(0) += 1;
-        }
+        self.tally.count(account, record.value.label(), 1);
         self.by_key.insert(key, record);
     }
 
@@ -239,7 +232,7 @@ impl<K> Default for Keys<K> {
             by_key: OrdMap::new(),
             deadlines: OrdSet::new(),
             working: OrdSet::new(),
-            accounts: OrdMap::new(),
+            tally: CellTally::default(),
             bytes: 0,
         }
     }
