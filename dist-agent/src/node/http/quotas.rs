@@ -82,8 +82,8 @@ pub(super) async fn delete(
 /// quotas.
 const MAX_DETAILS: u32 = 100;
 
-/// The maximum number of quotas that are read concurrently.
-const READ_AT_ONCE: usize = 16;
+/// The maximum number of quotas that are read concurrently. Concurrent reads share one round of heartbeats.
+const READ_AT_ONCE: usize = 200;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -21,7 +21,7 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, MAX_RELEASED_AT_ONCE, SavedKey};
 use crate::node::http::state::Serving;
-use crate::quotas::client::Quota;
+use crate::quotas::client::{Quota, QuotaLimits, Quotas};
 use crate::quotas::state::DEFAULT_QUOTA;
 #[cfg(feature = "workers")]
 use crate::state_store::restoring;
@@ -189,6 +189,9 @@ fn of_agent(error: AgentError) -> ApiError {
     }
 }
 
+/// The maximum number of quotas that are restored concurrently.
+const QUOTAS_AT_ONCE: usize = 200;
+
 async fn restore_quotas(
     serving: &Serving,
     given: Vec<(String, Vec<u8>)>,
@@ -196,21 +199,42 @@ async fn restore_quotas(
     options: &Options,
 ) -> Result<RestoreCounts, ApiError> {
     let (quotas, mut done) = (serving.agents.quotas(), RestoreCounts::default());
-    for (name, limits) in given {
-        let limits = from_json::<Limits>(&limits)?.read()?;
-        match quotas.get(&name, options.timeout()).await {
-            Ok(found) if !replace && !is_untouched(&found) => done.kept += 1,
-            Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {
-                quotas
-                    .put(&name, limits, options.timeout())
-                    .await
-                    .map_err(|error| after_partial_restore(&done, error.into()))?;
-                done.restored += 1;
+    let given = given.into_iter().map(|(name, limits)| Ok((name, from_json::<Limits>(&limits)?.read()?)));
+    let given: Vec<_> = given.collect::<Result<_, ApiError>>()?;
+    for some in given.chunks(QUOTAS_AT_ONCE) {
+        let restoring = some.iter().map(|(name, limits)| restore_quota(quotas, name, *limits, replace, options));
+        let mut failure = None;
+        for outcome in futures_util::future::join_all(restoring).await {
+            match outcome {
+                Ok(true) => done.restored += 1,
+                Ok(false) => done.kept += 1,
+                // Prefer an unknown outcome, because other errors claim that nothing has happened.
+                Err(error @ AgentError::Unknown { .. }) => failure = Some(error),
+                Err(error) => failure = failure.or(Some(error)),
             }
-            Err(error) => return Err(after_partial_restore(&done, error.into())),
+        }
+        if let Some(error) = failure {
+            return Err(after_partial_restore(&done, error.into()));
         }
     }
     Ok(done)
+}
+
+/// Returns `false` if an existing quota was kept.
+async fn restore_quota(
+    quotas: &Quotas,
+    name: &str,
+    limits: QuotaLimits,
+    replace: bool,
+    options: &Options,
+) -> Result<bool, AgentError> {
+    match quotas.get(name, options.timeout()).await {
+        Ok(found) if !replace && !is_untouched(&found) => Ok(false),
+        Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {
+            quotas.put(name, limits, options.timeout()).await.map(|()| true)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether `quota` is the default quota that every new cluster has, still unchanged and without agents. A restore

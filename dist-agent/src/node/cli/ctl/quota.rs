@@ -1,7 +1,7 @@
 //! `ctl quota`: lists, reads, creates, changes and deletes quotas. A quota is a tenant with a limit on its number of
 //! agents.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use ureq::http::Method;
 
 use super::{Answer, Client, CtlError, encode};
@@ -29,8 +29,18 @@ pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, Ctl
     }
 }
 
-/// Fetches the names of all quotas page by page, and then reads each quota.
 fn list(client: &Client) -> Result<Answer, CtlError> {
+    let quotas = match client.pages("/v1/quotas", "details=true", "quotas") {
+        // A node of the first release refuses the parameter `details`.
+        Err(CtlError::Refused { code, .. }) if code == "invalid_request" => read_each(client)?,
+        listed => listed?,
+    };
+    let json = json!({"quotas": quotas});
+    Ok(Answer::new(&[Table::quotas(&json)], json))
+}
+
+/// Fetches the names of all quotas page by page, and then reads each quota.
+fn read_each(client: &Client) -> Result<Vec<Value>, CtlError> {
     let mut quotas = Vec::new();
     for name in client.pages("/v1/quotas", "", "quotas")? {
         match client.get(&path(name.as_str().unwrap_or_default())) {
@@ -40,8 +50,7 @@ fn list(client: &Client) -> Result<Answer, CtlError> {
             Err(error) => return Err(error),
         }
     }
-    let json = json!({"quotas": quotas});
-    Ok(Answer::new(&[Table::quotas(&json)], json))
+    Ok(quotas)
 }
 
 fn path(quota: &str) -> String {

@@ -128,16 +128,20 @@ const quotaTable = (rows) => table("Quotas", [
 	{ cell: quotaAction },
 ], rows, undefined, ({ quota }) => quota);
 
+const truncated = (answer) => answer.next && note("The list is truncated. Use the search at the top.");
+
 /** A table whose rows are loaded once, without polling. */
 const list = (title, what, columns, name) => known(what, (answer) => [
 	table(title, columns, answer[title.toLowerCase()], undefined, name),
-	answer.next && note("The list is truncated. Use the search at the top."),
+	truncated(answer),
 ], true);
+
+const allQuotas = (answer) => [quotaTable(answer.quotas), truncated(answer)];
 
 const agents = () => [
 	typeTable(),
 	h("div.pair", [
-		card("Quotas", quotaAction(), known("v1/quotas?details=true", ({ quotas }) => quotaTable(quotas), true)),
+		card("Quotas", quotaAction(), known("v1/quotas?details=true", allQuotas, true)),
 		hot(),
 	]),
 ];
