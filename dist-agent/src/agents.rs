@@ -83,7 +83,7 @@ use crate::agents::node_versions::{Nodes, Source};
 use crate::agents::request_counts::TypeTotals;
 use crate::agents::request_counts::{RequestCounts, RequestKind};
 use crate::agents::shard_concurrency::ShardQueues;
-use crate::agents::usage_reporter::QuotaReporter;
+use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::{ASK_ANOTHER_NODE, AgentError, COMMAND_TOKENS, IdempotencyKey, REPLY_GONE, UNKNOWN_ROOM_WAIT};
@@ -133,6 +133,8 @@ struct Inner {
     counts: Arc<RequestCounts>,
     /// A summary of the agents whose effects (outgoing messages) are stuck. It covers the shards that this node leads.
     stuck: Mutex<Option<StuckEffects>>,
+    #[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node with HTTP reports it"))]
+    report_health: ReportHealth,
     sink_pauses: Mutex<effect_schedule::SinkPauses>,
     hubs: listening::Hubs,
     switched_shards: listening::SwitchedShards,
@@ -231,18 +233,19 @@ impl Agents {
         let keyspace = make_keyspace(&kv, &config).await;
         let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME));
         let node = kv.fleet().name().as_str();
-        let mut tasks = manage_slots(node, &quotas);
+        let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
         data_limit::enforce(&mut tasks, &kv, &config);
         supervise(&mut tasks, node, "message sweeper", &registry.evicted_messages, |kept| kept.sweep_regularly());
-        let reporting = (kv.clone(), keyspace.clone(), quotas.clone());
-        supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas)| {
-            QuotaReporter::new(kv, keyspace, quotas).run()
-        });
         let nodes =
             Nodes::new(Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() });
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);
+        let Inner { keyspace, quotas, report_health, .. } = &*agents.inner;
+        let reporting = (kv.clone(), keyspace.clone(), quotas.clone(), report_health.clone());
+        supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas, health)| {
+            QuotaReporter::new(kv, keyspace, quotas, health).run()
+        });
         let weak = Arc::downgrade(&agents.inner.nodes);
         agents
             .inner
@@ -293,7 +296,7 @@ impl Agents {
     /// [`raft_fleet::Client::builder`].
     pub fn from_client(client: raft_kv::Client) -> Self {
         let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME));
-        let mut tasks = manage_slots(client.fleet().name().as_str(), &quotas);
+        let mut tasks = manage_quotas(client.fleet().name().as_str(), &quotas);
         let nodes = Nodes::new(Source::Client(client.fleet().clone()));
         let keyspace = client.keyspace(AGENTS_KEYSPACE);
         let counts = Arc::<RequestCounts>::default();
@@ -322,6 +325,7 @@ impl Agents {
             limiter: Limiter::new(DEFAULT_RATE),
             counts,
             stuck: Mutex::default(),
+            report_health: ReportHealth::default(),
             sink_pauses: Mutex::default(),
             hubs: listening::Hubs::default(),
             switched_shards: listening::SwitchedShards::default(),
@@ -436,6 +440,12 @@ impl Agents {
     #[cfg(feature = "node")]
     pub(crate) fn stuck_effects(&self) -> Option<StuckEffects> {
         self.inner.stuck.lock().clone()
+    }
+
+    /// Returns a shard that this node leads, and whose counts of agents do not reach the quota group.
+    #[cfg(feature = "node")]
+    pub(crate) fn failing_reports(&self) -> Option<usage_reporter::FailingReports> {
+        self.inner.report_health.lock().clone()
     }
 
     #[cfg(feature = "node")]
@@ -566,11 +576,12 @@ impl Inner {
     }
 }
 
-/// Spawns a task that requests quota slots in advance and gives unused slots back. This work has its own task because
-/// other processes may be waiting for the returned slots.
-fn manage_slots(process: &str, quotas: &Quotas) -> JoinSet<()> {
+/// Spawns the tasks that keep the cached quotas valid, request slots in advance, and give unused slots back. The slots
+/// have their own task because other processes may be waiting for them.
+fn manage_quotas(process: &str, quotas: &Quotas) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     supervise(&mut tasks, process, "quota slots", quotas, |quotas| async move { quotas.manage_slots().await });
+    supervise(&mut tasks, process, "quota cache", quotas, |quotas| async move { quotas.follow_changes().await });
     tasks
 }
 

@@ -27,7 +27,7 @@
 //! Lowering a limit does not revoke any slots. The ledger just refuses new grants until the sum of used and reserved
 //! slots is below the new limit.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use crate::{
     error::{GrantError, LedgerError},
@@ -131,6 +131,11 @@ impl Ledger {
     /// The names of all quotas, in alphabetical order.
     pub fn quotas(&self) -> impl Iterator<Item = &str> {
         self.quotas.keys().map(String::as_str)
+    }
+
+    /// The names of the quotas that come after `name`, in alphabetical order.
+    pub fn quotas_after(&self, name: &str) -> impl Iterator<Item = &str> + use<'_> {
+        self.quotas.range::<str, _>((Bound::Excluded(name), Bound::Unbounded)).map(|(name, _)| name.as_str())
     }
 
     /// The quota of this name.
@@ -346,6 +351,10 @@ impl Account {
             }
             !ends
         });
+        // An emptied map keeps its last node, which is larger than the rest of the account.
+        if self.reservations.is_empty() {
+            self.reservations = BTreeMap::new();
+        }
     }
 }
 

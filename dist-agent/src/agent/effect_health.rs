@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -21,8 +20,6 @@ pub(crate) struct EffectHealth {
     /// The result of the latest search for dead letters.
     pub(crate) kept: Mutex<KeptLetters>,
     refusals: Mutex<Option<Refusals>>,
-    /// Counts how often an agent has taken or freed its quota slot while its cell stayed (`AgentCell::takes_slot`).
-    pub(crate) slot_changes: AtomicU64,
 }
 
 /// A summary of the dead letters that wait for an operator.

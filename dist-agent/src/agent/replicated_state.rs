@@ -37,10 +37,9 @@
 //! state (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an
 //! older program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForms, Outcome};
+use raft_kv::{Decided, Deciding, KeyedValue, Label, Next, OlderForms, Outcome};
 use rafted_value::{Context, LogTime};
 
 use super::feed::{Feed, Position};
@@ -241,6 +240,10 @@ impl KeyedValue for AgentCell {
         key.split_once('/').map(|(quota, _)| quota)
     }
 
+    fn label(&self) -> Label {
+        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
+    }
+
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
         let moment = current.moment(context);
         let mut outcome = match current.schedule {
@@ -311,15 +314,11 @@ fn run(
     }
 }
 
-/// Reports the targets of the agent's new effects to the task that carries effects out. Also reports if the agent
-/// has taken or freed its slot, because the shard's number of keys does not show that.
+/// Reports the targets of the agent's new effects to the task that carries effects out.
 fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &str, next: &Next<AgentCell>) {
-    if let Next::Set(cell @ AgentCell { outbox: Some(outbox), .. }) = next
+    if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next
         && let Some(registry) = context.environment::<Registry>()
     {
-        if before.is_some_and(|before| before.takes_slot() != cell.takes_slot()) {
-            registry.effect_health.slot_changes.fetch_add(1, Ordering::Relaxed);
-        }
         let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
         registry.new_effects.report(key, added.iter().map(|effect| effect.kind.target()));
     }

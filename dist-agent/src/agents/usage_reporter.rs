@@ -2,13 +2,16 @@
 //! The reports go to the *quota group*, the Raft group that stores all quotas. Each node reports for the shards that it
 //! leads. The reporter also deletes the agents of deleted quotas.
 //!
+//! The shard counts its agents as they come and go (`raft_kv::Tally`), so the reporter reads no agents. Its first
+//! report on a shard lists all quotas. Later reports list only those that have changed.
+//!
 //! The quota group answers each report with the shard's *pending work*, which has two parts. The first part lists
 //! *reservations*. A reservation is a batch of granted slots, and has an expiry time. The shard must still report how
 //! many slots of each listed reservation were used. The second part lists deleted quotas whose agents the shard must
 //! delete. The reporter also fetches the pending work periodically, without sending a report. This is called a *sweep*.
 //!
 //! ```text
-//!   every check, for each led shard:  changed, or work pending?  --> count --> report --> get the new pending work
+//!   every check, for each led shard:  changed, or work pending?  --> report --> get the new pending work
 //!   every sweep:                      fetch the pending work of all shards that this node leads
 //! ```
 //!
@@ -17,23 +20,26 @@
 //! knew about that shard. It then proceeds as if this node had just become the shard's leader. While a range is moving
 //! out of a shard, no reports are sent for that shard.
 
-mod survey;
+mod shard_usage;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::future::IntoFuture as _;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv::{Accounts, Keyspace, Kv, LedShard, Tenure, run_blocking};
-use rafted_value::Context;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use raft_kv::{Keyspace, Kv, LedShard, Tenure, run_blocking};
+use rafted_value::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::survey::Survey;
+use self::shard_usage::{QuotaId, ShardUsage};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, AgentCommand};
-use crate::agent::module_registry::Registry;
-use crate::quotas::client::Quotas;
-use crate::quotas::state::PendingWork;
+use crate::error::AgentError;
+use crate::quotas::client::{Quotas, Reported};
+use crate::quotas::state::{PendingWork, ShardReport};
 
 /// How often a node checks its shards.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,50 +48,67 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// this sweep, a shard that sends no reports would never learn of new work.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Limits the time spent on counting. If counting a shard's agents took `t`, at least `COUNTING_SHARE * t` must pass
-/// between the start of that count and the start of the next one.
-const COUNTING_SHARE: u32 = 50;
+/// The pauses after reports that have failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// The maximum number of concurrent `Drop` commands, which delete the agents of deleted quotas.
-const DROPS_AT_ONCE: usize = 32;
-/// The maximum number of `Drop` commands per shard in one check.
-const DROPS_PER_CHECK: usize = 2_000;
+/// If the reports on a shard have failed for this long, they are a health problem.
+const STALE_AFTER: Duration = Duration::from_secs(30);
+
+/// How long the reporter waits after a reservation has expired. It then appends a no-op entry, which advances the
+/// shard's log time past the expiry. The margin is needed because the shard's clock may be slightly behind.
+const EXPIRY_MARGIN_MILLIS: u64 = 200;
+
+/// The maximum number of concurrent `Drop` commands per shard. They delete the agents of deleted quotas.
+const DROPS_AT_ONCE: usize = 128;
+/// The maximum number of agents that one search of a shard finds for deletion.
+const DROPS_PER_SEARCH: usize = 10_000;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A shard whose reports keep failing.
+#[derive(Debug, Clone)]
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node with HTTP reports it"))]
+pub(crate) struct FailingReports {
+    pub(crate) group: String,
+    pub(crate) since: Instant,
+    pub(crate) reason: String,
+}
+
+/// Of the shards that this node leads, the one whose reports have failed longest, if for at least `STALE_AFTER`.
+pub(crate) type ReportHealth = Arc<Mutex<Option<FailingReports>>>;
 
 /// Sends the usage reports for the shards that this node leads.
 pub(crate) struct QuotaReporter {
     kv: Kv,
     keyspace: Keyspace<AgentCell>,
     quotas: Quotas,
-    shards: HashMap<Tenure, ReportState>,
+    health: ReportHealth,
+    shards: Vec<ShardReporter>,
     next_sweep: Instant,
 }
 
-/// The last report on a shard, and the work that is pending there.
-#[derive(Debug, Default)]
-struct ReportState {
-    /// The shard's command index (its position in the log) at the last report, and its number of agents per quota at
-    /// that index.
-    reported: Option<(u64, BTreeMap<String, u64>)>,
-    pending: PendingWork,
-    /// When the shard may be counted again.
-    not_before: Option<Instant>,
-}
-
-/// The result of checking a shard.
-struct ShardCheck {
-    /// Whether a no-op entry must be appended to the shard's log before the next report; see
-    /// `ReportState::waits_for_an_entry`.
-    needs_entry: bool,
-    /// Set if a report is due: the data for the report (`Survey`), and the shard's number of agents per quota. Both are
-    /// from the same command index.
-    survey: Option<(Survey, BTreeMap<String, u64>)>,
+/// The reporter's state for one shard, during one *tenure*. A tenure is the range of keys that the shard owns, with a
+/// number that changes when the shard gains or loses a part of its range.
+struct ShardReporter {
+    shard: LedShard<AgentCell>,
+    tenure: Tenure,
+    usage: ShardUsage,
+    /// The shard's command index (its position in the log) and its log time in ms, when `usage` was last updated.
+    counted: Option<(u64, u64)>,
+    /// `None` until the first sweep.
+    pending: Option<PendingWork>,
+    /// The report to send in this check.
+    due: Option<ShardReport>,
+    failing: Option<FailingReports>,
+    backoff: Backoff,
+    not_before: Instant,
+    /// The task that deletes agents, if there is one.
+    dropping: JoinSet<()>,
 }
 
 impl QuotaReporter {
-    pub(crate) fn new(kv: Kv, keyspace: Keyspace<AgentCell>, quotas: Quotas) -> Self {
-        Self { kv, keyspace, quotas, shards: HashMap::new(), next_sweep: Instant::now() }
+    pub(crate) fn new(kv: Kv, keyspace: Keyspace<AgentCell>, quotas: Quotas, health: ReportHealth) -> Self {
+        Self { kv, keyspace, quotas, health, shards: Vec::new(), next_sweep: Instant::now() }
     }
 
     pub(crate) async fn run(mut self) {
@@ -93,118 +116,138 @@ impl QuotaReporter {
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
-            let led = self.kv.led_shards::<AgentCell>(AGENTS_KEYSPACE);
-            let led: HashMap<Tenure, LedShard<AgentCell>> =
-                run_blocking(move || led.into_iter().filter_map(|shard| Some((tenure(&shard)?, shard))).collect())
-                    .await;
-            self.shards.retain(|tenure, _| led.contains_key(tenure));
-            let is_new = led.keys().any(|tenure| !self.shards.contains_key(tenure));
-            if !led.is_empty() && (is_new || Instant::now() >= self.next_sweep) {
-                self.sweep(led.keys().copied().collect()).await;
+            let (led, known) = (self.kv.led_shards::<AgentCell>(AGENTS_KEYSPACE), std::mem::take(&mut self.shards));
+            let now = Instant::now();
+            self.shards = run_blocking(move || follow(led, known, now)).await;
+            let is_new = self.shards.iter().any(|shard| shard.pending.is_none());
+            if is_new || (!self.shards.is_empty() && now >= self.next_sweep) {
+                self.sweep().await;
             }
-            let shards = std::mem::take(&mut self.shards);
-            let (shards, checked) = run_blocking(move || check_shards(shards, led)).await;
-            self.shards = shards;
-            for (tenure, shard, found) in checked {
-                self.act(tenure, &shard, found).await;
-            }
+            let (mut shards, now) = (std::mem::take(&mut self.shards), Instant::now());
+            self.shards = run_blocking(move || {
+                shards.iter_mut().for_each(|shard| shard.check(now));
+                shards
+            })
+            .await;
+            join_all(self.shards.iter_mut().map(|shard| shard.act(&self.quotas, &self.keyspace))).await;
+            let oldest = self.shards.iter().filter_map(|shard| shard.failing.as_ref()).min_by_key(|shard| shard.since);
+            *self.health.lock() = oldest.filter(|failing| failing.since.elapsed() >= STALE_AFTER).cloned();
         }
     }
 
-    async fn sweep(&mut self, led: Vec<Tenure>) {
-        match self.quotas.pending(led, TIMEOUT).await {
+    async fn sweep(&mut self) {
+        match self.quotas.pending(self.shards.iter().map(|shard| shard.tenure).collect(), TIMEOUT).await {
             Ok(pending) => {
-                for (shard, pending) in pending {
-                    self.shards.entry(shard).or_default().pending = pending;
+                let mut pending: HashMap<Tenure, PendingWork> = pending.into_iter().collect();
+                for shard in &mut self.shards {
+                    if shard.pending.is_none() {
+                        shard.failing = None;
+                    }
+                    shard.pending = pending.remove(&shard.tenure);
                 }
-            }
-            Err(error) => return tracing::debug!(%error, "reading the pending work of shards failed; will retry"),
-        }
-        self.next_sweep = Instant::now() + SWEEP_INTERVAL;
-    }
-
-    async fn act(&mut self, tenure: Tenure, shard: &LedShard<AgentCell>, found: ShardCheck) {
-        if found.needs_entry {
-            // `propose_tick(0)` appends a no-op entry to the log. If the proposal is refused, the next check tries
-            // again.
-            let _ = shard.propose_tick(0).await;
-        }
-        let Some((survey, counts)) = found.survey else { return };
-        self.end_agents(&survey.to_drop).await;
-        match self.quotas.report(survey.report(tenure), TIMEOUT).await {
-            Ok(pending) => {
-                let Some(seen) = self.shards.get_mut(&tenure) else { return };
-                seen.pending = pending;
-                seen.reported = Some((survey.index, counts));
+                self.next_sweep = Instant::now() + SWEEP_INTERVAL;
             }
             Err(error) => {
-                tracing::debug!(group = shard.group(), %error, "usage report failed; will retry")
+                let new = self.shards.iter_mut().filter(|shard| shard.pending.is_none());
+                new.for_each(|shard| shard.failed(&error.to_string()));
             }
-        }
-    }
-
-    /// Deletes agents whose quota was deleted.
-    async fn end_agents(&self, to_drop: &[(String, u64)]) {
-        for some in to_drop.iter().take(DROPS_PER_CHECK).collect::<Vec<_>>().chunks(DROPS_AT_ONCE) {
-            let mut drops = JoinSet::new();
-            for (key, incarnation) in some {
-                let command = AgentCommand::Drop { incarnation: *incarnation };
-                drops.spawn(self.keyspace.command(key, command).timeout(TIMEOUT).into_future());
-            }
-            // Ignore errors. A later check finds the agents that were not deleted.
-            while drops.join_next().await.is_some() {}
         }
     }
 }
 
-/// A shard, and the result of checking it.
-type CheckedShard = (Tenure, LedShard<AgentCell>, ShardCheck);
+/// Returns a reporter for each shard in `led` that has a tenure. Keeps the `known` reporters whose tenures continue.
+/// A slow command of a shard blocks this function.
+fn follow(led: Vec<LedShard<AgentCell>>, known: Vec<ShardReporter>, now: Instant) -> Vec<ShardReporter> {
+    let mut known: HashMap<Tenure, ShardReporter> = known.into_iter().map(|known| (known.tenure, known)).collect();
+    let reporter = |shard: LedShard<AgentCell>| {
+        let tenure = shard.read(|shard, _| shard.tenure())??;
+        Some(match known.remove(&tenure) {
+            Some(known) => ShardReporter { shard, ..known },
+            None => ShardReporter::new(shard, tenure, now),
+        })
+    };
+    led.into_iter().filter_map(reporter).collect()
+}
 
-/// Checks all shards that this node leads. Each shard is read on the thread that runs its commands, so a slow command
-/// blocks this function.
-fn check_shards(
-    mut shards: HashMap<Tenure, ReportState>,
-    led: HashMap<Tenure, LedShard<AgentCell>>,
-) -> (HashMap<Tenure, ReportState>, Vec<CheckedShard>) {
-    let mut checked = Vec::new();
-    for (tenure, shard) in led {
-        let Some(seen) = shards.get_mut(&tenure) else { continue };
-        if seen.not_before.is_some_and(|time| Instant::now() < time) {
-            continue;
+impl ShardReporter {
+    fn new(shard: LedShard<AgentCell>, tenure: Tenure, now: Instant) -> Self {
+        Self {
+            shard,
+            tenure,
+            usage: ShardUsage::default(),
+            counted: None,
+            pending: None,
+            due: None,
+            failing: None,
+            backoff: BACKOFF,
+            not_before: now,
+            dropping: JoinSet::new(),
         }
-        let (mut started, log_time) = (Instant::now(), shard.latest_log_time().as_millis());
-        let found = shard.read(|cells, context| {
-            started = Instant::now();
-            // A shard's *tenure* is the range of keys that it owns, with a number that changes when the shard gains or
-            // loses a part of its range. Skip the shard if its tenure has changed since `led` was built.
-            (cells.tenure() == Some(tenure)).then(|| {
-                let accounts = cells
-                    .accounts(context)
-                    .map(|accounts| with_slot_changes(accounts, context))
-                    .filter(|accounts| seen.is_due(accounts.index, &accounts.counts));
-                let survey = accounts.map(|accounts| (Survey::of(cells.iter(), context, seen), accounts.counts));
-                ShardCheck { needs_entry: seen.waits_for_an_entry(context, log_time), survey }
-            })
+    }
+
+    /// Updates the counts, and builds a report if one is due. A slow command of the shard blocks this function.
+    fn check(&mut self, now: Instant) {
+        let changed = self.shard.read(|shard, context| {
+            let position = (context.index(), context.log_time().as_millis());
+            (shard.tenure() == Some(self.tenure) && self.counted != Some(position)).then(|| (position, shard.tally()))
         });
-        let Some(found) = found.flatten() else { continue };
-        if found.survey.is_some() {
-            seen.not_before = Some(started + started.elapsed() * COUNTING_SHARE);
+        if let Some((position, tally)) = changed.flatten() {
+            self.usage.update(tally);
+            self.counted = Some(position);
         }
-        if found.needs_entry || found.survey.is_some() {
-            checked.push((tenure, shard, found));
+        let (Some(position @ (index, _)), Some(pending)) = (self.counted, &self.pending) else { return };
+        if now >= self.not_before && self.usage.is_due(index, pending) {
+            self.due = Some(self.usage.report(self.tenure, position, pending));
         }
     }
-    (shards, checked)
-}
 
-impl ReportState {
-    /// Whether a report would contain new information.
-    fn is_due(&self, index: u64, counts: &BTreeMap<String, u64>) -> bool {
-        let has_work = !self.pending.reservations.is_empty() || !self.pending.deleted.is_empty();
-        match &self.reported {
-            None => has_work || self.pending.is_awaited || !counts.is_empty(),
-            Some((reported, before)) => counts != before || (has_work && *reported != index),
+    async fn act(&mut self, quotas: &Quotas, keyspace: &Keyspace<AgentCell>) {
+        if self.waits_for_an_entry() {
+            self.append_entry().await;
         }
+        self.end_agents(keyspace);
+        let Some(report) = self.due.take() else { return };
+        let mark = report.mark();
+        let reported = match quotas.report(report, self.usage.bases(), TIMEOUT).await {
+            Ok(Reported::NeedsOldFormat) => self.report_in_old_format(quotas).await,
+            reported => reported,
+        };
+        match reported {
+            Ok(Reported::Accepted(pending)) => {
+                self.usage.accepted(mark);
+                (self.pending, self.failing, self.backoff) = (Some(pending), None, BACKOFF);
+            }
+            Ok(Reported::Refused | Reported::NeedsOldFormat) => {
+                self.usage.start_over();
+                self.failed("the quota group has another report on this shard");
+                // The other report may be from a later state than this replica has, so get ahead of it.
+                self.append_entry().await;
+            }
+            Err(error) => {
+                self.usage.maybe_accepted(mark);
+                self.failed(&error.to_string());
+            }
+        }
+    }
+
+    /// Sends a report that lists all quotas in one command, as a cluster needs it before its upgrade is released.
+    async fn report_in_old_format(&mut self, quotas: &Quotas) -> Result<Reported, AgentError> {
+        let (Some(position), Some(pending)) = (self.counted, &self.pending) else { return Ok(Reported::Refused) };
+        self.usage.start_over();
+        quotas.report_at_once(self.usage.report(self.tenure, position, pending), TIMEOUT).await
+    }
+
+    fn failed(&mut self, reason: &str) {
+        let (group, now) = (self.shard.group().to_owned(), Instant::now());
+        tracing::debug!(group, reason, "usage report failed; will retry");
+        let since = self.failing.as_ref().map_or(now, |failing| failing.since);
+        self.failing = Some(FailingReports { group, since, reason: reason.to_owned() });
+        self.not_before = now + self.backoff.step();
+    }
+
+    /// Appends a no-op entry to the shard's log. If the proposal is refused, the next check tries again.
+    async fn append_entry(&self) {
+        let _ = self.shard.propose_tick(0).await;
     }
 
     /// Whether the shard needs a new log entry before a report can contain new information. Each report carries the
@@ -215,29 +258,40 @@ impl ReportState {
     ///
     /// If a quota was deleted, the shard's last report may be from before the deletion. So the quota group waits for a
     /// report with a higher command index.
-    fn waits_for_an_entry(&self, context: &Context<'_>, log_time: u64) -> bool {
-        let mut use_bys = self.pending.reservations.iter().map(|(_, use_by)| *use_by);
-        let passes = |use_by: u64| {
-            use_by.saturating_add(EXPIRY_MARGIN_MILLIS) < log_time && context.log_time().as_millis() <= use_by
-        };
-        let is_reported = self.reported.as_ref().is_some_and(|(index, _)| *index == context.index());
-        use_bys.any(passes) || (!self.pending.deleted.is_empty() && is_reported)
+    fn waits_for_an_entry(&self) -> bool {
+        let (Some((index, log_time)), Some(pending)) = (self.counted, &self.pending) else { return false };
+        let now = self.shard.latest_log_time().as_millis();
+        let passes = |use_by: u64| use_by.saturating_add(EXPIRY_MARGIN_MILLIS) < now && log_time <= use_by;
+        pending.reservations.iter().any(|(_, use_by)| passes(*use_by))
+            || (!pending.deleted.is_empty() && self.usage.is_reported(index))
+    }
+
+    /// Begins to delete the agents of deleted quotas, unless an earlier deletion is still running.
+    fn end_agents(&mut self, keyspace: &Keyspace<AgentCell>) {
+        while self.dropping.try_join_next().is_some() {}
+        let deleted = self.pending.iter().flat_map(|pending| &pending.deleted);
+        let deleted: Vec<_> = deleted.filter(|quota| self.usage.has_agents(quota)).cloned().collect();
+        if self.dropping.is_empty() && !deleted.is_empty() {
+            self.dropping.spawn(drop_agents(self.shard.clone(), keyspace.clone(), deleted));
+        }
     }
 }
 
-/// A shard is counted again when its numbers of keys change. An agent can also take or free a slot while its key stays.
-/// So add the number of such events, under a name that no quota has.
-fn with_slot_changes(mut accounts: Accounts, context: &Context<'_>) -> Accounts {
-    let changes =
-        context.environment::<Registry>().map(|known| known.effect_health.slot_changes.load(Ordering::Relaxed));
-    accounts.counts.extend(changes.filter(|changes| *changes > 0).map(|changes| (String::new(), changes)));
-    accounts
+/// Deletes some agents of the `deleted` quotas.
+async fn drop_agents(shard: LedShard<AgentCell>, keyspace: Keyspace<AgentCell>, deleted: Vec<QuotaId>) {
+    let search = move || {
+        // The copy is cheap, and searching it does not block the shard's commands.
+        let copy = shard.read(|shard, _| shard.clone())?;
+        let found = deleted.iter().flat_map(|(incarnation, quota)| {
+            copy.keys_of(quota, *incarnation).map(|key| (key.to_owned(), *incarnation))
+        });
+        Some(found.take(DROPS_PER_SEARCH).collect::<Vec<_>>())
+    };
+    let found = run_blocking(search).await.unwrap_or_default();
+    let end = |(key, incarnation): (String, u64)| {
+        let dropped = keyspace.command(&key, AgentCommand::Drop { incarnation }).timeout(TIMEOUT).into_future();
+        // Ignore errors. A later search finds the agents that were not deleted.
+        async move { drop(dropped.await) }
+    };
+    stream::iter(found).for_each_concurrent(DROPS_AT_ONCE, end).await;
 }
-
-fn tenure(shard: &LedShard<AgentCell>) -> Option<Tenure> {
-    shard.read(|shard, _| shard.tenure()).flatten()
-}
-
-/// How long the reporter waits after a reservation has expired. It then appends a no-op entry, which advances the
-/// shard's log time past the expiry. The margin is needed because the shard's clock may be slightly behind.
-const EXPIRY_MARGIN_MILLIS: u64 = 200;

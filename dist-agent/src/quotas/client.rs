@@ -4,6 +4,7 @@
 //!
 //! A quota's *incarnation* is a number that distinguishes it from deleted quotas with the same name.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ use crate::id::check_name;
 use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Terms};
 use crate::quotas::reservations::{GrantedSlots, Grants, PoolName, RELEASE_AFTER, Slot};
 use crate::quotas::state::{
-    MAX_LISTED, PendingWork, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand, QuotaGroupQuery,
-    QuotaGroupReply, RateLimit, ShardReport,
+    MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
+    QuotaGroupQuery, QuotaGroupReply, RateLimit, ReportMark, ShardReport,
 };
 
 /// How often the client checks for slots that are not needed any more.
@@ -34,6 +35,10 @@ const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a background request that renews a quota's cached *terms* (its incarnation and its rate limit). The
 /// timeout is short, because other requests for the same terms wait for this request.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a busy process asks which quotas have changed. The answer has two thirds of the lease to arrive.
+const POLL_INTERVAL: Duration = Duration::from_millis(CACHE_LEASE.as_millis() as u64 / 3);
+/// The pause after the quota group has failed to decode that request, because its leader runs an earlier release.
+const UNSUPPORTED_POLL_PAUSE: Duration = Duration::from_secs(10);
 
 /// If other processes have reserved all remaining slots, the caller is told to retry after this delay.
 const HELD_RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -96,6 +101,16 @@ pub(crate) enum SlotAnswer {
     LimitReached { limit: u64, used: u64 },
     /// The quota was deleted. A new quota with the same name may exist by now.
     Gone,
+}
+
+/// The quota group's response to a report.
+#[derive(Debug)]
+pub(crate) enum Reported {
+    Accepted(PendingWork),
+    /// The group has a later report, or lacks the earlier one on which this report builds.
+    Refused,
+    /// The group cannot store reports in pages yet, because the cluster is being upgraded.
+    NeedsOldFormat,
 }
 
 impl Quotas {
@@ -164,19 +179,28 @@ impl Quotas {
 
     /// Returns the incarnation and the rate limit of a quota. On a cache miss, fetches them from the quota group.
     pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
-        match self.inner.cache.get(quota, Instant::now()) {
+        match self.cached_terms(quota, CACHE_LEASE) {
             Some(terms) => Ok(terms),
             // Box this rarely needed future. Otherwise it would enlarge the future of every command.
             None => Box::pin(self.fetch_terms(quota, timeout)).await,
         }
     }
 
+    /// Returns the cached terms if they are younger than `max_age`, and renews them before they expire.
+    fn cached_terms(&self, quota: &str, max_age: Duration) -> Option<Terms> {
+        let cached = self.inner.cache.get(quota, max_age, Instant::now())?;
+        if cached.needs_renewal {
+            self.renew_terms(quota);
+        }
+        Some(cached.terms)
+    }
+
     async fn fetch_terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
         let (cache, began) = (&self.inner.cache, Instant::now());
         let request_lock = cache.request_lock(quota);
         let _one_at_a_time = in_time(timeout, request_lock.lock()).await?;
-        if let Some(terms) = cache.get(quota, Instant::now()) {
-            return Ok(terms);
+        if let Some(cached) = cache.get(quota, CACHE_LEASE, Instant::now()) {
+            return Ok(cached.terms);
         }
         let asked = Instant::now();
         let left = timeout.saturating_sub(asked.saturating_duration_since(began));
@@ -192,18 +216,13 @@ impl Quotas {
         max_age: Duration,
         timeout: Duration,
     ) -> Result<Terms, AgentError> {
-        let cached = if max_age.is_zero() { None } else { self.inner.cache.get_with_age(quota, Instant::now()) };
-        let allowed = max_age.max(CACHE_LEASE);
-        let Some((terms, age)) = cached.filter(|(_, age)| *age < allowed) else {
-            if max_age > CACHE_LEASE {
-                return Box::pin(self.terms_from_any_replica(quota, max_age, timeout)).await;
-            }
+        if max_age <= CACHE_LEASE {
             return self.terms(quota, timeout).await;
-        };
-        if age >= (allowed / 2).min(CACHE_LEASE) {
-            self.renew_terms(quota);
         }
-        Ok(terms)
+        match self.cached_terms(quota, max_age) {
+            Some(terms) => Ok(terms),
+            None => Box::pin(self.terms_from_any_replica(quota, max_age, timeout)).await,
+        }
     }
 
     /// Reads terms that are up to `max_age` old, which also works without a majority. They are not cached, because
@@ -235,6 +254,22 @@ impl Quotas {
             let Ok(QuotaGroupAnswer::Quota(entry)) = query.await else { return None };
             inner.upgrade()?.cache_terms(&quota, entry, asked).ok()
         }));
+    }
+
+    /// Keeps the cache valid while it is in use. Runs until the future is dropped.
+    pub(crate) async fn follow_changes(&self) {
+        loop {
+            let (since, asked) = (self.inner.cache.next_poll().await.map(Box::new), Instant::now());
+            match self.inner.group.query(QuotaGroupQuery::Changes { since }).timeout(RENEWAL_TIMEOUT).await {
+                Ok(QuotaGroupAnswer::Changes(changes)) => self.inner.cache.confirm(*changes, asked, Instant::now()),
+                Err(QueryError::Failed(_) | QueryError::NotHappened(NotHappened::Malformed(_))) => {
+                    tokio::time::sleep(UNSUPPORTED_POLL_PAUSE).await;
+                }
+                // Until a later attempt succeeds, each quota is read separately.
+                _ => {}
+            }
+            tokio::time::sleep_until(asked + POLL_INTERVAL).await;
+        }
     }
 
     /// Evicts a quota whose cache entry is known to be stale.
@@ -366,10 +401,41 @@ impl Quotas {
         let _ = released.await;
     }
 
-    pub(crate) async fn report(&self, report: ShardReport, timeout: Duration) -> Result<PendingWork, AgentError> {
-        match self.command(QuotaGroupCommand::Report(report), timeout).await? {
-            QuotaGroupReply::Pending(pending) => Ok(pending),
-            other => Err(unexpected(&other)),
+    /// Sends a report in pages. It lists the changes since each of `bases`, or all quotas if `bases` is empty. The
+    /// timeout applies to each page.
+    pub(crate) async fn report(
+        &self,
+        report: ShardReport,
+        bases: &[ReportMark],
+        timeout: Duration,
+    ) -> Result<Reported, AgentError> {
+        let id = RandomState::new().hash_one(report.index);
+        for page in report.into_pages(id, bases, QUOTAS_PER_PAGE) {
+            match self.inner.group.command(QuotaGroupCommand::ReportPage(Box::new(page))).timeout(timeout).await {
+                Ok(QuotaGroupReply::Done) => {}
+                Ok(QuotaGroupReply::Pending(pending)) => return Ok(Reported::Accepted(pending)),
+                Ok(QuotaGroupReply::ReportRefused) => break,
+                Ok(other) => return Err(unexpected(&other)),
+                Err(CommandError::NotHappened(NotHappened::VersionNotReadable { .. })) => {
+                    return Ok(Reported::NeedsOldFormat);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(Reported::Refused)
+    }
+
+    /// Sends a report on all quotas as one command, which every release can read.
+    pub(crate) async fn report_at_once(&self, report: ShardReport, timeout: Duration) -> Result<Reported, AgentError> {
+        match self.command(QuotaGroupCommand::Report(report), timeout).await {
+            Ok(QuotaGroupReply::Pending(pending)) => Ok(Reported::Accepted(pending)),
+            Ok(other) => Err(unexpected(&other)),
+            Err(AgentError::TooLarge { .. }) => {
+                let reason = "the shard has too many quotas for the data formats before 4: upgrade all nodes, and run \
+                              `ctl upgrade release`";
+                Err(AgentError::TooLarge { reason: reason.to_owned() })
+            }
+            Err(error) => Err(error),
         }
     }
 

@@ -28,6 +28,8 @@
 //! If a shard reports after that expiry that it has no agents of the incarnation, the tombstone marks the shard's
 //! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
+mod report_pages;
+mod term_changes;
 mod usage_by_hash;
 mod hash_set;
 
@@ -36,10 +38,16 @@ use std::time::Duration;
 
 use quota::{GrantError, Incarnation, Ledger, PutOutcome, Report, ReservationId};
 use raft_kv::{HashRange, KeyHash, Tenure};
-use rafted_value::{Context, Value};
+use rafted_value::rkyv::with::Skip;
+use rafted_value::{Context, LogTime, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode};
 
 use self::hash_set::Hashes;
+use self::report_pages::{Collected, PartialReports};
+use self::term_changes::TermChanges;
 use self::usage_by_hash::{Coverage, CoverageChange, common};
+
+pub(crate) use self::report_pages::{QUOTAS_PER_PAGE, ReportMark, ReportPage};
+pub(crate) use self::term_changes::{ChangedTerms, Revision};
 
 /// The group's name.
 pub(crate) const GROUP_NAME: &str = "agents.quotas";
@@ -58,6 +66,12 @@ pub(crate) const MAX_GRANT: u64 = 1_024;
 
 /// The maximum number of quota names in the answer to a `List` query.
 pub(crate) const MAX_LISTED: u32 = 1_000;
+
+/// The maximum number of deleted quotas in a shard's pending work. The others follow when these are done.
+const MAX_PENDING_DELETIONS: usize = 1_000;
+
+/// The version of the group in the cluster's data formats 1 to 3. It lacks `ReportPage` and `partial`.
+const UNPAGED_VERSION: u32 = 3;
 
 rafted_value::messages! {
     /// The group's replicated state.
@@ -78,6 +92,14 @@ rafted_value::messages! {
         tombstones: BTreeMap<u64, Tombstone>,
         /// The rate limit of each quota that has one.
         rates: BTreeMap<String, RateLimit>,
+        /// Snapshots store this field as a second piece, so that the first piece is the same in all versions.
+        #[rkyv(with = Skip)]
+        partial: PartialReports,
+        /// The quotas that have reservations. This index is rebuilt when a snapshot is read.
+        #[rkyv(with = Skip)]
+        reserving: BTreeSet<String>,
+        #[rkyv(with = Skip)]
+        term_changes: TermChanges,
     }
 
     /// The rate limit for requests to each agent of a quota.
@@ -113,8 +135,10 @@ rafted_value::messages! {
         },
         /// Releases the unused slots of a reservation. `filled` is the number of slots that were or may have been used.
         Release { quota: String, incarnation: u64, reservation: u64, filled: u64 },
-        /// Reports a shard's usage of all quotas.
+        /// Reports a shard's usage of all quotas. Sent only while the cluster cannot write `ReportPage`.
         Report(ShardReport),
+        /// Adds a page of a report. The box keeps the encoding of the other commands as it is in earlier versions.
+        ReportPage(Box<ReportPage>),
     }
 
     /// The number of agents per quota in one shard, as of one entry of the shard's log.
@@ -127,7 +151,8 @@ rafted_value::messages! {
         pub(crate) index: u64,
         /// The log time of the entry, in ms.
         pub(crate) log_time: u64,
-        /// The usage of each quota, sorted by name and incarnation. Quotas without agents in the shard are left out.
+        /// The usage of each quota, sorted by name and incarnation. Quotas without agents in the shard are left out,
+        /// unless the report lists changes ([`ReportPage::bases`]).
         pub(crate) used: Vec<QuotaUse>,
         /// The incarnations of deleted quotas that have no agents left in the shard.
         pub(crate) emptied: Vec<u64>,
@@ -153,6 +178,8 @@ rafted_value::messages! {
         LimitReached { limit: u64, used: u64 },
         /// The work that is pending for the shard after its report.
         Pending(PendingWork),
+        /// The report is older than the one that the group has, or builds on a report or page that the group lacks.
+        ReportRefused,
     }
 
     /// The work that a shard's usage reporter still has to do. The reporter is the task on the shard's leader that
@@ -180,6 +207,9 @@ rafted_value::messages! {
         List { after: Option<String>, limit: u32 },
         /// Asks for the pending work of each of these shards.
         Pending { shards: Vec<Tenure> },
+        /// Asks which quotas were deleted, or got another rate limit, since a revision. Earlier releases fail to decode
+        /// this query. The box keeps the encoding of the other queries as these releases expect it.
+        Changes { since: Option<Box<Revision>> },
     }
 
     /// The answer to a query.
@@ -187,6 +217,7 @@ rafted_value::messages! {
         Quota(Option<QuotaEntry>),
         Names(Vec<String>),
         Pending(Vec<(Tenure, PendingWork)>),
+        Changes(Box<ChangedTerms>),
     }
 
     /// One quota.
@@ -202,7 +233,8 @@ rafted_value::messages! {
 
 impl Value for QuotaGroup {
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
-    const VERSION: u32 = 3;
+    /// Since version 4, reports have pages, and may list only changes.
+    const VERSION: u32 = 4;
 
     type Command = QuotaGroupCommand;
     type Reply = QuotaGroupReply;
@@ -215,18 +247,63 @@ impl Value for QuotaGroup {
     }
 
     fn command_in(&mut self, context: &Context<'_>, command: QuotaGroupCommand) -> QuotaGroupReply {
+        self.term_changes.advance(context);
         self.run(Duration::from_millis(context.log_time().as_millis()), command)
     }
 
     fn query(&self, query: QuotaGroupQuery) -> QuotaGroupAnswer {
+        self.query_in(&Context::new(LogTime::default(), 0, None), query)
+    }
+
+    fn query_in(&self, context: &Context<'_>, query: QuotaGroupQuery) -> QuotaGroupAnswer {
         match query {
             QuotaGroupQuery::Get { quota } => QuotaGroupAnswer::Quota(self.entry(&quota)),
             QuotaGroupQuery::List { after, limit } => QuotaGroupAnswer::Names(self.names(after.as_deref(), limit)),
             QuotaGroupQuery::Pending { shards } => {
-                let pending = |shard: Tenure| (shard, self.pending(shard.range));
+                let pending = |shard: Tenure| (shard, self.pending(shard.range, MAX_PENDING_DELETIONS));
                 QuotaGroupAnswer::Pending(shards.into_iter().map(pending).collect())
             }
+            QuotaGroupQuery::Changes { since } => {
+                QuotaGroupAnswer::Changes(Box::new(self.term_changes.since(since.map(|since| *since), context)))
+            }
         }
+    }
+
+    fn version_in(forms: u32) -> u32 {
+        if forms <= 3 { UNPAGED_VERSION } else { Self::VERSION }
+    }
+
+    fn upgrade_command(version: u32, bytes: &[u8]) -> Result<QuotaGroupCommand, UpgradeError> {
+        check_version(version)?;
+        Ok(decode(bytes)?)
+    }
+
+    fn downgrade_command(version: u32, command: &QuotaGroupCommand) -> Option<Vec<u8>> {
+        let exists = version == UNPAGED_VERSION && !matches!(command, QuotaGroupCommand::ReportPage(_));
+        exists.then(|| Some(encode(command).ok()?.to_vec())).flatten()
+    }
+
+    fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
+        pieces.write(self)?;
+        pieces.write(&self.partial)
+    }
+
+    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
+        match version {
+            Self::VERSION => self.write_pieces(pieces).map(|()| true),
+            UNPAGED_VERSION => pieces.write(self).map(|()| true),
+            _ => Ok(false),
+        }
+    }
+
+    fn read_pieces(version: u32, pieces: &mut PieceReader<'_>) -> Result<Self, UpgradeError> {
+        check_version(version)?;
+        let mut group: Self = pieces.read()?.ok_or(PieceError::Missing)?;
+        if version > UNPAGED_VERSION {
+            group.partial = pieces.read()?.ok_or(PieceError::Missing)?;
+        }
+        group.reserving = group.ledger.quotas().filter(|quota| group.is_reserving(quota)).map(str::to_owned).collect();
+        Ok(group)
     }
 }
 
@@ -241,7 +318,10 @@ impl QuotaGroup {
     fn run(&mut self, now: Duration, command: QuotaGroupCommand) -> QuotaGroupReply {
         match command {
             QuotaGroupCommand::Put { quota, limit, rate } => {
-                let (PutOutcome::Created(_) | PutOutcome::Changed(_)) = self.ledger.put(&quota, limit);
+                let outcome = self.ledger.put(&quota, limit);
+                if matches!(outcome, PutOutcome::Changed(_)) && self.rates.get(&quota) != rate.as_ref() {
+                    self.term_changes.record(&quota);
+                }
                 match rate {
                     Some(rate) => drop(self.rates.insert(quota, rate)),
                     None => drop(self.rates.remove(&quota)),
@@ -251,22 +331,32 @@ impl QuotaGroup {
             QuotaGroupCommand::Delete { quota } => self.delete(&quota),
             QuotaGroupCommand::Grant { quota, range, wanted, holder_time } => {
                 let since = now.max(Duration::from_millis(holder_time));
-                self.grant(&quota, range, wanted, since + GRANT_LIFETIME)
+                let reply = self.grant(&quota, range, wanted, since + GRANT_LIFETIME);
+                self.index(quota);
+                reply
             }
             QuotaGroupCommand::Release { quota, incarnation, reservation, filled } => {
                 let (incarnation, reservation) = (Incarnation(incarnation), ReservationId(reservation));
                 // If the quota was deleted, there is nothing to release.
                 let _ = self.ledger.release(&quota, incarnation, reservation, filled);
+                self.index(quota);
                 self.forget_former();
                 QuotaGroupReply::Done
             }
             QuotaGroupCommand::Report(report) => self.report(report),
+            QuotaGroupCommand::ReportPage(page) => match self.partial.add(*page) {
+                Collected::Whole(ReportPage { bases, report, .. }) => self.paged_report(&bases, report),
+                Collected::Partial => QuotaGroupReply::Done,
+                Collected::Gap => QuotaGroupReply::ReportRefused,
+            },
         }
     }
 
     fn delete(&mut self, quota: &str) -> QuotaGroupReply {
         let Some(account) = self.ledger.remove(quota) else { return QuotaGroupReply::NotFound };
         self.rates.remove(quota);
+        self.reserving.remove(quota);
+        self.term_changes.record(quota);
         let use_by = account.reservations().map(|(_, reservation)| millis(reservation.use_by())).max().unwrap_or(0);
         let tombstone = Tombstone { quota: quota.to_owned(), use_by, clean: Hashes::default() };
         self.tombstones.insert(account.incarnation().0, tombstone);
@@ -295,11 +385,51 @@ impl QuotaGroup {
 
     fn report(&mut self, report: ShardReport) -> QuotaGroupReply {
         let range = report.tenure.range;
-        self.mark_clean(&report);
+        self.mark_clean(range, report.log_time, &report.emptied);
         let change = self.coverage.add_report(report);
         self.count(&change);
-        self.forget_former();
-        QuotaGroupReply::Pending(self.pending(range))
+        QuotaGroupReply::Pending(self.pending(range, usize::MAX))
+    }
+
+    /// Applies a report whose pages have all arrived. See [`ReportPage::bases`].
+    fn paged_report(&mut self, bases: &[ReportMark], mut report: ShardReport) -> QuotaGroupReply {
+        let (tenure, log_time, emptied) = (report.tenure, report.log_time, std::mem::take(&mut report.emptied));
+        match self.coverage.report_of(tenure) {
+            // Compare the log times first, because the indexes of a recovered shard may have gone back.
+            Some(known) if (known.log_time, known.index) > (log_time, report.index) => {
+                return QuotaGroupReply::ReportRefused;
+            }
+            Some(known) if bases.is_empty() => {
+                report.used = known.changes_to(report.used);
+                self.count_changes(report);
+            }
+            Some(known) if bases.contains(&known.mark()) => self.count_changes(report),
+            None if bases.is_empty() => {
+                let change = self.coverage.add_report(report);
+                self.count(&change);
+            }
+            _ => return QuotaGroupReply::ReportRefused,
+        }
+        // The report is missing if another shard has since reported on its hashes.
+        if self.coverage.report_of(tenure).is_none() {
+            return QuotaGroupReply::ReportRefused;
+        }
+        self.mark_clean(tenure.range, log_time, &emptied);
+        QuotaGroupReply::Pending(self.pending(tenure.range, MAX_PENDING_DELETIONS))
+    }
+
+    /// Adds `changes` to the known report of the same tenure.
+    fn count_changes(&mut self, changes: ShardReport) {
+        let (tenure, has_emptied) = (changes.tenure, changes.used.iter().any(|used| used.used == 0));
+        let quotas = changes.used.iter().map(|used| used.quota.clone()).collect();
+        self.coverage.change_report(tenure, |known| known.update(changes));
+        if self.coverage.counted_report(tenure.range).is_some_and(|counted| counted.tenure == tenure) {
+            self.settle_all(BTreeMap::from([(tenure.range, quotas)]), &[tenure.range]);
+        }
+        // The entries without agents were needed until now, because they list the slots that ended agents have used.
+        if has_emptied {
+            self.coverage.change_report(tenure, |known| known.used.retain(|used| used.used > 0));
+        }
     }
 
     /// Updates the ledger after the set of counted reports has changed. A report is *counted* if it is included in the
@@ -311,8 +441,13 @@ impl QuotaGroup {
             let of_range = quotas.entry(report.tenure.range).or_default();
             of_range.extend(report.used.iter().map(|used| used.quota.clone()));
         }
+        self.settle_all(quotas, &change.counted);
+    }
+
+    /// Updates the ledger for the given quotas of each range, and for all reservations that overlap a `reported` range.
+    fn settle_all(&mut self, mut quotas: BTreeMap<HashRange, BTreeSet<String>>, reported: &[HashRange]) {
         for open in self.reservations() {
-            if change.counted.iter().any(|&counted| common(open.range, counted).is_some()) {
+            if reported.iter().any(|&counted| common(open.range, counted).is_some()) {
                 quotas.entry(open.range).or_default().insert(open.quota.to_owned());
             }
         }
@@ -320,6 +455,7 @@ impl QuotaGroup {
         for (range, quotas) in quotas {
             for quota in quotas {
                 self.settle(range, &quota);
+                self.index(quota);
             }
             if self.coverage.counted_report(range).is_some() {
                 self.former.remove(&holder(range));
@@ -327,6 +463,20 @@ impl QuotaGroup {
                 self.former.insert(holder(range));
             }
         }
+        self.forget_former();
+    }
+
+    /// Updates `reserving` after the reservations of a quota may have changed.
+    fn index(&mut self, quota: String) {
+        if self.is_reserving(&quota) {
+            self.reserving.insert(quota);
+        } else {
+            self.reserving.remove(&quota);
+        }
+    }
+
+    fn is_reserving(&self, quota: &str) -> bool {
+        self.ledger.account(quota).is_some_and(|account| account.reservations().next().is_some())
     }
 
     fn settle(&mut self, range: HashRange, quota: &str) {
@@ -368,18 +518,20 @@ impl QuotaGroup {
         self.ledger.account(quota).map(quota::Account::incarnation)
     }
 
-    fn mark_clean(&mut self, report: &ShardReport) {
-        for incarnation in &report.emptied {
+    fn mark_clean(&mut self, range: HashRange, log_time: u64, emptied: &[u64]) {
+        for incarnation in emptied {
             let Some(tombstone) = self.tombstones.get_mut(incarnation) else { continue };
-            if report.log_time > tombstone.use_by {
-                tombstone.clean.add(report.tenure.range);
+            if log_time > tombstone.use_by {
+                tombstone.clean.add(range);
+            }
+            if tombstone.clean.covers(HashRange::ALL) {
+                self.tombstones.remove(incarnation);
             }
         }
-        self.tombstones.retain(|_, tombstone| !tombstone.clean.covers(HashRange::ALL));
     }
 
     fn reservations(&self) -> impl Iterator<Item = OpenReservation<'_>> {
-        let accounts = self.ledger.quotas().filter_map(|quota| Some((quota, self.ledger.account(quota)?)));
+        let accounts = self.reserving.iter().filter_map(|quota| Some((quota.as_str(), self.ledger.account(quota)?)));
         accounts.flat_map(|(quota, account)| {
             account.reservations().filter_map(move |(id, reservation)| {
                 let range = range_of(reservation.holder())?;
@@ -388,15 +540,15 @@ impl QuotaGroup {
         })
     }
 
-    /// The pending work of the shard that owns this range.
-    fn pending(&self, range: HashRange) -> PendingWork {
+    /// The pending work of the shard that owns this range, with at most `max_deleted` deleted quotas.
+    fn pending(&self, range: HashRange, max_deleted: usize) -> PendingWork {
         let is_open = |open: &OpenReservation<'_>| {
             common(open.range, range).is_some_and(|common| self.coverage.log_time(common) <= open.use_by)
         };
         let mut reservations: Vec<(u64, u64)> =
             self.reservations().filter(is_open).map(|open| (open.id, open.use_by)).collect();
         let unclean = self.tombstones.iter().filter(|(_, tombstone)| !tombstone.clean.covers(range));
-        let deleted = unclean.map(|(incarnation, tombstone)| {
+        let deleted = unclean.take(max_deleted).map(|(incarnation, tombstone)| {
             // Ask the shard to report again after the deleted quota's slots have expired. Only such a report can mark
             // the shard's hashes as clean.
             if tombstone.use_by > 0 {
@@ -422,14 +574,18 @@ impl QuotaGroup {
     }
 
     fn names(&self, after: Option<&str>, limit: u32) -> Vec<String> {
-        let above = |name: &&str| after.is_none_or(|after| *name > after);
-        self.ledger.quotas().filter(above).take(limit.min(MAX_LISTED) as usize).map(str::to_owned).collect()
+        // No quota has an empty name.
+        self.ledger
+            .quotas_after(after.unwrap_or_default())
+            .take(limit.min(MAX_LISTED) as usize)
+            .map(str::to_owned)
+            .collect()
     }
 }
 
 impl ShardReport {
     fn used_of(&self, quota: &str, incarnation: Incarnation) -> Option<&QuotaUse> {
-        let order = |used: &QuotaUse| (used.quota.as_str(), used.incarnation).cmp(&(quota, incarnation.0));
+        let order = |used: &QuotaUse| used.name().cmp(&(quota, incarnation.0));
         self.used.binary_search_by(order).ok().map(|at| &self.used[at])
     }
 }
@@ -441,6 +597,11 @@ struct OpenReservation<'a> {
     /// The hashes for which the reservation is valid.
     range: HashRange,
     use_by: u64,
+}
+
+fn check_version(found: u32) -> Result<(), UpgradeError> {
+    let known = QuotaGroup::VERSION;
+    if (UNPAGED_VERSION..=known).contains(&found) { Ok(()) } else { Err(UpgradeError::UnknownVersion { found, known }) }
 }
 
 /// Returns the holder name that stands for a range in the ledger.

@@ -48,6 +48,7 @@ mod listening;
 mod loading;
 #[cfg(unix)]
 mod failing_disk;
+mod many_tenants;
 mod max_age;
 mod metrics_over_http;
 mod numbers_over_http;

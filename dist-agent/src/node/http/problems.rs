@@ -23,6 +23,7 @@ use crate::agent::failed_timeouts::FailedTimeout;
 use crate::agent::message::TIMEOUT_RETRY_AFTER;
 use crate::agents::data_limit::{FullNode, Size, full_nodes};
 use crate::agents::node_versions::modules_of;
+use crate::agents::usage_reporter::FailingReports;
 use crate::node::measuring::Measurements;
 use crate::node::measuring::history::quantile_ms;
 use crate::node::measuring::machine::{CertificateExpiry, DiskSpace, Usage};
@@ -156,7 +157,9 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let fleet = serving.fleet();
     let upgrades = upgrades(node, &fleet.upgrade(), fleet.store().clock().wall());
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
-    let single = [disk, memory, slow, timeouts, forms, replicas, refused_streams(node, streams)].into_iter().flatten();
+    let counts = serving.agents.failing_reports().map(|failing| stale_counts(node, &failing, now));
+    let streams = refused_streams(node, streams);
+    let single = [disk, memory, slow, timeouts, forms, replicas, streams, counts].into_iter().flatten();
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
@@ -183,6 +186,15 @@ fn stopped_replicas(node: &str, stopped: &[StoppedReplica]) -> Option<Problem> {
         named(&names)
     );
     Some(Problem::new(Severity::Warning, "replicas_stopped", node, message))
+}
+
+fn stale_counts(node: &str, FailingReports { group, since, reason }: &FailingReports, now: SystemTime) -> Problem {
+    let message = format!(
+        "{node} cannot report the number of agents in {group}. So the counts of quotas are outdated, and ended agents \
+         do not free their slots. Reason: {reason}"
+    );
+    let since = now.checked_sub(since.elapsed()).unwrap_or(UNIX_EPOCH);
+    Problem::new(Severity::Warning, "quota_counts_stale", node, message).since(since)
 }
 
 /// Returns a problem if a node's own `--replicas` differs from the number that is in effect.

@@ -1,13 +1,14 @@
 //! Unit tests of the quota group, and a randomized simulation in which shards split and merge, nodes crash, and reports
 //! arrive late.
 
+mod pages;
+
 use std::ops::Range;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use rafted_value::LogTime;
 
 const QUOTA: &str = "acme";
 
@@ -209,7 +210,7 @@ fn agents_that_move_are_neither_missed_nor_counted_twice() {
     let whole = report(HashRange::ALL, 9, 90, &[(incarnation, 5, &[])]);
     at(&mut group, 100, whole.clone());
     let awaited = PendingWork { is_awaited: true, ..PendingWork::default() };
-    let pending = |group: &QuotaGroup| PendingWork { last_reservation: 0, ..group.pending(half(1)) };
+    let pending = |group: &QuotaGroup| PendingWork { last_reservation: 0, ..group.pending(half(1), 1) };
     assert_eq!(pending(&group), awaited, "a new shard must report even if it has no agents");
     at(&mut group, 100, report_since(7, half(0), 11, 110, &[(incarnation, 2, &[])]));
     assert_eq!(entry(&group).used, 5, "the old count stays until both halves of the split shard report");
@@ -237,7 +238,7 @@ fn a_slot_stays_reserved_until_all_shards_of_its_range_report_after_its_expiry()
     assert_eq!(at(&mut group, 0, grant(half(0), 1)), QuotaGroupReply::Held);
     at(&mut group, 0, report_since(7, half(1), 1, use_by, &[(incarnation, 1, &[(taken, 1)])]));
     assert_eq!((entry(&group).used, entry(&group).reserved), (1, 1));
-    assert_eq!(group.pending(half(1)).reservations, [(left, use_by)]);
+    assert_eq!(group.pending(half(1), 1).reservations, [(left, use_by)]);
     at(&mut group, 0, report_since(7, half(1), 2, use_by + 1, &[(incarnation, 1, &[])]));
     assert_eq!((entry(&group).used, entry(&group).reserved), (1, 0));
     assert!(group.former.is_empty());
@@ -276,8 +277,17 @@ fn the_quota_group_is_unchanged_after_encoding_and_decoding() {
     at(&mut group, 0, report_since(3, half(1), 1, 1, &[]));
     at(&mut group, 0, QuotaGroupCommand::Put { quota: "gone".into(), limit: None, rate: None });
     at(&mut group, 0, QuotaGroupCommand::Delete { quota: "gone".into() });
-    let bytes = rafted_value::encode(&group).unwrap();
-    assert_eq!(rafted_value::decode::<QuotaGroup>(&bytes).unwrap(), group);
+    group.term_changes = TermChanges::default();
+    for version in [UNPAGED_VERSION, QuotaGroup::VERSION] {
+        assert_eq!(restored(&group, version), group);
+    }
+}
+
+/// Writes a snapshot, and reads it.
+fn restored(group: &QuotaGroup, version: u32) -> QuotaGroup {
+    let mut pieces = Vec::new();
+    assert!(group.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap());
+    QuotaGroup::read_pieces(version, &mut PieceReader::of_list(&mut pieces.into_iter())).unwrap()
 }
 
 /// The number of equal parts into which the simulation divides the hash space. Each shard owns whole parts.
@@ -298,7 +308,7 @@ struct World {
     /// The slots that nodes hold.
     held: Vec<Held>,
     /// Reports that were sent, and have not arrived.
-    reports: Vec<ShardReport>,
+    reports: Vec<QuotaGroupCommand>,
     fault: Option<Fault>,
 }
 
@@ -324,6 +334,8 @@ struct Shard {
     /// One pair per existing agent: the part that contains the hash of the agent's key, and the reservation that the
     /// agent's slot came from.
     agents: Vec<(u32, u64)>,
+    /// The last report that was sent, with the usage of all quotas.
+    sent: Option<ShardReport>,
 }
 
 /// The slots of one grant.
@@ -364,11 +376,7 @@ impl World {
             10 => self.crash(),
             11 => self.release(),
             12 => self.deactivate(),
-            13..17 => {
-                let shard = self.random.random_range(0..self.shards.len());
-                let report = self.shard_report(shard);
-                self.reports.extend(report);
-            }
+            13..17 => self.send_report(),
             17..21 => self.deliver(),
             21 => self.split(),
             22 => self.merge(),
@@ -428,6 +436,7 @@ impl World {
             index: 1,
             log_time: shard.log_time,
             agents: went,
+            sent: None,
         };
         shard.agents = stayed;
         shard.leaving = Some((self.workflow, shard.parts.clone()));
@@ -483,7 +492,7 @@ impl World {
 
     /// Returns the shard's report, or `None` while the shard is being split.
     fn shard_report(&self, shard: usize) -> Option<ShardReport> {
-        let Shard { index, log_time, since, ref parts, ref leaving, ref agents } = self.shards[shard];
+        let Shard { index, log_time, since, ref parts, ref leaving, ref agents, .. } = self.shards[shard];
         if leaving.is_some() && self.fault != Some(Fault::TellsOfLess) {
             return None;
         }
@@ -504,6 +513,23 @@ impl World {
         Some(ShardReport { tenure, index, log_time, used, emptied: Vec::new() })
     }
 
+    /// Sends a report as an earlier release does, or as a page. A page lists all quotas, or the changes since the
+    /// shard's last report, which may not have arrived.
+    fn send_report(&mut self) {
+        let shard = self.random.random_range(0..self.shards.len());
+        let Some(mut report) = self.shard_report(shard) else { return };
+        let earlier = self.shards[shard].sent.replace(report.clone()).filter(|sent| sent.tenure == report.tenure);
+        if self.random.random_bool(0.2) {
+            return self.reports.push(QuotaGroupCommand::Report(report));
+        }
+        let base = earlier.filter(|_| self.random.random_bool(0.7)).map(|earlier| {
+            report.used = earlier.changes_to(std::mem::take(&mut report.used));
+            earlier.mark()
+        });
+        let pages = report.into_pages(0, base.as_slice(), QUOTAS_PER_PAGE).into_iter();
+        self.reports.extend(pages.map(|page| QuotaGroupCommand::ReportPage(Box::new(page))));
+    }
+
     fn deliver(&mut self) {
         if !self.reports.is_empty() {
             let chosen = self.random.random_range(0..self.reports.len());
@@ -513,7 +539,7 @@ impl World {
             } else {
                 self.reports.swap_remove(chosen)
             };
-            at(&mut self.group, self.now, QuotaGroupCommand::Report(report));
+            at(&mut self.group, self.now, report);
         }
     }
 

@@ -78,6 +78,19 @@ impl Coverage {
         self.counted.get(&range.lower().0).filter(|report| report.tenure.range == range)
     }
 
+    /// Returns the counted or waiting report of this tenure.
+    pub(super) fn report_of(&self, tenure: Tenure) -> Option<&ShardReport> {
+        self.counted.get(&tenure.range.lower().0).into_iter().chain(&self.waiting).find(|known| known.tenure == tenure)
+    }
+
+    /// Calls `change` with the report that [`Coverage::report_of`] returns. `change` must keep the tenure.
+    pub(super) fn change_report(&mut self, tenure: Tenure, change: impl FnOnce(&mut ShardReport)) {
+        let mut reports = self.counted.get_mut(&tenure.range.lower().0).into_iter().chain(&mut self.waiting);
+        if let Some(report) = reports.find(|known| known.tenure == tenure) {
+            change(report);
+        }
+    }
+
     /// Returns the counted reports that overlap this range.
     pub(super) fn overlapping(&self, range: HashRange) -> impl Iterator<Item = &ShardReport> {
         let below_end = self.counted.range(..=range.upper().0).rev().map(|(_, report)| report);
