@@ -283,11 +283,11 @@ impl Fleet {
     ///
     /// The encoded value must not exceed [`MAX_INITIAL_VALUE_BYTES`] or the maximum size of a command. One node writes
     /// the value into the new group. During an upgrade, that node may run an older program that cannot decode the
-    /// value. The group then serves no requests until that node is upgraded.
+    /// value (see [`Value::version_in`]). The group then serves no requests until that node is upgraded.
     pub async fn add_group_with_value<V: Value>(&self, name: &str, replicas: u32, value: &V) -> Result<(), GroupError> {
         let type_name = self.type_name::<V>()?;
         let invalid = |error: UpgradeError| GroupError::InvalidValue { reason: error.to_string() };
-        let value = EncodedValue::of(value).map_err(invalid)?;
+        let value = EncodedValue::in_version(value, V::version_in(self.written_forms())).map_err(invalid)?;
         let (bytes, max_bytes) = (value.bytes(), MAX_INITIAL_VALUE_BYTES);
         if bytes > max_bytes {
             return Err(GroupError::ValueTooLarge { bytes, max_bytes });

@@ -21,9 +21,18 @@ impl EncodedValue {
     /// Encodes a value, and checks that the result can be decoded. Without this check, a decoding error would be
     /// noticed only after the new group was created. That group would then be left waiting for its initial value.
     pub fn of<V: Value>(value: &V) -> Result<Self, UpgradeError> {
+        Self::in_version(value, V::VERSION)
+    }
+
+    /// Like [`Self::of`], but writes an older `version`, if the value supports that ([`Value::write_pieces_as`]).
+    #[doc(hidden)]
+    pub fn in_version<V: Value>(value: &V, mut version: u32) -> Result<Self, UpgradeError> {
         let mut pieces = Vec::new();
-        value.write_pieces(&mut PieceWriter::to_list(&mut pieces))?;
-        let encoded = Self { version: V::VERSION, pieces };
+        if version == V::VERSION || !value.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces))? {
+            version = V::VERSION;
+            value.write_pieces(&mut PieceWriter::to_list(&mut pieces))?;
+        }
+        let encoded = Self { version, pieces };
         encoded.read(|version, pieces| V::read_pieces(version, &mut PieceReader::new(pieces)))?;
         Ok(encoded)
     }
