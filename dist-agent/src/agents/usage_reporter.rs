@@ -196,7 +196,9 @@ impl ShardReporter {
             self.counted = Some(position);
         }
         let (Some(position @ (index, _)), Some(pending)) = (self.counted, &self.pending) else { return };
-        if now >= self.not_before && self.usage.is_due(index, pending) {
+        if !self.usage.is_due(index, pending) {
+            self.failing = None;
+        } else if now >= self.not_before {
             self.due = Some(self.usage.report(self.tenure, position, pending));
         }
     }
@@ -295,3 +297,6 @@ async fn drop_agents(shard: LedShard<AgentCell>, keyspace: Keyspace<AgentCell>, 
     };
     stream::iter(found).for_each_concurrent(DROPS_AT_ONCE, end).await;
 }
+
+#[cfg(test)]
+mod tests;

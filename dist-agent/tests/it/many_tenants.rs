@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::decided::{lead, stop_all};
-use crate::in_process::{Site, cluster, eventually, registry};
+use crate::in_process::{Site, eventually, registry};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -5,7 +5,7 @@ use super::*;
 const TENURE: Tenure = Tenure { since: 0, range: HashRange::ALL };
 
 /// Returns a group with the quotas `q1` to `q9`, whose incarnations are 1 to 9.
-fn nine_quotas() -> QuotaGroup {
+pub(super) fn nine_quotas() -> QuotaGroup {
     let mut group = QuotaGroup::default();
     for number in 1..=9 {
         at(&mut group, 0, QuotaGroupCommand::Put { quota: format!("q{number}"), limit: Some(5), rate: None });
@@ -14,18 +14,18 @@ fn nine_quotas() -> QuotaGroup {
 }
 
 /// Returns a report with pairs of a quota's number and its usage.
-fn listing(index: u64, log_time: u64, used: &[(u64, u64)]) -> ShardReport {
+pub(super) fn listing(index: u64, log_time: u64, used: &[(u64, u64)]) -> ShardReport {
     let entry = |&(number, used)| QuotaUse { quota: format!("q{number}"), incarnation: number, used, spent: vec![] };
     ShardReport { tenure: TENURE, index, log_time, used: used.iter().map(entry).collect(), emptied: Vec::new() }
 }
 
-fn pages(report: &ShardReport, bases: &[ReportMark]) -> Vec<QuotaGroupCommand> {
+pub(super) fn pages(report: &ShardReport, bases: &[ReportMark]) -> Vec<QuotaGroupCommand> {
     let pages = report.clone().into_pages(report.index, bases, 2).into_iter();
     pages.map(|page| QuotaGroupCommand::ReportPage(Box::new(page))).collect()
 }
 
 /// Sends all pages, and returns whether the report was accepted.
-fn send(group: &mut QuotaGroup, report: &ShardReport, bases: &[ReportMark]) -> bool {
+pub(super) fn send(group: &mut QuotaGroup, report: &ShardReport, bases: &[ReportMark]) -> bool {
     let replies: Vec<_> = pages(report, bases).into_iter().map(|page| at(group, 0, page)).collect();
     matches!(replies.last(), Some(QuotaGroupReply::Pending(_)))
 }
@@ -103,18 +103,4 @@ fn a_shard_gets_a_limited_number_of_deleted_quotas_at_a_time() {
         emptied = pending.deleted.iter().map(|(incarnation, _)| *incarnation).collect();
         assert_eq!(emptied.len(), expected);
     }
-}
-
-/// Queries, answers and replies carry no version, and the size of an enum is part of its encoding.
-#[test]
-fn earlier_releases_can_read_the_messages_that_they_know() {
-    use rafted_value::rkyv::Archived;
-
-    let sizes = [
-        size_of::<Archived<QuotaGroupQuery>>(),
-        size_of::<Archived<QuotaGroupAnswer>>(),
-        size_of::<Archived<QuotaGroupReply>>(),
-    ];
-    assert_eq!(sizes, [20, 80, 40]);
-    assert_eq!(QuotaGroup::downgrade_command(UNPAGED_VERSION, &pages(&listing(1, 1, &[]), &[])[0]), None);
 }
