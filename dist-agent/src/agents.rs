@@ -36,6 +36,7 @@ mod listening;
 mod feed_copy;
 mod dead_letters;
 mod query_all;
+mod listing;
 #[cfg(feature = "node")]
 mod backup;
 mod ending;
@@ -497,25 +498,6 @@ impl Agents {
         let deadline = rafted_value::deadline_in(timeout);
         let incarnation = self.inner.quotas.incarnation(quota, timeout).await?;
         Ok((incarnation, deadline.saturating_duration_since(Instant::now())))
-    }
-
-    /// Lists the agents of a quota, or of one module in it. Pass `None` as `after` for the first page, and the previous
-    /// page's [`AgentPage::next`] for each further page.
-    pub async fn list(
-        &self,
-        quota: &str,
-        module: Option<&str>,
-        after: Option<&str>,
-        limit: u32,
-        timeout: Duration,
-    ) -> Result<AgentPage, AgentError> {
-        let prefix = AgentId::prefix(quota, module)?;
-        let (_, left) = self.incarnation(quota, timeout).await?;
-        let page = self.inner.keyspace.list(&prefix, after, limit).timeout(left).await?;
-        let next = page.keys.last().filter(|_| page.more).cloned();
-        // Every key in this keyspace is a valid agent id, so `filter_map` drops nothing.
-        let agents = page.keys.iter().filter_map(|key| AgentId::from_stored(key).ok()).collect();
-        Ok(AgentPage { agents, next })
     }
 
     /// Deletes all agents of a quota, or of one module in it, and drops their effects that have not been delivered yet.

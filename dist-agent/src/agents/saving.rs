@@ -6,10 +6,8 @@
 //! A backup can be read from a *checkpoint*, a copy of all shards at one moment. The checkpoint also shows which
 //! effects each target had run by that moment. The backup saves the senders without those effects.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
 use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, ScanCursor, fingerprint};
 use rafted_value::decode;
 
@@ -24,9 +22,6 @@ use crate::id::AgentId;
 /// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). The cell is empty if the
 /// agent is too large to be sent between nodes.
 type Cells = Vec<(String, Vec<u8>)>;
-
-/// The maximum number of quotas that a backup of agents reads concurrently.
-const QUOTAS_AT_ONCE: usize = 200;
 
 impl Agents {
     /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
@@ -84,12 +79,8 @@ impl Agents {
         answers: Vec<(String, AgentAnswer)>,
         timeout: Duration,
     ) -> Result<Cells, AgentError> {
-        // Fill the cache concurrently. Otherwise each tenant would cost a round trip. Errors recur in the loop below.
-        let quotas: BTreeSet<&str> = answers.iter().filter_map(|(key, _)| AgentCell::account(key)).collect();
-        let reads: Vec<_> = quotas.into_iter().map(|quota| self.inner.quotas.incarnation(quota, timeout)).collect();
-        let mut reads = stream::iter(reads).buffer_unordered(QUOTAS_AT_ONCE);
-        while let Some(Ok(_) | Err(AgentError::QuotaNotFound { .. })) = reads.next().await {}
-        drop(reads);
+        let quotas = answers.iter().filter_map(|(key, _)| AgentCell::account(key)).collect();
+        let incarnations = self.inner.quotas.incarnations(quotas, timeout).await?;
         let mut cells = Vec::new();
         for (key, answer) in answers {
             let Ok(id) = AgentId::from_stored(&key) else { continue };
@@ -106,10 +97,8 @@ impl Agents {
                 Some(not_held) => encoded(&not_held)?,
                 None => cell,
             };
-            match self.inner.quotas.incarnation(id.quota(), timeout).await {
-                Ok(current) if current == incarnation => cells.push((key, cell)),
-                Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
-                Err(error) => return Err(error),
+            if incarnations.get(id.quota()) == Some(&incarnation) {
+                cells.push((key, cell));
             }
         }
         Ok(cells)

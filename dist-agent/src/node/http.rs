@@ -170,6 +170,7 @@ impl SharedState {
 /// All routes. The table in [`admission`] lists the role that each route requires.
 pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
     Router::new()
+        .route("/v1/agents", get(agents::list_all))
         .route("/v1/agents/{quota}", get(agents::list).post(agents::commands).delete(agents::delete))
         .route("/v1/agents/{quota}/{module}/{key}", get(agents::inspect).delete(agents::end))
         .route("/v1/agents/{quota}/{module}/{key}/command", post(agents::command))

@@ -4,11 +4,13 @@
 //!
 //! A quota's *incarnation* is a number that distinguishes it from deleted quotas with the same name.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use quota::Rate;
 use raft_fleet::Group;
@@ -39,6 +41,10 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(CACHE_LEASE.as_millis() as u64 / 3);
 /// The pause after the quota group has failed to decode that request, because its leader runs an earlier release.
 const UNSUPPORTED_POLL_PAUSE: Duration = Duration::from_secs(10);
+
+/// The maximum number of quotas that one operation reads or writes concurrently. Concurrent reads share one round of
+/// heartbeats.
+pub(crate) const QUOTAS_AT_ONCE: usize = 200;
 
 /// If other processes have reserved all remaining slots, the caller is told to retry after this delay.
 const HELD_RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -175,6 +181,24 @@ impl Quotas {
     /// The incarnation of a quota; see [`Quotas::terms`].
     pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<u64, AgentError> {
         Ok(self.terms(quota, timeout).await?.incarnation)
+    }
+
+    /// The incarnations of those `quotas` that exist. The timeout applies to each quota.
+    #[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node with HTTP needs it"))]
+    pub(crate) async fn incarnations(
+        &self,
+        quotas: BTreeSet<&str>,
+        timeout: Duration,
+    ) -> Result<BTreeMap<String, u64>, AgentError> {
+        let reads: Vec<_> = quotas.iter().map(|quota| self.incarnation(quota, timeout)).collect();
+        let (mut reads, mut found) = (stream::iter(reads).buffered(QUOTAS_AT_ONCE), BTreeMap::new());
+        for quota in &quotas {
+            match reads.next().await {
+                Some(Err(AgentError::QuotaNotFound { .. })) | None => {}
+                Some(read) => drop(found.insert((*quota).to_owned(), read?)),
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the incarnation and the rate limit of a quota. On a cache miss, fetches them from the quota group.

@@ -117,6 +117,50 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     assert_eq!(client.post(&agent("many", "counter/paid/query"), "\"get\"").json(), json!({"answer": 1}));
 }
 
+/// The tenants are more than a node reads or restores concurrently, and more than a page with details has.
+#[test]
+#[ignore = "long"]
+fn many_tenants_are_listed_saved_and_restored() {
+    const TENANTS: usize = 230;
+    let name = |number: usize| format!("t{number:03}");
+    let cluster = Cluster::start(1, true, &[]);
+    let client = cluster.client(0);
+    for number in 0..=TENANTS {
+        client.put_quota(&name(number), &(number + 1).to_string());
+        client.post(&format!("/v1/agents/{}/counter/a/command", name(number)), r#"{"add": 1}"#).expect(200);
+    }
+    client.delete(&format!("/v1/quotas/{}", name(TENANTS))).expect(204);
+    let first = client.get("/v1/agents?limit=1").expect(200).json();
+    let second = client.get(&format!("/v1/agents?limit=1&cursor={}", first["next"].as_str().unwrap())).json();
+    let agents: Vec<_> = (0..TENANTS).map(|at| json!({"quota": name(at), "module": "counter", "key": "a"})).collect();
+    assert_eq!([&first["agents"], &second["agents"]], [&json!(agents[..1]), &json!(agents[1..2])]);
+    assert_eq!(ctl(client, &["agents"]).1["agents"], json!(agents));
+    assert_eq!(client.get("/v1/agents?module=timer").expect(200).json()["agents"], json!([]));
+    let file = cluster.directory().join("backup");
+    let path = file.to_str().unwrap();
+    assert_eq!(ctl(client, &["backup", path]).0, 0);
+
+    let other = Cluster::start(1, true, &[]);
+    let client = other.client(0);
+    let kept = [3, 210];
+    for number in kept {
+        client.put_quota(&name(number), "999");
+    }
+    let (code, answer, error) = ctl(client, &["restore", path]);
+    assert_eq!(code, 0, "{error}");
+    // The quota `default` is restored, too.
+    let counts = [&answer["restored"]["quotas"], &answer["kept"]["quotas"], &answer["restored"]["agents"]];
+    assert_eq!(counts, [TENANTS - kept.len() + 1, kept.len(), TENANTS]);
+    let row = |number: usize| {
+        let limit = if kept.contains(&number) { 999 } else { number + 1 };
+        json!({"quota": name(number), "limit": limit, "rate_limit": null, "count": 1})
+    };
+    let expected: Vec<_> = (0..TENANTS).map(row).collect();
+    until(TIMEOUT, "each tenant has its limit and one agent", || {
+        (ctl(client, &["quota", "list"]).1["quotas"].as_array()?[1..] == expected).then_some(())
+    });
+}
+
 /// A restore sends an agent's whole state in one command. In this test, that command is far larger than the usual size
 /// limit for commands.
 #[test]

@@ -328,20 +328,31 @@ fn shards(client: &Client, keyspace: Option<&str>) -> Result<Answer, CtlError> {
 }
 
 fn agents(client: &Client, quota: Option<&str>, module: Option<&str>) -> Result<Answer, CtlError> {
-    let quotas = match quota {
-        Some(name) => vec![name.to_owned()],
-        None => strings(&client.whole("/v1/quotas", "", "quotas")?["quotas"]),
-    };
     let filter = module.map(|module| format!("module={}", encode(module))).unwrap_or_default();
+    let mut all = match quota {
+        Some(name) => agents_of(client, &[name.to_owned()], &filter)?,
+        None => match client.pages("/v1/agents", &filter, "agents") {
+            // Nodes of earlier releases lack this route.
+            Err(CtlError::Refused { code, .. }) if code == "not_found" => {
+                agents_of(client, &strings(&client.whole("/v1/quotas", "", "quotas")?["quotas"]), &filter)?
+            }
+            listed => listed?,
+        },
+    };
+    all.sort_by(|one, other| one["quota"].as_str().cmp(&other["quota"].as_str()));
+    let json = json!({"agents": all});
+    Ok(Answer::new(&[Table::agents(&json)], json))
+}
+
+fn agents_of(client: &Client, quotas: &[String], filter: &str) -> Result<Vec<Value>, CtlError> {
     let mut all = Vec::new();
     for quota in quotas {
-        for mut agent in client.pages(&format!("/v1/agents/{}", encode(&quota)), &filter, "agents")? {
+        for mut agent in client.pages(&format!("/v1/agents/{}", encode(quota)), filter, "agents")? {
             agent["quota"] = quota.clone().into();
             all.push(agent);
         }
     }
-    let json = json!({"agents": all});
-    Ok(Answer::new(&[Table::agents(&json)], json))
+    Ok(all)
 }
 
 fn names(rows: &[Value]) -> Vec<String> {

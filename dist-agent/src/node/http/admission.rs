@@ -54,6 +54,7 @@ const ROUTES: &[(Method, &str, Option<Role>)] = &[
     (Method::GET, LISTEN, Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}/{module}/{key}", Some(Role::Read)),
     (Method::DELETE, "/v1/agents/{quota}/{module}/{key}", Some(Role::Write)),
+    (Method::GET, "/v1/agents", Some(Role::Read)),
     (Method::GET, "/v1/agents/{quota}", Some(Role::Read)),
     (Method::POST, "/v1/agents/{quota}", Some(Role::Write)),
     (Method::DELETE, "/v1/agents/{quota}", Some(Role::Write)),

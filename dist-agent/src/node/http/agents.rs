@@ -159,6 +159,26 @@ pub(super) async fn list(
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+pub(super) struct AllAgentsQuery {
+    module: Option<String>,
+    cursor: Option<String>,
+    limit: Option<u32>,
+}
+
+pub(super) async fn list_all(
+    State(shared): State<Shared>,
+    ApiQuery(listed): ApiQuery<AllAgentsQuery>,
+    options: Options,
+) -> Result<Json<Value>, ApiError> {
+    let page = Page::new(listed.cursor, listed.limit);
+    let (after, limit, agents) = (page.after()?, page.limit()?, &shared.serving()?.agents);
+    let found = agents.list_all(listed.module.as_deref(), after.as_deref(), limit, options.timeout()).await?;
+    let rows = found.agents.iter().map(|id| json!({"quota": id.quota(), "module": id.module(), "key": id.key()}));
+    Ok(paged(json!({"agents": rows.collect::<Vec<_>>()}), found.next.map(|next| cursor(&next))))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct AgentDeleteQuery {
     module: Option<String>,
     /// Whether to delete the agents of all modules. This must be requested explicitly. Otherwise, a caller who forgets

@@ -16,7 +16,7 @@ use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json, paged}
 use crate::error::AgentError;
 use crate::id::check_name;
 use crate::node::settings::rate;
-use crate::quotas::client::{Quota, QuotaLimits, Quotas};
+use crate::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
 
 /// The limits of a quota, as in the body of a request.
 #[derive(Deserialize, Serialize)]
@@ -82,9 +82,6 @@ pub(super) async fn delete(
 /// quotas.
 const MAX_DETAILS: u32 = 100;
 
-/// The maximum number of quotas that are read concurrently. Concurrent reads share one round of heartbeats.
-const READ_AT_ONCE: usize = 200;
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct QuotaListQuery {
@@ -124,7 +121,7 @@ pub(super) async fn list(
 /// Reads the named quotas. Quotas that were deleted in the meantime are left out.
 pub(super) async fn read_all(quotas: &Quotas, names: &[String], timeout: Duration) -> Result<Vec<Quota>, AgentError> {
     let reading: Vec<_> = names.iter().map(|name| quotas.get(name, timeout)).collect();
-    let found: Vec<_> = stream::iter(reading).buffered(READ_AT_ONCE).collect().await;
+    let found: Vec<_> = stream::iter(reading).buffered(QUOTAS_AT_ONCE).collect().await;
     found.into_iter().filter(|quota| !matches!(quota, Err(AgentError::QuotaNotFound { .. }))).collect()
 }
 

@@ -21,7 +21,7 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, MAX_RELEASED_AT_ONCE, SavedKey};
 use crate::node::http::state::Serving;
-use crate::quotas::client::{Quota, QuotaLimits, Quotas};
+use crate::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
 use crate::quotas::state::DEFAULT_QUOTA;
 #[cfg(feature = "workers")]
 use crate::state_store::restoring;
@@ -188,9 +188,6 @@ fn of_agent(error: AgentError) -> ApiError {
         error => error.into(),
     }
 }
-
-/// The maximum number of quotas that are restored concurrently.
-const QUOTAS_AT_ONCE: usize = 200;
 
 async fn restore_quotas(
     serving: &Serving,

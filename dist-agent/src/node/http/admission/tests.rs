@@ -204,6 +204,7 @@ async fn clients_are_admitted_by_their_role_and_quotas() {
         ("POST", "/v1/query_all/acme/counter", "Bearer token-of-the-tenant", 503),
         ("POST", "/v1/query_all/other/counter", "Bearer token-of-the-tenant", 403),
         ("GET", "/v1/quotas", "Bearer token-of-the-tenant", 403),
+        ("GET", "/v1/agents", "Bearer token-of-the-tenant", 403),
         ("GET", "/v1/whoami", "Bearer token-of-the-tenant", 503),
         ("GET", "/v1/whoami", "", 401),
         ("GET", "/v1/hot", "Bearer token-of-the-tenant", 403),
