@@ -91,9 +91,10 @@ def test_many_commands_run_in_order_and_fail_alone(nodes: Nodes) -> None:
     commands: list[Any] = [("counter", f"many-{number % 101}", {"add": 1}) for number in range(1010)]
     own = Command("register", "many/é", {"set": 2**64 - 1}, "many/1", 60)
     with Client(nodes.addresses, timeout=TIMEOUT) as client:
-        wrong, first, *replies = client.commands("acme", [("counter", "many-0", "sub"), own, *commands])
+        # The wrong command is in a small request. If a large one timed out, the command's outcome would be unknown.
+        wrong, first = client.commands("acme", [("counter", "many-0", "sub"), own])
         assert isinstance(wrong, Refused)
-        assert replies == [number // 101 + 1 for number in range(1010)]
+        assert client.commands("acme", commands) == [number // 101 + 1 for number in range(1010)]
         assert [first, *client.commands("acme", [own, ("register", "many/é", {"set": 1})])] == [None, None, 2**64 - 1]
 
 

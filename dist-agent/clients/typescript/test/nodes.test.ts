@@ -107,13 +107,14 @@ void describe("on real nodes", { skip }, () => {
     const client = new Client(nodes.known.nodes, { timeout });
     const keys = Array.from({ length: 1_010 }, (_, number) => `many-${number % 101}`);
     const adds = keys.map((key) => ({ module: "counter", key, command: { add: 1 } }));
-    const unknown = { module: "nothing", key: "k", command: { add: 1 } };
-    const [wrong, ...results] = await client.commands("acme", [unknown, ...adds]);
-    assert.ok(wrong?.error instanceof NotFound);
     const expected = keys.map((_, number) => ({ reply: Math.floor(number / 101) + 1 }));
-    assert.deepEqual(results, expected);
+    assert.deepEqual(await client.commands("acme", adds), expected);
     const own = { module: "register", key: "many/é", command: { set: 2n ** 64n - 1n }, idempotencyKey: "many/1" };
-    const replies = await client.commands("acme", [own, own, { ...own, idempotencyKey: undefined }]);
+    // The wrong command is in a small request. If a large one timed out, the command's outcome would be unknown.
+    const unknown = { ...own, module: "nothing" };
+    const withoutKey = { ...own, idempotencyKey: undefined };
+    const [wrong, ...replies] = await client.commands("acme", [unknown, own, own, withoutKey]);
+    assert.ok(wrong?.error instanceof NotFound);
     assert.deepEqual(replies, [{ reply: null }, { reply: null }, { reply: 2n ** 64n - 1n }]);
   });
 
