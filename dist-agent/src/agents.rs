@@ -22,8 +22,6 @@
 
 pub(crate) mod usage_reporter;
 pub(crate) mod active_agents;
-pub(crate) mod shard_concurrency;
-pub(crate) mod fair_queue;
 mod effect_delivery;
 mod former_records;
 #[cfg(feature = "node")]
@@ -83,7 +81,6 @@ use crate::agents::node_versions::{Nodes, Source};
 #[cfg(feature = "node")]
 use crate::agents::request_counts::TypeTotals;
 use crate::agents::request_counts::{RequestCounts, RequestKind};
-use crate::agents::shard_concurrency::ShardQueues;
 use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
@@ -127,7 +124,6 @@ struct Inner {
     quotas: Quotas,
     nodes: Arc<Nodes>,
     recent: ActiveAgents,
-    queues: ShardQueues,
     /// The rate limiter of this process, with one token bucket per agent.
     limiter: Limiter<String>,
     /// The counters for the requests that entered the cluster through this process.
@@ -322,7 +318,6 @@ impl Agents {
             quotas,
             nodes: Arc::new(nodes),
             recent: ActiveAgents::default(),
-            queues: ShardQueues::default(),
             limiter: Limiter::new(DEFAULT_RATE),
             counts,
             stuck: Mutex::default(),

@@ -7,6 +7,7 @@
 //! a reply                                 return the reply
 //! a redirect to the leader                try that node immediately
 //! no leader known, wrong node, not sent   try the next node; after all nodes were tried, pause and start over
+//! no answer to a command yet              keep waiting; if another node leads now, retry there
 //! no answer, or an unknown outcome        if the command has an id, retry with it; otherwise return "unknown outcome"
 //! the command's id has expired            return "expired", or "unknown outcome" if an earlier attempt may have run
 //! the deadline has passed                 return "did not happen", or "unknown outcome" if an attempt may have run
@@ -17,6 +18,7 @@
 
 mod membership_change;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,10 +66,19 @@ pub struct GroupClient {
     transport: Arc<dyn Transport>,
 }
 
-/// The timeout of the first attempt. It doubles after each attempt that got no answer. A large command gets additional
-/// time for its transfer.
+/// The timeout of a query's first attempt. It doubles after each attempt that got no answer.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONGEST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a command with an id waits for a node that still leads, before it is sent again. A large command gets
+/// additional time for its transfer. The transport reports a lost connection much earlier, so a leader that has not
+/// answered is usually just busy. A second copy would add to its load.
+const COMMAND_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// While a command waits for its reply, the client checks for a new leader. The pause before each check is half of the
+/// command's time, within these bounds.
+const MIN_LEADER_CHECK_PAUSE: Duration = Duration::from_millis(250);
+const MAX_LEADER_CHECK_PAUSE: Duration = Duration::from_secs(1);
+/// The maximum number of nodes that one check for a new leader asks. The group's members come first.
+const MAX_NODES_PER_LEADER_CHECK: usize = 6;
 /// A command of up to this size goes straight to the last known leader, without a size check in the client. The leader
 /// checks the size of every command anyway.
 const MAX_UNCHECKED_BYTES: usize = 16 << 10;
@@ -94,6 +105,8 @@ enum Outcome {
     Unable(NotHappened),
     /// The request may have been carried out.
     MayHaveRun(UnknownOutcome),
+    /// The node has not answered, and this other node leads now. The request may have been carried out.
+    Replaced(String),
 }
 
 impl GroupClient {
@@ -135,23 +148,35 @@ impl GroupClient {
         command: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, CommandError>> {
+        self.command_with_search_time(group, command, timeout, timeout)
+    }
+
+    /// Like [`GroupClient::boxed_command`], but begins no further attempt after `search_time`. An attempt that has
+    /// begun may wait for its reply until `timeout`.
+    #[doc(hidden)]
+    pub fn command_with_search_time<'a>(
+        &'a self,
+        group: &'a str,
+        command: Bytes,
+        search_time: Duration,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, CommandError>> {
         // Nearly every command is small, and is answered by the last known leader. To keep this future small, it
         // contains only the attempt on that leader. All other attempts run in a separately boxed future. They send the
         // same bytes, so the command keeps its id.
         Box::pin(async move {
-            let deadline = deadline_in(timeout);
+            let began = Instant::now();
             let mut first = None;
             if command.len() <= MAX_UNCHECKED_BYTES
                 && !timeout.is_zero()
                 && let Some(leader) = self.route.leader(group)
             {
-                let attempt_timeout = if has_id(&command) { timeout.min(FIRST_ATTEMPT_TIMEOUT) } else { timeout };
-                match self.attempt_command(group, &leader, &command, attempt_timeout).await {
+                match self.attempt_command(group, &leader, &command, timeout).await {
                     Outcome::Done(reply) => return Ok(reply),
                     outcome => first = Some(Box::new((leader, outcome))),
                 }
             }
-            Box::pin(self.search_and_send(group, command, (timeout, deadline), first)).await
+            Box::pin(self.search_and_send(group, command, (began, search_time, timeout), first)).await
         })
     }
 
@@ -160,30 +185,27 @@ impl GroupClient {
         &self,
         group: &str,
         command: Bytes,
-        (timeout, deadline): (Duration, Instant),
+        (began, search_time, timeout): (Instant, Duration, Duration),
         mut first: Option<Box<(String, Outcome)>>,
     ) -> Result<Bytes, CommandError> {
         // An idle group may *hibernate*: it stops its timers, and so holds no elections. If such a group has lost its
         // leader, this lookup also wakes the group.
         let local = self.route.local(group);
-        let mut search = Search::new(self, group, deadline);
+        let mut search = Search::new(self, group, deadline_after(began, search_time));
         match first {
             Some(_) => search.hint = None,
             None => check_size(local.as_ref(), &command).await?,
         }
         drop(local);
-        let (has_id, transfers) = (has_id(&command), command_transfer_time(command.len()));
+        let (has_id, deadline) = (has_id(&command), deadline_after(began, timeout));
         let (mut may_have_run, mut unable) = (None, None);
         loop {
             let (node, outcome) = match first.take() {
                 Some(first) => *first,
                 None => {
-                    let Some((node, attempt_timeout)) = search.next().await else { break };
-                    // A command without an id cannot be sent again after a timeout, so each attempt gets all the time
-                    // that is left.
+                    let Some((node, _)) = search.next().await else { break };
                     let left = deadline.saturating_duration_since(Instant::now());
-                    let attempt_timeout = if has_id { left.min(attempt_timeout + transfers) } else { left };
-                    let outcome = self.attempt_command(group, &node, &command, attempt_timeout).await;
+                    let outcome = self.attempt_command(group, &node, &command, left).await;
                     (node, outcome)
                 }
             };
@@ -213,15 +235,56 @@ impl GroupClient {
                     may_have_run = Some(reason);
                     search.mark_silent(&node);
                 }
+                Outcome::Replaced(leader) => {
+                    may_have_run = Some(UnknownOutcome::Interrupted(format!("{leader} has replaced {node} as leader")));
+                    search.try_other_node(&node, Some(leader));
+                }
             }
         }
         Err(match may_have_run {
             Some(_) => UnknownOutcome::Timeout(timeout).into(),
-            None => unable.unwrap_or(NotHappened::NoLeader { group: group.to_owned(), waited: timeout }).into(),
+            None => unable.unwrap_or(NotHappened::NoLeader { group: group.to_owned(), waited: search_time }).into(),
         })
     }
 
-    async fn attempt_command(&self, group: &str, node: &str, command: &Bytes, timeout: Duration) -> Outcome {
+    /// Sends a command to one node, and waits until that node answers or is replaced as the leader.
+    async fn attempt_command(&self, group: &str, node: &str, command: &Bytes, left: Duration) -> Outcome {
+        // A command without an id cannot be sent again, so its attempt gets all the time that is left.
+        let has_id = has_id(command);
+        let longest = if has_id { COMMAND_ATTEMPT_TIMEOUT + command_transfer_time(command.len()) } else { left };
+        let mut sent = pin!(self.send_command(group, node, command, left.min(longest)));
+        let pause = (left / 2).clamp(MIN_LEADER_CHECK_PAUSE, MAX_LEADER_CHECK_PAUSE);
+        if !has_id {
+            return sent.await;
+        }
+        if let Ok(outcome) = tokio::time::timeout(pause, &mut sent).await {
+            return outcome;
+        }
+        tokio::select! {
+            biased;
+            outcome = sent => outcome,
+            leader = Box::pin(self.successor_of(group, node, pause)) => Outcome::Replaced(leader),
+        }
+    }
+
+    /// Waits until a node other than `old` leads the group, and returns its name. Asks the other nodes, because a
+    /// leader that is cut off from its followers may not know that it was replaced.
+    async fn successor_of(&self, group: &str, old: &str, pause: Duration) -> String {
+        loop {
+            let others = self.route.nodes(group).into_iter().filter(|node| node != old);
+            for node in others.take(MAX_NODES_PER_LEADER_CHECK).collect::<Vec<_>>() {
+                // A follower redirects a query without reading it. Only a leader answers it, or finds it malformed.
+                match self.attempt(group, &node, RequestBody::Query(Bytes::new()), pause).await {
+                    Outcome::Done(_) | Outcome::Failed(_) => return node,
+                    Outcome::TryOtherNode { leader: Some(leader) } if leader != old => return leader,
+                    _ => {}
+                }
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn send_command(&self, group: &str, node: &str, command: &Bytes, timeout: Duration) -> Outcome {
         if node == self.route.here() {
             let Some(replica) = self.route.local(group) else { return Outcome::TryOtherNode { leader: None } };
             return outcome_of(replica.answer_command(command.clone(), timeout).await);
@@ -311,7 +374,7 @@ impl GroupClient {
                 Outcome::Refused(reason) => return Err(reason.into()),
                 Outcome::TryOtherNode { leader } => search.try_other_node(&node, leader),
                 Outcome::Unable(_) => search.try_other_node(&node, None),
-                Outcome::MayHaveRun(_) => search.mark_silent(&node),
+                Outcome::MayHaveRun(_) | Outcome::Replaced(_) => search.mark_silent(&node),
             }
         }
         Err(NotHappened::NoLeader { group: group.to_owned(), waited: timeout }.into())
@@ -340,7 +403,9 @@ impl GroupClient {
                     // answer.
                     Outcome::Refused(NotHappened::Stale { .. }) | Outcome::MayHaveRun(_) => search.mark_silent(&node),
                     Outcome::Refused(reason) => return Err(reason.into()),
-                    Outcome::TryOtherNode { .. } | Outcome::Unable(_) => search.try_other_node(&node, None),
+                    Outcome::TryOtherNode { .. } | Outcome::Unable(_) | Outcome::Replaced(_) => {
+                        search.try_other_node(&node, None)
+                    }
                 }
             }
             Err(NotHappened::Stale { group: group.to_owned(), max, waited: timeout }.into())

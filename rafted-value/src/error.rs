@@ -71,8 +71,8 @@ pub enum NotHappened {
     },
     /// Too many requests are waiting for their replies, at the group's leader or in this process.
     #[error(
-        "group {group} or this process has reached its limit of {queued} requests in flight, or the limit on their \
-         total size; retry later"
+        "group {group} or this process cannot take the request in time, because {queued} requests are in flight or \
+         waiting; retry later"
     )]
     Overloaded {
         /// The group.

@@ -38,7 +38,7 @@ const MAX_REPLICAS_IN_FLIGHT: usize = 16_384;
 /// groups.
 const MAX_CLIENTS_IN_FLIGHT: usize = 16_384;
 /// If a client's request has waited longer than this in the mailbox, it is refused without being run. The client then
-/// retries, if it has time left. This limit is just below one second, the timeout of a client's first attempt. Without
+/// retries, if it has time left. This limit is just below one second, the timeout of a query's first attempt. Without
 /// the limit, a node with a backlog would spend all its time on requests whose clients have stopped waiting.
 const MAX_CLIENT_WAIT: Duration = Duration::from_millis(750);
 /// If a replica's request has waited longer than this in the mailbox, it is dropped. With a group's default timeouts,

@@ -219,7 +219,7 @@ impl<'a> CommandExecution<'a> {
                 Box::pin(self.check_state(incarnation, oldest)).await?;
             }
             let slot = self.slot(incarnation, range, given.take());
-            match self.send(incarnation, range, slot).await? {
+            match self.send(incarnation, slot).await? {
                 Attempt::Replied(reply) => return Ok(reply),
                 Attempt::EffectEnded(end) => {
                     if let Some(effect) = &mut self.effect {
@@ -379,17 +379,8 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    async fn send(&self, incarnation: u64, range: HashRange, slot: Option<Box<Slot>>) -> Result<Attempt, AgentError> {
-        let turn = match self.agents.queues.turn(range.lower(), self.id.quota(), self.deadline).await {
-            Ok(turn) => turn,
-            Err(error) => {
-                put_back(slot);
-                return Err(error);
-            }
-        };
-        let ran = self.request(incarnation, slot.as_deref()).versioned().await;
-        drop(turn);
-        let ran = match ran {
+    async fn send(&self, incarnation: u64, slot: Option<Box<Slot>>) -> Result<Attempt, AgentError> {
+        let ran = match self.request(incarnation, slot.as_deref()).versioned().await {
             Ok(ran) => ran,
             Err(error) => {
                 if !error.is_unknown() {

@@ -152,7 +152,10 @@ impl<K: KeyedValue> Keyspace<K> {
                 ShardReply::Forgot(_) => Ok(()),
                 other => Err(other.into()),
             };
-            keyspace.dispatcher.command::<Shard<K>, _>(keyspace.target(&key), &command, limit, read).await
+            keyspace
+                .dispatcher
+                .command::<Shard<K>, _>(keyspace.target(&key), K::account(&key), &command, limit, read)
+                .await
         })
     }
 
@@ -243,7 +246,7 @@ impl<K: KeyedValue> Keyspace<K> {
             unreachable!("`CheckedRun::new` creates this variant")
         };
         let target = Target { id, ..self.target(key) };
-        let done = self.dispatcher.command::<Shard<K>, _>(target, command, limit, read).await?;
+        let done = self.dispatcher.command::<Shard<K>, _>(target, K::account(key), command, limit, read).await?;
         done.map_err(|refused| refusal_error(refused, once.clone()))
     }
 

@@ -31,8 +31,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rafted_value::{
     BoxFuture, ClientSession, CommandError, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
-    UnknownOutcome, Value, WireError, answer_fingerprint, decode_answer, encode_query, reply_of, send_in_forms,
-    send_query,
+    UnknownOutcome, Value, WireError, answer_fingerprint, decode_answer, encode_query, encode_to_vec, reply_of,
+    send_in_forms, send_query,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -41,6 +41,7 @@ use tracing::{Instrument as _, debug_span};
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
+use crate::routing::admission::{Admission, End};
 use crate::routing::request::{TimeLimit, attempt_timeout};
 use crate::routing::watches::Watches;
 use crate::routing::{Route, Routing};
@@ -54,7 +55,14 @@ pub(crate) type CommandFuture<'a> = futures_util::future::BoxFuture<'a, Result<B
 /// Sends encoded requests to the groups of the fleet. This is the interface between this crate's requests and the
 /// network.
 pub(crate) trait Groups: Send + Sync + 'static {
-    fn command<'a>(&'a self, group: &'a str, command: Bytes, timeout: Duration) -> CommandFuture<'a>;
+    /// Searches for the group's leader for at most `search_time`, and waits for its reply until `timeout`.
+    fn command<'a>(
+        &'a self,
+        group: &'a str,
+        command: Bytes,
+        search_time: Duration,
+        timeout: Duration,
+    ) -> CommandFuture<'a>;
     fn query(&self, group: &str, query: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, QueryError>>;
     /// Sends a query, and waits until the answer's fingerprint (hash) differs from `until.known`. After `until.wait`,
     /// returns the answer even if it has not changed.
@@ -88,6 +96,7 @@ pub(crate) trait Groups: Send + Sync + 'static {
 pub(crate) struct Dispatcher {
     groups: Arc<dyn Groups>,
     session: ClientSession,
+    admission: Admission,
     pub(crate) routing: Routing,
     pub(crate) watches: Watches,
     /// How many requests for the table have been started. This also numbers the requests.
@@ -163,6 +172,8 @@ impl<A> From<ShardAnswer<A>> for Moved {
 
 /// The pause between attempts: much shorter than an election, and much longer than a round trip.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The pause before a command that may have run is sent again to an overloaded group.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 /// While a key moves, the table is requested once per this many attempts. Changes of the table are also announced to
 /// the process, but an announcement may be lost.
 const RETRIES_PER_REFRESH: u32 = 10;
@@ -195,6 +206,7 @@ impl Dispatcher {
         Self {
             groups,
             session,
+            admission: Admission::default(),
             routing: Routing::default(),
             watches: Watches::default(),
             refreshes: 0.into(),
@@ -203,29 +215,51 @@ impl Dispatcher {
     }
 
     /// Runs a command on a key. Despite retries, the command runs at most once. `read` extracts the result from the
-    /// reply, or returns `Moved` if the shard does not own the key.
+    /// reply, or returns `Moved` if the shard does not own the key. If commands have to wait for the shard, their
+    /// accounts take turns.
     ///
     /// Thousands of these futures exist at once. To keep each of them small, this method boxes the inner futures that
     /// it rarely needs.
     pub(crate) async fn command<V: Value, T>(
         &self,
         target: Target<'_>,
+        account: Option<&str>,
+        command: &V::Command,
+        limit: TimeLimit,
+        read: impl Fn(V::Reply) -> Result<T, Moved>,
+    ) -> Result<T, KvError> {
+        let mut route = self.route_to(target, limit).await?;
+        let bytes = encode_to_vec(command).map_err(malformed)?.len();
+        let sender = (account.unwrap_or_default(), target.hash);
+        let permit = self.admission.admit(group_of(&route, target), sender, bytes, limit).await?;
+        if permit.has_waited {
+            route = self.route_to(target, limit).await?;
+        }
+        let outcome = self.send_command::<V, T>(route, target, command, limit, read).await;
+        permit.finish(match &outcome {
+            Ok(_) => End::Answered,
+            Err(KvError::Unknown(UnknownOutcome::Timeout(_))) => End::Unanswered,
+            Err(_) => End::Unmeasured,
+        });
+        outcome
+    }
+
+    /// Sends a command that was admitted, and retries it until its outcome is known.
+    async fn send_command<V: Value, T>(
+        &self,
+        mut route: Arc<Route>,
+        target: Target<'_>,
         command: &V::Command,
         limit: TimeLimit,
         read: impl Fn(V::Reply) -> Result<T, Moved>,
     ) -> Result<T, KvError> {
         let mut attempts = Attempts::new(self, target, limit);
-        let mut route = self.route_to(target, limit).await?;
-        let first = route.shard(target.hash).map_or(KEYSPACES_GROUP, |shard| &*shard.group);
-        let mut open = self.open_serial(first, limit).await?;
+        let mut open = self.open_serial(group_of(&route, target), limit).await?;
         while let Some((group, attempt_timeout)) = attempts.next(&route) {
             let id = open.id().with_attempt(attempts.started);
             let mut moved = None;
             let started = Instant::now();
-            let send = |bytes: Bytes| {
-                let timeout = limit.with_transfer_time(attempt_timeout, bytes.len());
-                self.groups.command(&group, bytes, timeout)
-            };
+            let send = |bytes| self.groups.command(&group, bytes, attempt_timeout, limit.left());
             // This future is large. Pin it before it is wrapped, so that it is not copied.
             let sending = pin!(send_in_forms::<V, _>(self.groups.forms(), command, Some(id), target.hash.0, send));
             let outcome =
@@ -252,6 +286,10 @@ impl Dispatcher {
                     return Err(reason.into());
                 }
                 Err(CommandError::Unknown(reason)) => attempts.may_have_run = Some(reason),
+                // The refusal says nothing about the earlier attempt, so only a retry can find the outcome.
+                Err(CommandError::NotHappened(NotHappened::Overloaded { .. })) if attempts.may_have_run.is_some() => {
+                    Box::pin(limit.pause(OVERLOAD_PAUSE)).await;
+                }
                 Err(CommandError::NotHappened(reason)) if is_transient(&reason) => {
                     attempts.record_refusal(reason, started.elapsed());
                 }
@@ -333,7 +371,7 @@ impl Dispatcher {
         timeout: Duration,
     ) -> Result<V::Reply, CommandError> {
         let send = |id, left| {
-            let send = move |bytes| self.groups.command(group, bytes, left);
+            let send = move |bytes| self.groups.command(group, bytes, left, left);
             send_in_forms::<V, _>(self.groups.forms(), command, Some(id), 0, send)
         };
         reply_of::<V>(&self.session.run(group, None, timeout, || self.groups.now(), send).await?)
@@ -567,6 +605,10 @@ impl<'a> Attempts<'a> {
             }
         }
     }
+}
+
+fn group_of<'a>(route: &'a Route, target: Target<'_>) -> &'a str {
+    route.shard(target.hash).map_or(KEYSPACES_GROUP, |shard| &*shard.group)
 }
 
 /// Whether to retry after this refusal. An overloaded group is not retried, because that would only add load.

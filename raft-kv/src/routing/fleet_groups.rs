@@ -20,8 +20,14 @@ pub(crate) struct FleetGroups<F> {
 }
 
 impl<F: Fn() -> u32 + Send + Sync + 'static> Groups for FleetGroups<F> {
-    fn command<'a>(&'a self, group: &'a str, command: Bytes, timeout: Duration) -> CommandFuture<'a> {
-        self.client.boxed_command(group, command, timeout)
+    fn command<'a>(
+        &'a self,
+        group: &'a str,
+        command: Bytes,
+        search_time: Duration,
+        timeout: Duration,
+    ) -> CommandFuture<'a> {
+        self.client.command_with_search_time(group, command, search_time, timeout)
     }
 
     fn query(&self, group: &str, query: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, QueryError>> {

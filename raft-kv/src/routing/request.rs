@@ -11,9 +11,9 @@ use crate::error::KvError;
 /// The timeout of a request, unless you set another one.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum timeout of one attempt to send a request to a group. It is longer than an election takes. A large
-/// command gets extra time for its transfer. When an attempt times out, the sender checks whether the group still owns
-/// the key.
+/// The maximum timeout of one attempt to send a request to a group. It is longer than an election takes. When an
+/// attempt times out, the sender checks whether the group still owns the key. For a command on a key, the timeout
+/// limits only the search for the leader.
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// If less time than this is left before the request's deadline, the next attempt may use all the remaining time.
 const LAST_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(50);
@@ -53,15 +53,6 @@ impl TimeLimit {
     /// Returns the timeout of the next attempt.
     pub(crate) fn attempt_timeout(&self) -> Duration {
         attempt_timeout(self.left())
-    }
-
-    /// Extends `attempt_timeout` by the time needed to transfer a command of `bytes` bytes. The timeout is extended to
-    /// at most half of the request's remaining time, and is never shortened.
-    pub(crate) fn with_transfer_time(&self, attempt_timeout: Duration, bytes: usize) -> Duration {
-        match rafted_value::command_transfer_time(bytes) {
-            Duration::ZERO => attempt_timeout,
-            transfer => (attempt_timeout + transfer).min(self.left() / 2).max(attempt_timeout),
-        }
     }
 
     pub(crate) fn is_over(&self) -> bool {

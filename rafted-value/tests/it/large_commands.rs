@@ -55,6 +55,25 @@ async fn slow_group(net: &TestNet) -> Vec<(Replica<Total>, Store, Endpoint)> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn commands_that_queue_for_seconds_are_logged_once() {
+    const COMMANDS: u64 = 8;
+    let net = TestNet::new(1);
+    let members = slow_group(&net).await;
+    let replicas = || members.iter().map(|(replica, ..)| replica);
+    for replica in replicas() {
+        replica.command(String::new()).timeout(TIMEOUT).await.unwrap();
+    }
+    let leader = replicas().find(|replica| replica.status().role == Role::Leader).unwrap();
+    let follower = replicas().find(|replica| replica.status().role != Role::Leader).unwrap();
+    let (before, began) = (leader.status().last_log_index, tokio::time::Instant::now());
+
+    let send = |_| follower.command("x".repeat(400_000)).timeout(TIMEOUT).into_future();
+    assert!(futures_util::future::join_all((0..COMMANDS).map(send)).await.iter().all(Result::is_ok));
+    assert!(began.elapsed() > Duration::from_millis(1_500), "the link is too fast: {:?}", began.elapsed());
+    assert_eq!(leader.status().last_log_index, before.map(|index| index + COMMANDS));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_command_on_a_slow_link_is_logged_once_and_causes_no_election() {
     let net = TestNet::new(1);
     let members = slow_group(&net).await;

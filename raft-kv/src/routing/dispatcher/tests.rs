@@ -253,7 +253,13 @@ impl Groups for Arc<World> {
         self.state.lock().shards.contains_key(group)
     }
 
-    fn command<'a>(&'a self, group: &'a str, command: Bytes, timeout: Duration) -> CommandFuture<'a> {
+    fn command<'a>(
+        &'a self,
+        group: &'a str,
+        command: Bytes,
+        search_time: Duration,
+        timeout: Duration,
+    ) -> CommandFuture<'a> {
         let (world, group) = (self.clone(), group.to_owned());
         Box::pin(async move {
             let lost = |timeout| Err(UnknownOutcome::Timeout(timeout).into());
@@ -264,7 +270,7 @@ impl Groups for Arc<World> {
             }
             // If a group does not exist, a real client keeps asking all nodes for it until the timeout expires.
             if group != KEYSPACES_GROUP && !world.knows(&group) && world.state.lock().faults.is_empty() {
-                sleep(timeout).await;
+                sleep(search_time).await;
                 return Err(no_leader(&group).into());
             }
             let mut state = world.state.lock();

@@ -1,0 +1,137 @@
+//! Limits the commands that this process has in flight to each shard. Further commands wait in a queue, in which the
+//! accounts (tenants) take turns. A command that would miss its deadline is refused before it is sent. So an overloaded
+//! shard spends its time on commands that can succeed, and a refused caller knows that its command has not run.
+//!
+//! Large commands have their own limit and queue, so that small commands do not wait for them here.
+
+mod gate;
+mod overload;
+mod pace;
+mod fair_queue;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rafted_value::NotHappened;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+pub(crate) use self::gate::End;
+use self::gate::{Demand, Entered, Gate, UNIT_BYTES};
+use self::pace::Mark;
+use crate::hash::KeyHash;
+use crate::routing::request::TimeLimit;
+
+/// The minimum time between two removals of unused gates, such as those of deleted shards.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The limits and queues of one process.
+#[derive(Default)]
+pub(crate) struct Admission {
+    gates: Mutex<Gates>,
+}
+
+#[derive(Default)]
+struct Gates {
+    /// The gate for the small commands of each group, and the gate for its large commands.
+    by_group: HashMap<String, [SharedGate; 2]>,
+    last_cleanup: Option<Instant>,
+}
+
+type SharedGate = Arc<Mutex<Gate>>;
+
+/// The permission to send one command. The command counts as in flight until this is dropped.
+pub(crate) struct Permit {
+    gate: SharedGate,
+    demand: Demand,
+    mark: Mark,
+    end: End,
+    pub(crate) has_waited: bool,
+}
+
+/// A command in a queue. Dropping it withdraws the command.
+struct Waiting<'a> {
+    gate: &'a SharedGate,
+    account: &'a str,
+    demand: Demand,
+    ticket: u64,
+    called: oneshot::Receiver<Mark>,
+}
+
+impl Admission {
+    /// Waits until a command of `bytes` bytes may be sent to `group`.
+    pub(crate) async fn admit(
+        &self,
+        group: &str,
+        (account, key): (&str, KeyHash),
+        bytes: usize,
+        limit: TimeLimit,
+    ) -> Result<Permit, NotHappened> {
+        let units = u16::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u16::MAX).max(1).into();
+        let (demand, now) = (Demand { key, units, limit }, Instant::now());
+        let gate = self.gates.lock().get(group, units > 1, now);
+        let entered = gate.lock().enter(account, demand, now);
+        let admitted = match entered {
+            Entered::Sent(mark) => Some((mark, false)),
+            Entered::Waits(ticket, called) => {
+                let waiting = Waiting { gate: &gate, account, demand, ticket, called };
+                Box::pin(waiting.turn()).await.map(|mark| (mark, true))
+            }
+            Entered::Refused => None,
+        };
+        match admitted {
+            Some((mark, has_waited)) => Ok(Permit { gate, demand, mark, end: End::Unmeasured, has_waited }),
+            None => Err(NotHappened::Overloaded { group: group.to_owned(), queued: gate.lock().commands() }),
+        }
+    }
+}
+
+impl Gates {
+    fn get(&mut self, group: &str, is_large: bool, now: Instant) -> SharedGate {
+        if let Some(gates) = self.by_group.get(group) {
+            return gates[usize::from(is_large)].clone();
+        }
+        if self.last_cleanup.is_none_or(|at| now.saturating_duration_since(at) > CLEANUP_INTERVAL) {
+            self.by_group.retain(|_, gates| gates.iter().any(|gate| Arc::strong_count(gate) > 1));
+            self.last_cleanup = Some(now);
+        }
+        let gates = [(); 2].map(|()| Arc::new(Mutex::new(Gate::new(now))));
+        self.by_group.entry(group.to_owned()).or_insert(gates)[usize::from(is_large)].clone()
+    }
+}
+
+impl Permit {
+    /// Releases the permit, and reports how its command has ended.
+    pub(crate) fn finish(mut self, end: End) {
+        self.end = end;
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.gate.lock().leave(self.demand, self.mark, self.end, Instant::now());
+    }
+}
+
+impl Waiting<'_> {
+    /// Waits for the command's turn. Returns `None` if the command is refused, or if its deadline passes.
+    async fn turn(mut self) -> Option<Mark> {
+        timeout_at(self.demand.limit.deadline, &mut self.called).await.ok()?.ok()
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let (mut gate, now) = (self.gate.lock(), Instant::now());
+        gate.withdraw(self.account, self.ticket, now);
+        // The turn may have come just before the caller stopped waiting. Pass it on.
+        if let Ok(mark) = self.called.try_recv() {
+            gate.leave(self.demand, mark, End::Unmeasured, now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
