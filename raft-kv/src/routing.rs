@@ -6,7 +6,7 @@
 pub(crate) mod table_updates;
 pub(crate) mod fleet_groups;
 pub(crate) mod dispatcher;
-mod admission;
+pub(crate) mod admission;
 pub(crate) mod request;
 pub(crate) mod watches;
 pub(crate) mod subscribers;

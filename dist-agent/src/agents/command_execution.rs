@@ -512,6 +512,11 @@ impl super::Agents {
     pub(crate) fn shard_of(&self, id: &AgentId) -> Option<raft_kv::KeyHash> {
         self.inner.keyspace.range_of(id.as_stored()).map(|range| range.lower())
     }
+
+    /// Fails if every shard is so overloaded that it would immediately refuse a command of this quota.
+    pub(crate) fn check_load(&self, quota: &str, timeout: Duration) -> Result<(), AgentError> {
+        Ok(self.inner.keyspace.check_load(quota, timeout)?)
+    }
 }
 
 /// If `error` means that the target has seen this effect before, returns how the effect has ended.

@@ -84,6 +84,15 @@ impl<K: KeyedValue> Keyspace<K> {
         route.shard(KeyHash::of(key)).map(|shard| shard.range)
     }
 
+    /// Fails if every shard is so overloaded that it would immediately refuse a command of this
+    /// [account](KeyedValue::account). A server can then refuse many commands without decoding them.
+    #[doc(hidden)]
+    pub fn check_load(&self, account: &str, timeout: Duration) -> Result<(), NotHappened> {
+        let route = self.dispatcher.routing.get(&self.name);
+        let groups = route.iter().flat_map(|route| &route.shards).map(|shard| &*shard.group);
+        self.dispatcher.admission.check(groups, account, TimeLimit::new(timeout))
+    }
+
     /// Fetches the locations of the keyspace's shards, unless this process already knows them. Every request does this
     /// automatically.
     pub fn find(&self) -> Request<()> {

@@ -86,6 +86,26 @@ impl Admission {
             None => Err(NotHappened::Overloaded { group: group.to_owned(), queued: gate.lock().commands() }),
         }
     }
+
+    /// Fails if each of `groups` would immediately refuse a small command of `account`.
+    pub(crate) fn check<'a>(
+        &self,
+        groups: impl IntoIterator<Item = &'a str>,
+        account: &str,
+        limit: TimeLimit,
+    ) -> Result<(), NotHappened> {
+        let (now, mut last) = (Instant::now(), None);
+        for group in groups {
+            let gate = self.gates.lock().get(group, false, now);
+            if !gate.lock().sheds(account, limit, now) {
+                return Ok(());
+            }
+            last = Some((group, gate));
+        }
+        let Some((group, gate)) = last else { return Ok(()) };
+        let queued = gate.lock().commands();
+        Err(NotHappened::Overloaded { group: group.to_owned(), queued })
+    }
 }
 
 impl Gates {

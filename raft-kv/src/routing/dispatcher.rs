@@ -96,7 +96,7 @@ pub(crate) trait Groups: Send + Sync + 'static {
 pub(crate) struct Dispatcher {
     groups: Arc<dyn Groups>,
     session: ClientSession,
-    admission: Admission,
+    pub(crate) admission: Admission,
     pub(crate) routing: Routing,
     pub(crate) watches: Watches,
     /// How many requests for the table have been started. This also numbers the requests.
@@ -235,7 +235,7 @@ impl Dispatcher {
         if permit.has_waited {
             route = self.route_to(target, limit).await?;
         }
-        let outcome = self.send_command::<V, T>(route, target, command, limit, read).await;
+        let outcome = self.send_command::<V, T>(route, &target, command, &limit, read).await;
         permit.finish(match &outcome {
             Ok(_) => End::Answered,
             Err(KvError::Unknown(UnknownOutcome::Timeout(_))) => End::Unanswered,
@@ -244,17 +244,18 @@ impl Dispatcher {
         outcome
     }
 
-    /// Sends a command that was admitted, and retries it until its outcome is known.
+    /// Sends a command that was admitted, and retries it until its outcome is known. The arguments are references, to
+    /// keep the future small.
     async fn send_command<V: Value, T>(
         &self,
         mut route: Arc<Route>,
-        target: Target<'_>,
+        target: &Target<'_>,
         command: &V::Command,
-        limit: TimeLimit,
+        limit: &TimeLimit,
         read: impl Fn(V::Reply) -> Result<T, Moved>,
     ) -> Result<T, KvError> {
-        let mut attempts = Attempts::new(self, target, limit);
-        let mut open = self.open_serial(group_of(&route, target), limit).await?;
+        let mut attempts = Attempts::new(self, *target, *limit);
+        let mut open = self.open_serial(group_of(&route, *target), *limit).await?;
         while let Some((group, attempt_timeout)) = attempts.next(&route) {
             let id = open.id().with_attempt(attempts.started);
             let mut moved = None;
@@ -277,7 +278,7 @@ impl Dispatcher {
                     // A process can use only a limited number of serials at a time, so release this one first.
                     // Otherwise, requests could deadlock: each would hold one serial and wait for a second.
                     drop(open);
-                    open = self.open_serial(&group, limit).await?;
+                    open = self.open_serial(&group, *limit).await?;
                     // Retry at the same group, because the new expiry time is based on its log time. Another group's
                     // log time may differ.
                     continue;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rafted_value::{Clock, CommandError, Role, SystemClock, encode_command};
+use rafted_value::{Clock, CommandError, Role, SystemClock, TokioClock, encode_command};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
 
@@ -79,4 +79,27 @@ async fn six_members_tolerate_two_failures() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seven_members_tolerate_three_failures() {
     tolerates(7, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_waits_for_a_silent_leader_follows_its_successor() {
+    // The client asks n2 first. That node either answers as the new leader, or names the new leader.
+    for successor in ["n2", "n3"] {
+        let clock = TokioClock::default();
+        let cluster = Cluster::in_virtual_time(&NAMES[..3], clock.clone()).await;
+        cluster.lead("n1").await;
+        cluster.hub.silence("client", "n1");
+        let open = cluster.session.open(clock.wall(), TIMEOUT).await;
+        let bytes = encode_command::<Journal>(&Command::Add(7), Some(open.id()), 0).unwrap();
+        let replace_leader = async {
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            assert_eq!(cluster.hub.sent("client", "n1"), 1, "a node that still leads gets no second copy");
+            cluster.lead(successor).await;
+        };
+        let client = cluster.client("client");
+        let (reply, ()) = tokio::join!(client.command(GROUP, bytes, Duration::from_secs(7)), replace_leader);
+        assert!(reply.is_ok(), "{successor}: {reply:?}");
+        assert_eq!(cluster.local(successor), [7]);
+        cluster.shutdown().await;
+    }
 }

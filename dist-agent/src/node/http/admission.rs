@@ -123,6 +123,11 @@ fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
 /// lock the operator out.
 const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 
+/// The routes that show an overload to the operator. They must still answer when the limit on open requests is reached.
+const MONITORING: [&str; 2] = ["/metrics", "/v1/health"];
+/// How many requests to the routes of [`MONITORING`] may be open beyond the limit on open requests.
+const MAX_EXTRA_MONITORING: usize = 16;
+
 /// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
 /// extension. If authentication has failed, the client gets the error only if the route's handler has a `Caller`
 /// argument.
@@ -149,13 +154,15 @@ pub(crate) struct Admission {
     /// prevent DNS rebinding. This flag turns that protection off.
     has_any_host: bool,
     permits: Arc<Semaphore>,
+    monitoring_permits: Arc<Semaphore>,
     max_open: u32,
 }
 
 impl Admission {
     /// Creates an `Admission` that allows at most `max_open` open requests.
     pub(crate) fn new(clients: Option<watch::Receiver<Arc<Clients>>>, max_open: u32) -> Self {
-        Self { clients, has_any_host: false, permits: Arc::new(Semaphore::new(max_open as usize)), max_open }
+        let [permits, monitoring_permits] = [max_open as usize, MAX_EXTRA_MONITORING].map(Semaphore::new).map(Arc::new);
+        Self { clients, has_any_host: false, permits, monitoring_permits, max_open }
     }
 
     /// Sets whether a node without a list of clients accepts any host name. An operator enables this with
@@ -172,13 +179,13 @@ impl Admission {
         needs: Needs<'_>,
     ) -> Result<(OwnedSemaphorePermit, Option<Arc<ApiClient>>), ApiError> {
         self.check_site(request, !request.method().is_safe())?;
-        let Some(clients) = &self.clients else { return Ok((self.permit()?, None)) };
+        let Some(clients) = &self.clients else { return Ok((self.permit(request)?, None)) };
         let clients = clients.borrow().clone();
         let client = identify(&clients, request.headers(), request.extensions().get())?;
         if let Needs::Role { role, quota } = needs {
             authorize(client, role, quota)?;
         }
-        Ok((self.permit()?, Some(client.clone())))
+        Ok((self.permit(request)?, Some(client.clone())))
     }
 
     /// Checks a request to the route [`COMMAND`] that has bypassed the router.
@@ -243,7 +250,7 @@ impl Admission {
         }
         let caller = self.caller_of_public(request, if may_write { Role::Write } else { Role::Read });
         request.extensions_mut().insert(Authenticated(caller));
-        self.permit()
+        self.permit(request)
     }
 
     fn caller_of_public(&self, request: &Request, needed: Role) -> Result<Caller, ApiError> {
@@ -269,8 +276,12 @@ impl Admission {
         Ok(())
     }
 
-    fn permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.permits.clone().try_acquire_owned().map_err(|_| {
+    fn permit(&self, request: &Request) -> Result<OwnedSemaphorePermit, ApiError> {
+        let extra = |error| match MONITORING.contains(&request.uri().path()) {
+            true => self.monitoring_permits.clone().try_acquire_owned(),
+            false => Err(error),
+        };
+        self.permits.clone().try_acquire_owned().or_else(extra).map_err(|_| {
             let message =
                 format!("this node has reached its limit of {} open requests; ask another node", self.max_open);
             ApiError::new(Code::OVERLOADED, message)

@@ -28,6 +28,8 @@ use crate::routing::request::TimeLimit;
 pub(super) const UNIT_BYTES: usize = 8 << 10;
 /// The largest window. It is enough for the shard to write its log in full batches.
 pub(super) const MAX_WINDOW: u32 = 512;
+/// Replaces [`MAX_WINDOW`] for small commands if the shard is so far away that the window would limit its rate.
+const MAX_DISTANT_WINDOW: u32 = 2_048;
 const MIN_WINDOW: u32 = 16;
 /// The window holds the work that the shard does in `timeout / WINDOW_DIVISOR`.
 const WINDOW_DIVISOR: u32 = 4;
@@ -99,7 +101,7 @@ impl Gate {
         let has_room = self.waiting.is_empty() && self.fits(demand);
         if self.overload.is_present(now) {
             let wait = if has_room { Duration::ZERO } else { self.expected_wait(party, demand) };
-            if wait > demand.limit.timeout / WAIT_DIVISOR || self.is_late(demand, now + wait) {
+            if self.is_too_long(wait, demand, now) {
                 // A refusal despite free room must not prolong the overload. Otherwise an overload would never end for
                 // callers whose deadlines are close to the round trip.
                 if !has_room {
@@ -115,6 +117,20 @@ impl Gate {
         let ticket = self.waiting.push(party, (demand, turn));
         self.overload.queue_grew(self.waiting.len(), now);
         Entered::Waits(ticket, called)
+    }
+
+    /// Whether a command of `party` for a further key would be refused immediately, because the queue is too long. If
+    /// so, the command counts as refused.
+    pub(super) fn sheds(&mut self, party: &str, limit: TimeLimit, now: Instant) -> bool {
+        let demand = Demand { key: KeyHash(0), units: 1, limit };
+        let sheds = self.keys.len() >= FEW_KEYS
+            && !self.waiting.is_empty()
+            && self.overload.is_present(now)
+            && self.is_too_long(self.expected_wait(party, demand), demand, now);
+        if sheds {
+            self.overload.count_excess(now);
+        }
+        sheds
     }
 
     /// Removes a command that has stopped waiting, if it is still in the queue.
@@ -173,8 +189,10 @@ impl Gate {
     fn fits(&self, demand: Demand) -> bool {
         let window = self.pace.speed().map_or(MAX_WINDOW, |speed| {
             // A window below the round trip would lower the measured rate, and so shrink further in each round.
-            let time = (demand.limit.timeout / WINDOW_DIVISOR).max(self.pace.shortest_reply_time() * REPLY_MARGIN);
-            ((speed.units_per_second * time.as_secs_f64()) as u32).clamp(MIN_WINDOW, MAX_WINDOW)
+            let units_in = |time: Duration| (speed.units_per_second * time.as_secs_f64()) as u32;
+            let largest = if demand.units == 1 { MAX_DISTANT_WINDOW } else { MAX_WINDOW };
+            let least = units_in(self.pace.shortest_reply_time() * REPLY_MARGIN).min(largest);
+            units_in(demand.limit.timeout / WINDOW_DIVISOR).clamp(MIN_WINDOW, MAX_WINDOW).max(least)
         });
         self.units_in_flight + demand.units <= window
     }
@@ -183,6 +201,11 @@ impl Gate {
     fn is_late(&self, demand: Demand, at: Instant) -> bool {
         let needed = self.pace.speed().map_or(Duration::ZERO, |speed| speed.reply_time * REPLY_MARGIN);
         demand.limit.deadline.saturating_duration_since(at) <= needed
+    }
+
+    /// Whether a command must be refused under overload, if it would have to wait for this time.
+    fn is_too_long(&self, wait: Duration, demand: Demand, now: Instant) -> bool {
+        wait > demand.limit.timeout / WAIT_DIVISOR || self.is_late(demand, now + wait)
     }
 
     /// Estimates the wait in the queue, assuming that the commands ahead are as large as this one.

@@ -17,7 +17,7 @@ const CALM_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct Overload {
     /// The count, and when it last rose.
     excess: Option<(u32, Instant)>,
-    /// The end of the present queue's burst, and the queue's greatest length until then.
+    /// The end of the present queue's burst, and the length above which the queue counts as growing.
     burst: Option<(Instant, usize)>,
 }
 
@@ -33,8 +33,12 @@ impl Overload {
     /// Records that a command has joined the queue, which now has the length `waiting`.
     pub(super) fn queue_grew(&mut self, waiting: usize, now: Instant) {
         match &mut self.burst {
-            Some((end, longest)) if now < *end => *longest = waiting.max(*longest),
-            Some((_, longest)) if waiting > *longest + *longest / 4 => self.count_excess(now),
+            Some((end, allowed)) if now < *end => *allowed = (waiting + waiting / 4).max(*allowed),
+            // Count each new length only once, because a queue of constant length is no overload.
+            Some((_, allowed)) if waiting > *allowed => {
+                *allowed = waiting;
+                self.count_excess(now);
+            }
             _ => {}
         }
     }

@@ -162,3 +162,24 @@ async fn a_stuck_key_does_not_shut_out_other_keys_and_cancelled_commands_leave_n
     drop(permits);
     assert_eq!(admission.gates.lock().get("g", false, Instant::now()).lock().commands(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_is_refused_unread_only_if_its_account_overloads_every_shard() {
+    let shard = Shard::new(1_000, ms(5));
+    let passes = |groups: &[&str], account| {
+        shard.admission.check(groups.iter().copied(), account, TimeLimit::new(ms(800))).is_ok()
+    };
+    shard.offer(500, 1, SECOND).await;
+    assert!(passes(&["g"], "a"));
+    shard.offer(3_000, 3, SECOND).await;
+    assert_eq!([passes(&["g"], "a"), passes(&["g"], "quiet"), passes(&["g", "calm"], "a")], [false, true, true]);
+    sleep(SECOND).await;
+    assert!(passes(&["g"], "a"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_window_grows_for_a_distant_shard() {
+    let shard = Shard::new(100_000, ms(100));
+    let sent = outcomes(shard.offer(10_000, 2, DEFAULT).await).await;
+    assert!(sent[15_000..].iter().all(|(outcome, took)| *outcome == Outcome::Done && *took < ms(120)));
+}

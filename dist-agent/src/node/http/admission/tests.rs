@@ -369,7 +369,9 @@ async fn requests_beyond_the_bound_are_refused_until_an_answer_is_sent_but_healt
         "done"
     };
     let admission = Arc::new(Admission::new(None, 1));
-    let router = Router::new().route("/v1/nodes", get(slow)).route("/healthz", get(|| async { "ok" }));
+    let checks = ["/healthz", "/metrics", "/v1/health"];
+    let router = Router::new().route("/v1/nodes", get(slow));
+    let router = checks.iter().fold(router, |router, path| router.route(path, get(|| async { "ok" })));
     let router = TowerToHyperService::new(router.layer(from_fn_with_state(admission.clone(), admit)));
     let ask = |path: &str| router.call(request("GET", path, &[]));
     let mut first = Box::pin(ask("/v1/nodes"));
@@ -381,7 +383,9 @@ async fn requests_beyond_the_bound_are_refused_until_an_answer_is_sent_but_healt
     let refused = ask("/v1/nodes").await.unwrap();
     assert_eq!(refused.status(), StatusCode::TOO_MANY_REQUESTS);
     assert!(refused.headers().contains_key(header::RETRY_AFTER));
-    assert_eq!(ask("/healthz").await.unwrap().status(), StatusCode::OK);
+    for path in checks {
+        assert_eq!(ask(path).await.unwrap().status(), StatusCode::OK, "{path}");
+    }
     go_on.send(()).unwrap();
     let answer = first.await.unwrap();
     assert_eq!(answer.body().size_hint().exact(), Some(4));

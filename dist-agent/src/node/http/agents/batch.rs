@@ -100,6 +100,7 @@ pub(in crate::node::http) async fn commands(
     check_name("quota", &quota)?;
     refuse_idempotency_headers(&headers)?;
     let body = options.json(body).await?;
+    serving.agents.check_load(&quota, options.timeout())?;
     let Commands { commands, ordered } = serde_json::from_slice(&body)
         .map_err(|error| ApiError::invalid(format!("the body is not an object with the list \"commands\": {error}")))?;
     if commands.len() > MAX_BATCH_COMMANDS {
