@@ -12,6 +12,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use crate::codec::Malformed;
 use crate::raft_types::{Entry, LogId, Types, Vote, decode_payload, encode_payload, entry, log_id, position, vote};
 use crate::runtime::threads::Threads;
+use crate::runtime::watch;
 use crate::status::LogPosition;
 use crate::storage::store::ReplicaClaim;
 use crate::storage::wal::{LogEntry, ReplicaLogState, VoteRecord, Wal, until_written};
@@ -30,16 +31,19 @@ pub(crate) struct LogStore {
     /// `LogStore` through which openraft's core writes. Readers have no claim, because they may outlive the core.
     #[allow(dead_code, reason = "held for its drop")]
     claim: Option<ReplicaClaim>,
+    /// Announces the index after the last appended entry. Only the writer has this channel.
+    end: Option<watch::Sender<u64>>,
 }
 
 impl LogStore {
     pub(crate) fn new(wal: Wal, replica: u64, threads: Threads) -> Self {
-        Self { wal, replica, threads, claim: None }
+        Self { wal, replica, threads, claim: None, end: None }
     }
 
-    /// Prevents a second instance of the replica from starting while this writer exists.
-    pub(crate) fn claiming(self, claim: ReplicaClaim) -> Self {
-        Self { claim: Some(claim), ..self }
+    /// Makes this the writer, which prevents a second instance of the replica from starting. After each append, the
+    /// writer sends the index after the last entry to `end`.
+    pub(crate) fn into_writer(self, claim: ReplicaClaim, end: watch::Sender<u64>) -> Self {
+        Self { claim: Some(claim), end: Some(end), ..self }
     }
 
     /// Returns a reader of this log.
@@ -181,15 +185,19 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries
+        let entries: Vec<_> = entries
             .into_iter()
             .map(|entry| {
                 let LogPosition { term, index } = position(entry.log_id);
                 LogEntry { term, index, payload: encode_payload(&entry.payload) }
             })
             .collect();
+        let last = entries.last().map(|entry| entry.index);
         self.wal.wait_for_queue_space().await;
         self.wal.append_with_others(self.replica, entries, Box::new(move |result| callback.io_completed(result)));
+        if let Some((end, last)) = self.end.as_ref().zip(last) {
+            end.send_replace(last + 1);
+        }
         Ok(())
     }
 

@@ -1,7 +1,9 @@
 //! Implements openraft's network on top of the [`Transport`] trait. A replica has one client for each other replica of
 //! its group.
 
+mod pipeline;
 mod commit_coalescing;
+pub(crate) mod round_trips;
 mod large_append;
 mod snapshot_sender;
 
@@ -14,17 +16,22 @@ use futures_util::Stream;
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use tokio::time::Instant;
 
+use self::commit_coalescing::Coalescing;
+use self::pipeline::{Follower, Pipeline};
+use self::round_trips::RoundTrips;
 use crate::raft::state_machine::Snapshot;
 use crate::raft_types::{Types, Vote, commit_known_to, encode_payload};
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::runtime::round_window::RoundWindow;
+use crate::runtime::watch;
 use crate::status::{Member, ReplicaId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
 use crate::sync::AtomicBool;
@@ -47,6 +54,9 @@ pub(crate) struct Network {
     /// Whether the group hibernates, that is, has stopped its heartbeats because it is idle. If so, requests to
     /// unreachable members are retried with a much longer backoff.
     pub(crate) asleep: Arc<AtomicBool>,
+    pub(crate) round_trips: Arc<RoundTrips>,
+    /// The index after the last entry that was appended to this replica's log.
+    pub(crate) log_end: watch::Receiver<u64>,
 }
 
 /// The client for one other replica.
@@ -117,16 +127,17 @@ fn vote_response(answer: Answer) -> Result<VoteResponse<Types>, RPCError<Types>>
     }
 }
 
-impl RaftNetworkV2<Types> for RaftClient {
-    type SnapshotData = SnapshotBody;
+impl Follower for RaftClient {
+    fn is_far(&self) -> bool {
+        self.network.round_trips.is_long(self.to)
+    }
 
-    async fn append_entries(
-        &mut self,
+    async fn append(
+        &self,
         rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        timeout: Duration,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let timeout =
-            if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl().max(MIN_APPEND_TIMEOUT) };
+        let timeout = if rpc.entries.is_empty() { timeout } else { timeout.max(MIN_APPEND_TIMEOUT) };
         let entries = rpc
             .entries
             .iter()
@@ -136,7 +147,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         let append = |entries| Append { vote: rpc.vote, previous: rpc.prev_log_id, commit, entries };
         let request = self.request(RequestBody::Append(append(entries)));
         let timeout = timeout + transfer_time(request.len());
-        let mut answer = None;
+        let (sent, mut answer) = (Instant::now(), None);
         if request.len() > large_append::MAX_ORDINARY_BYTES {
             answer = self.send_as_body(append(Vec::new()), request.clone(), timeout).await;
         }
@@ -144,13 +155,27 @@ impl RaftNetworkV2<Types> for RaftClient {
             Some(answer) => Ok(answer),
             None => self.network.transport.call(&self.node, request, timeout).await,
         };
-        match self.decode_answer(answer, RPCTypes::AppendEntries, timeout)? {
+        let answer = self.decode_answer(answer, RPCTypes::AppendEntries, timeout)?;
+        self.network.round_trips.record(self.to, sent, Instant::now());
+        match answer {
             Answer::AppendSuccess => Ok(AppendEntriesResponse::Success),
             Answer::AppendPartial(last) => Ok(AppendEntriesResponse::PartialSuccess(last)),
             Answer::AppendConflict => Ok(AppendEntriesResponse::Conflict),
             Answer::AppendHigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote)),
             other => Err(Self::unexpected(&other)),
         }
+    }
+}
+
+impl RaftNetworkV2<Types> for RaftClient {
+    type SnapshotData = SnapshotBody;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        self.append(rpc, option.hard_ttl()).await
     }
 
     fn stream_append<'s, S>(
@@ -161,8 +186,10 @@ impl RaftNetworkV2<Types> for RaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let requests = commit_coalescing::with_next_entries(input, self.network.window.clone());
-        stream_append_sequential(self, Box::pin(requests), option)
+        let Network { window, log_end, .. } = &self.network;
+        let pipeline = Pipeline::new(input, Coalescing::new(window.clone()), log_end.clone());
+        let reports: BoxStream<'s, _> = Box::pin(pipeline.run(&*self, option.hard_ttl()));
+        Box::pin(std::future::ready(Ok(reports)))
     }
 
     async fn vote(
@@ -305,8 +332,9 @@ mod tests {
     async fn client_over(transport: Arc<dyn Transport>) -> RaftClient {
         let sender = SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(1).unwrap(), 0);
         let throttle = SnapshotThrottle::new(Arc::new(crate::clock::TokioClock::default()));
-        let (window, asleep) = Default::default();
-        Network { sender, transport, throttle, window, asleep }.new_client(2, &Member::default()).await
+        let ((window, asleep, round_trips), log_end) = (Default::default(), watch::Sender::new(0).subscribe());
+        let mut network = Network { sender, transport, throttle, window, asleep, round_trips, log_end };
+        network.new_client(2, &Member::default()).await
     }
 
     #[tokio::test(start_paused = true)]

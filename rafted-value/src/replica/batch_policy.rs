@@ -4,6 +4,7 @@
 //!   the oldest command has waited for MAX_WAIT --------> propose immediately
 //!   at least LARGE_BATCH commands wait ----------------> propose immediately
 //!   no batch is in flight -----------------------------> propose when the node's window has a free permit
+//!   the majority is far away, and the spacing is over -> propose when the node's window has a free permit
 //!   otherwise -----------------------------------------> wait until the batches in flight are done
 //! ```
 //!
@@ -11,6 +12,9 @@
 //! each follower, a disk sync on each member, and a dozen thread switches. So large batches are cheaper. In a
 //! measurement with 256 clients, a leader that proposed commands as they arrived put only 55 commands into each round.
 //! It used 10 % more CPU time per command than with this policy.
+//!
+//! If the majority is far away, waiting for the previous batch would add up to a round trip to each command. So batches
+//! then follow each other at a fraction of the round trip, the *spacing* (`raft/network/pipeline.rs`).
 //!
 //! The *window* limits the rounds of all groups on a node (`runtime/round_window.rs`). It usually has free permits,
 //! unless the node's processor is saturated.
@@ -20,13 +24,15 @@ use std::time::Duration;
 use crate::runtime::round_window;
 
 /// The maximum time that a command waits for the previous batch or for the window. Proposing the command earlier would
-/// gain little. It would still queue behind the previous batch, because a follower gets one request at a time, and
-/// batches are applied one after another. And while the window is full, smaller batches would only add load.
+/// gain little. It would still queue behind the previous batch, because a nearby follower gets one request at a
+/// time, and batches are applied one after another. And while the window is full, smaller batches would only add load.
 pub(crate) const MAX_WAIT: Duration = round_window::MAX_WAIT;
 /// The maximum number of commands in one message to openraft's core.
 pub(crate) const MAX_BATCH: usize = 1_024;
 /// The number of waiting commands at which a batch is proposed immediately. A larger batch would save little.
 const LARGE_BATCH: usize = 128;
+/// The number of batches per round trip to a distant majority.
+const BATCHES_PER_ROUND_TRIP: u32 = 8;
 
 /// A round is slow if it takes longer than `SLOW_FACTOR * the group's shortest round + SLOW_MARGIN`. Even on a calm
 /// node, a round may take twice that time, because it may have to wait for the previous sync of the log.
@@ -47,12 +53,18 @@ pub(crate) enum Due {
     Now,
 }
 
-/// Returns when the `gathered` commands should be proposed. `is_overdue` is set if the oldest must not wait any longer.
-pub(crate) fn due(batches_in_flight: usize, gathered: usize, is_overdue: bool) -> Due {
+/// Returns the time between two batches, if the majority is far away and has this round trip.
+pub(crate) fn spacing(round_trip: Duration) -> Duration {
+    round_trip / BATCHES_PER_ROUND_TRIP
+}
+
+/// Returns when the `gathered` commands should be proposed. `is_clear` is set if no batch is in flight, or if the
+/// spacing is over. `is_overdue` is set if the oldest command must not wait any longer.
+pub(crate) fn due(is_clear: bool, gathered: usize, is_overdue: bool) -> Due {
     match gathered {
         0 => Due::Later,
         _ if is_overdue || gathered >= LARGE_BATCH => Due::Now,
-        _ if batches_in_flight == 0 => Due::InTurn,
+        _ if is_clear => Due::InTurn,
         _ => Due::Later,
     }
 }
@@ -99,7 +111,7 @@ mod tests {
             ("after the maximum wait, rounds overlap", 1, 1, true, Due::Now),
         ];
         for (name, under_way, gathered, is_overdue, expected) in table {
-            assert_eq!(due(under_way, gathered, is_overdue), expected, "{name}");
+            assert_eq!(due(under_way == 0, gathered, is_overdue), expected, "{name}");
         }
     }
 

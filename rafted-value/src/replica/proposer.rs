@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::error::NotHappened;
+use crate::raft::network::round_trips::RoundTrips;
 use crate::raft::state_machine::{Raft, Shared};
 use crate::replica::batch_policy::{self, Due, MAX_BATCH, RoundTimes};
 use crate::replica::decisions::{Decisions, Leadership, Undecided};
@@ -86,7 +87,12 @@ struct Proposed<D> {
 }
 
 /// Runs the proposer until all senders of the queue are dropped and all pending commands are answered.
-pub(crate) async fn run(proposer: Proposer, window: Arc<RoundWindow>, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+pub(crate) async fn run(
+    proposer: Proposer,
+    window: Arc<RoundWindow>,
+    round_trips: Arc<RoundTrips>,
+    mut queue: mpsc::UnboundedReceiver<Proposal>,
+) {
     let shared = proposer.shared.clone();
     let mut batch = Vec::new();
     let mut in_flight = FuturesUnordered::new();
@@ -101,6 +107,9 @@ pub(crate) async fn run(proposer: Proposer, window: Arc<RoundWindow>, mut queue:
     let mut rounds = Rounds::default();
     // Fires when the waiting commands must be proposed, even if another batch is still in flight.
     let mut waited_long = pin!(tokio::time::sleep(Duration::ZERO));
+    // If the majority is far away, this fires when the next batch may follow the batches in flight.
+    let mut spaced = pin!(Fuse::terminated());
+    let mut may_overlap = false;
     let mut turns = Turns::new(window);
     let mut is_open = true;
     while is_open
@@ -147,6 +156,7 @@ pub(crate) async fn run(proposer: Proposer, window: Arc<RoundWindow>, mut queue:
                 }
             }
             () = turns.changed() => {}
+            () = &mut spaced, if !batch.is_empty() => may_overlap = true,
             () = shared.needs_other_leader(), if idle.is_some() => {
                 if let Some(proposer) = &mut idle {
                     proposer.hand_over().await;
@@ -178,7 +188,7 @@ pub(crate) async fn run(proposer: Proposer, window: Arc<RoundWindow>, mut queue:
             continue;
         }
         let is_overdue = !is_open || waited_long.deadline() <= Instant::now();
-        let is_due = match batch_policy::due(in_flight.len(), batch.len(), is_overdue) {
+        let is_due = match batch_policy::due(in_flight.is_empty() || may_overlap, batch.len(), is_overdue) {
             Due::Later => false,
             // A follower only redirects the callers, so it need not wait.
             Due::InTurn => turns.request() || idle.as_ref().is_some_and(|idle| !idle.raft.is_leader()),
@@ -186,6 +196,9 @@ pub(crate) async fn run(proposer: Proposer, window: Arc<RoundWindow>, mut queue:
         };
         if is_due && let Some(proposer) = idle.take() {
             turns.begin();
+            let spacing = round_trips.to_distant_majority().map(batch_policy::spacing);
+            spaced.set(spacing.map_or_else(Fuse::terminated, |spacing| tokio::time::sleep(spacing).fuse()));
+            may_overlap = false;
             // Put the postponed commands first, because they arrived before the rest of the batch.
             later.append(&mut batch);
             proposing = proposer.propose(std::mem::take(&mut later), rounds.ended()).boxed().fuse();

@@ -14,6 +14,7 @@ use crate::config::GroupConfig;
 use crate::error::{StartError, StoreError};
 use crate::raft::log_storage::LogStore;
 use crate::raft::network::Network;
+use crate::raft::network::round_trips::RoundTrips;
 use crate::raft::state_machine::{Machine, Raft, Shared};
 use crate::replica::decisions::Decisions;
 use crate::replica::hibernation::Sleeper;
@@ -58,14 +59,18 @@ impl UntypedReplica {
         let core_config = logged.unwrap_or_else(|| GroupConfig::clone(&shared.config()));
         let sender = SenderIdentity::new(spec.cluster, &spec.group, replica, spec.incarnation);
         let asleep = Arc::new(AtomicBool::new(false));
+        let (round_trips, log_end) = (Arc::<RoundTrips>::default(), runtime::watch::Sender::new(0));
         let network = Network {
             sender: sender.clone(),
             throttle: store.throttle().clone(),
             transport: transport.clone(),
             window: store.round_window().clone(),
             asleep: asleep.clone(),
+            round_trips: round_trips.clone(),
+            log_end: log_end.subscribe(),
         };
-        let log = LogStore::new(store.wal().clone(), replica.get(), store.threads().clone()).claiming(claim);
+        let log =
+            LogStore::new(store.wal().clone(), replica.get(), store.threads().clone()).into_writer(claim, log_end);
         let raft = start_core(rejoin_state, &spec, &core_config, network, log, machine).await?;
         let sleeper = Arc::new(Sleeper::new(raft.clone(), clock.clone(), asleep));
         let mut tasks = JoinSet::new();
@@ -80,7 +85,7 @@ impl UntypedReplica {
         let limits = Limits::new();
         let decisions = Decisions::new(&shared, store.threads(), limits.bytes());
         let lease = core_config.election().1;
-        let proposals = start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, decisions);
+        let proposals = start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, decisions, round_trips);
         let queries = Queries::start(&mut tasks, peers, &shared, sleeper.clone(), store.threads().clone());
         let installer = SnapshotReceiver {
             group: spec.group.clone(),
@@ -180,6 +185,7 @@ fn start_proposal_tasks(
     store: &Store,
     lease: Duration,
     decisions: Option<Decisions>,
+    round_trips: Arc<RoundTrips>,
 ) -> mpsc::UnboundedSender<Proposal> {
     let (proposals, queue) = mpsc::unbounded_channel();
     let (peer_info, asking) = peer_info::new(peers.clone(), shared.clone(), store.time().clone());
@@ -190,6 +196,6 @@ fn start_proposal_tasks(
     runtime::spawn_on(tasks, gate);
     let (raft, shared) = (peers.raft.clone(), shared.clone());
     let proposer = Proposer { raft, shared, lease, peer_info, to_version_gate, again, decisions, handed_over: None };
-    runtime::spawn_on(tasks, proposer::run(proposer, store.round_window().clone(), queue));
+    runtime::spawn_on(tasks, proposer::run(proposer, store.round_window().clone(), round_trips, queue));
     proposals
 }

@@ -13,7 +13,7 @@ use crate::cluster::{TIMEOUT, eventually};
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// The one-way delay. With this delay, the largest command needs over a second to reach another member.
-const DELAY: Duration = Duration::from_millis(150);
+pub const DELAY: Duration = Duration::from_millis(150);
 
 rafted_value::messages! {
     /// Counts the bytes of its commands.
@@ -36,7 +36,7 @@ impl Value for Total {
 }
 
 /// Starts a group in which a follower starts an election after 1.4 s without a heartbeat.
-async fn slow_group(net: &TestNet) -> Vec<(Replica<Total>, Store, Endpoint)> {
+pub async fn slow_group(net: &TestNet) -> Vec<(Replica<Total>, Store, Endpoint)> {
     net.set_default_link(Link::with_delay(DELAY..DELAY));
     let ms = Duration::from_millis;
     let config = GroupConfig::builder().heartbeat(ms(340)).election(ms(680), ms(720));

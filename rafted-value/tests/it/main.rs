@@ -14,6 +14,7 @@ mod identity;
 mod large_answers;
 mod large_commands;
 mod logs;
+mod long_links;
 mod members;
 mod membership;
 mod metrics;

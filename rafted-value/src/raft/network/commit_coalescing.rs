@@ -8,14 +8,15 @@
 //! ```
 //!
 //! Sending a commit index alone costs an extra round trip to each follower, which doubles the number of messages per
-//! entry. It also delays the client's next command, because a follower gets only one request at a time. Without the
-//! short wait, the leader would send the commit index just when it answers the client. The client's next command would
-//! then have to wait until the follower has answered.
+//! entry. It also delays the client's next command, because a nearby follower gets only one request at a time. Without
+//! the short wait, the leader would send the commit index just when it answers the client. The client's next command
+//! would then have to wait until the follower has answered.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::StreamExt;
+use futures_util::stream::FusedStream;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
@@ -38,23 +39,32 @@ fn wait_after(round_trip: Duration, is_in_series: bool) -> Duration {
     round_trip.saturating_mul(2).clamp(if is_in_series { MIN_WAIT_IN_SERIES } else { MIN_WAIT }, MAX_WAIT)
 }
 
-/// Forwards the requests of one stream. Skips a request without entries if the next request follows soon. The caller
-/// must wait for the answer to one request before it takes the next request from the returned stream.
-///
-/// While the node's `window` is full, the node is saturated, and the group's next entries may have to wait for their
-/// turn. So the commit index then waits just as long, for up to [`round_window::MAX_WAIT`].
-pub(super) fn with_next_entries(
-    requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+/// Chooses the next request of a stream that has no request in flight.
+pub(super) struct Coalescing {
     window: Arc<RoundWindow>,
-) -> impl Stream<Item = AppendEntriesRequest<Types>> {
-    let start = (requests.fuse(), window, None::<(Instant, bool)>);
-    stream::unfold(start, |(mut requests, window, last_entries)| async move {
-        let wait = last_entries.map_or(MIN_WAIT, |(sent_at, is_in_series)| wait_after(sent_at.elapsed(), is_in_series));
+    /// If the last chosen request had entries: when it was sent, and whether a commit index had waited for it.
+    last_entries: Option<(Instant, bool)>,
+}
+
+impl Coalescing {
+    pub(super) fn new(window: Arc<RoundWindow>) -> Self {
+        Self { window, last_entries: None }
+    }
+
+    /// Returns the next request. Skips a request without entries if another request follows soon.
+    ///
+    /// While the node's `window` is full, the node is saturated, and the group's next entries may have to wait for
+    /// their turn. So the commit index then waits just as long, for up to [`round_window::MAX_WAIT`].
+    pub(super) async fn next(
+        &mut self,
+        requests: &mut (impl FusedStream<Item = AppendEntriesRequest<Types>> + Unpin),
+    ) -> Option<AppendEntriesRequest<Types>> {
+        let wait = self.last_entries.map_or(MIN_WAIT, |(sent_at, in_series)| wait_after(sent_at.elapsed(), in_series));
         let mut request = requests.next().await?;
         let must_wait = request.entries.is_empty();
         if must_wait {
-            let mut waited =
-                std::pin::pin!(tokio::time::sleep(if window.is_full() { round_window::MAX_WAIT } else { wait }));
+            let wait = if self.window.is_full() { round_window::MAX_WAIT } else { wait };
+            let mut waited = std::pin::pin!(tokio::time::sleep(wait));
             while request.entries.is_empty() {
                 tokio::select! {
                     biased;
@@ -67,14 +77,14 @@ pub(super) fn with_next_entries(
                 }
             }
         }
-        let last_entries = (!request.entries.is_empty()).then(|| (Instant::now(), must_wait));
-        Some((request, (requests, window, last_entries)))
-    })
+        self.last_entries = (!request.entries.is_empty()).then(|| (Instant::now(), must_wait));
+        Some(request)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
+    use futures_util::{FutureExt, Stream, stream};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -97,8 +107,11 @@ mod tests {
 
     fn in_window(receiver: Requests, window: Arc<RoundWindow>) -> impl Stream<Item = (usize, u64)> {
         let requests = stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) });
-        with_next_entries(Box::pin(requests), window)
-            .map(|request| (request.entries.len(), request.leader_commit.map_or(0, |id| id.index)))
+        let start = (Coalescing::new(window), Box::pin(requests).fuse());
+        let chosen = stream::unfold(start, |(mut coalescing, mut requests)| async move {
+            Some((coalescing.next(&mut requests).await?, (coalescing, requests)))
+        });
+        chosen.map(|request| (request.entries.len(), request.leader_commit.map_or(0, |id| id.index)))
     }
 
     #[tokio::test(start_paused = true)]

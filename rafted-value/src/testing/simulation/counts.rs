@@ -68,11 +68,17 @@ pub(crate) enum Event {
     MessageTwice,
     /// A message was dropped.
     MessageLost,
+    /// Entries were sent while the entries before them were still on their way to the same follower.
+    AppendPipelined,
+    /// Pipelined entries arrived before the entries that precede them.
+    AppendOvertook,
+    /// A request with pipelined entries was dropped.
+    PipelinedAppendLost,
 }
 
 /// The minimum total count of each event when 1,000 seeds are run. The minimums are much lower than the observed
 /// counts. For fewer seeds, they are scaled down, with a margin for random variation.
-const AT_LEAST: [(Event, u64); 31] = [
+const AT_LEAST: [(Event, u64); 34] = [
     (Event::Appended, 60_000),
     (Event::Decided, 120_000),
     (Event::Read, 20_000),
@@ -104,6 +110,9 @@ const AT_LEAST: [(Event, u64); 31] = [
     (Event::MessageLate, 4_000),
     (Event::MessageTwice, 4_000),
     (Event::MessageLost, 4_000),
+    (Event::AppendPipelined, 900),
+    (Event::AppendOvertook, 200),
+    (Event::PipelinedAppendLost, 100),
 ];
 /// The number of seeds to which the minimums in [`AT_LEAST`] apply.
 const SEEDS: u64 = 1_000;

@@ -30,6 +30,9 @@ const LAST_ENDANGERED: u64 = 16;
 /// How long a host may take to answer a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// In every second run, all messages between nodes take this much longer, so that leaders pipeline their appends.
+const LONG_LINK_DELAY: Duration = Duration::from_millis(7);
+
 /// The simulated network. Clones share it.
 #[derive(Clone)]
 pub(crate) struct SimulatedNetwork {
@@ -49,6 +52,9 @@ struct NetworkState {
     faults: NetworkFaults,
     /// The probability that a node loses power while it receives a snapshot.
     receivers_end: f64,
+    has_long_links: bool,
+    /// The sender, the receiver and the last log index of each request with entries that has not arrived yet.
+    appends: BTreeSet<(String, String, u64)>,
 }
 
 /// The probabilities that a message is lost, delayed or duplicated.
@@ -77,7 +83,10 @@ impl SimulatedNetwork {
         let mut random = StdRng::seed_from_u64(seed);
         let receivers_end = [0.0, 0.1, 0.4][random.random_range(0..3)];
         let (hosts, cut, faults) = (BTreeMap::new(), BTreeSet::new(), NetworkFaults::default());
-        let state = NetworkState { random, hosts, cut, faults, receivers_end };
+        // The search for a planted bug is faster on short links, where a run has more commands.
+        let has_long_links = plant == Plant::Nothing && seed.is_multiple_of(2);
+        let state =
+            NetworkState { random, hosts, cut, faults, receivers_end, has_long_links, appends: BTreeSet::new() };
         Self { state: Arc::new(Mutex::new(state)), scope: Scope::new(seed ^ 1), checker, plant }
     }
 
@@ -143,7 +152,8 @@ impl SimulatedNetwork {
             }
             false => state.random.random_range(100..3_000),
         };
-        Delivery::Arrives(Duration::from_micros(micros))
+        let is_long = state.has_long_links && state.hosts.contains_key(from) && state.hosts.contains_key(to);
+        Delivery::Arrives(Duration::from_micros(micros) + if is_long { LONG_LINK_DELAY } else { Duration::ZERO })
     }
 
     /// Whether a message is delivered twice. Each copy may be late or lost.
@@ -222,8 +232,7 @@ impl SimulatedNetwork {
         request: Bytes,
         body: Option<Box<dyn Body>>,
     ) -> Option<Result<Bytes, TransportError>> {
-        let Delivery::Arrives(after) = self.delivery(from, to) else { return None };
-        tokio::time::sleep(after).await;
+        self.carry(from, to, &request).await?;
         let Some(host) = self.host(to) else {
             return Some(Err(TransportError::NotSent(format!("nothing listens at {to}"))));
         };
@@ -231,6 +240,33 @@ impl SimulatedNetwork {
         let Delivery::Arrives(after) = self.delivery(to, from) else { return None };
         tokio::time::sleep(after).await;
         Some(Ok(answer))
+    }
+
+    /// Waits until a request arrives; returns `None` if it is lost. Counts what happens to pipelined appends.
+    async fn carry(&self, from: &str, to: &str, request: &Bytes) -> Option<()> {
+        let ends = match Request::decode(request.clone()).map(|request| request.body) {
+            Ok(RequestBody::Append(append)) => {
+                append.previous.map(|id| id.index).zip(append.entries.last().map(|it| it.1))
+            }
+            _ => None,
+        };
+        let on_link = |index| (from.to_owned(), to.to_owned(), index);
+        let (previous, own) = ends.map(|(previous, last)| (on_link(previous), on_link(last))).unzip();
+        let count_if_behind = |event| {
+            if previous.as_ref().is_some_and(|previous| self.state.lock().appends.contains(previous)) {
+                self.checker.count(event);
+            }
+        };
+        count_if_behind(Event::AppendPipelined);
+        let Delivery::Arrives(after) = self.delivery(from, to) else {
+            count_if_behind(Event::PipelinedAppendLost);
+            return None;
+        };
+        self.state.lock().appends.extend(own.clone());
+        tokio::time::sleep(after).await;
+        count_if_behind(Event::AppendOvertook);
+        self.state.lock().appends.retain(|append| Some(append) != own.as_ref());
+        Some(())
     }
 
     /// Returns the answer of the host; `None` if the host goes down before it answers.

@@ -130,6 +130,8 @@ fn client(throttle: &Arc<SnapshotThrottle>, receivers: &Arc<Receivers>, to: u64)
         throttle: throttle.clone(),
         window: Arc::default(),
         asleep: Arc::default(),
+        round_trips: Arc::default(),
+        log_end: crate::runtime::watch::Sender::new(0).subscribe(),
     };
     RaftClient { network, to, node: format!("n{to}"), warned_unreadable: false.into() }
 }
