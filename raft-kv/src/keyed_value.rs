@@ -136,6 +136,14 @@ pub trait KeyedValue: Wire + Clone {
         Self::command(current, key, command)
     }
 
+    /// Whether this command is sent even if the shard is overloaded, because it finishes work that was accepted before.
+    /// Its sender must limit the number of such commands.
+    #[doc(hidden)]
+    fn finishes_work(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Whether this command may exceed the shard's size limit for commands; see [`rafted_value::Value::may_be_large`].
     fn may_be_large(command: &Self::Command) -> bool {
         let _ = command;

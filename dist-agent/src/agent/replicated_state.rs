@@ -93,6 +93,10 @@ impl KeyedValue for AgentCell {
         matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. })
     }
 
+    fn finishes_work(command: &AgentCommand) -> bool {
+        matches!(command, AgentCommand::Settle { .. } | AgentCommand::Claim(_) | AgentCommand::Drop { .. })
+    }
+
     fn shares_entries(_: u32) -> bool {
         true
     }

@@ -163,7 +163,13 @@ impl<K: KeyedValue> Keyspace<K> {
             };
             keyspace
                 .dispatcher
-                .command::<Shard<K>, _>(keyspace.target(&key), K::account(&key), &command, limit, read)
+                .command::<Shard<K>, _>(
+                    keyspace.target(&key),
+                    Some(K::account(&key).unwrap_or_default()),
+                    &command,
+                    limit,
+                    read,
+                )
                 .await
         })
     }
@@ -251,11 +257,12 @@ impl<K: KeyedValue> Keyspace<K> {
             ShardReply::Refused(refused) => Ok(Err(refused)),
             other => Err(other.into()),
         };
-        let ShardCommand::Run(Run { key, .. }) = command else {
+        let ShardCommand::Run(Run { key, command: inner, .. }) = command else {
             unreachable!("`CheckedRun::new` creates this variant")
         };
         let target = Target { id, ..self.target(key) };
-        let done = self.dispatcher.command::<Shard<K>, _>(target, K::account(key), command, limit, read).await?;
+        let party = (!K::finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
+        let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await?;
         done.map_err(|refused| refusal_error(refused, once.clone()))
     }
 

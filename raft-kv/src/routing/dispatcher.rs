@@ -216,7 +216,7 @@ impl Dispatcher {
 
     /// Runs a command on a key. Despite retries, the command runs at most once. `read` extracts the result from the
     /// reply, or returns `Moved` if the shard does not own the key. If commands have to wait for the shard, their
-    /// accounts take turns.
+    /// accounts take turns. A command without an account never waits.
     ///
     /// Thousands of these futures exist at once. To keep each of them small, this method boxes the inner futures that
     /// it rarely needs.
@@ -229,13 +229,16 @@ impl Dispatcher {
         read: impl Fn(V::Reply) -> Result<T, Moved>,
     ) -> Result<T, KvError> {
         let mut route = self.route_to(target, limit).await?;
-        let bytes = encode_to_vec(command).map_err(malformed)?.len();
-        let sender = (account.unwrap_or_default(), target.hash);
-        let permit = self.admission.admit(group_of(&route, target), sender, bytes, limit).await?;
-        if permit.has_waited {
+        let mut permit = None;
+        if let Some(account) = account {
+            let bytes = encode_to_vec(command).map_err(malformed)?.len();
+            permit = Some(self.admission.admit(group_of(&route, target), (account, target.hash), bytes, limit).await?);
+        }
+        if permit.as_ref().is_some_and(|permit| permit.has_waited) {
             route = self.route_to(target, limit).await?;
         }
         let outcome = self.send_command::<V, T>(route, &target, command, &limit, read).await;
+        let Some(permit) = permit else { return outcome };
         permit.finish(match &outcome {
             Ok(_) => End::Answered,
             Err(KvError::Unknown(UnknownOutcome::Timeout(_))) => End::Unanswered,

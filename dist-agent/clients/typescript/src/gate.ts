@@ -39,7 +39,7 @@ const RECENT = 50;
 /** The maximum number of commands in one batch. */
 const MAX_BATCH_COMMANDS = 256;
 
-/** A lane of commands starts no request while this many of its commands are in flight. A node queues twice as many. */
+/** A lane of commands starts no request while this many of its commands are in flight. */
 const MAX_OPEN_COMMANDS = 1_024;
 
 /** A larger command is sent alone, because a batch would save little. */

@@ -41,6 +41,9 @@ const REPLY_MARGIN: u32 = 2;
 /// regardless of the window. So a few slow keys cannot shut out the others, and an outdated estimate gets corrected.
 const FEW_KEYS: usize = 16;
 const MIN_PER_KEY: u32 = 4;
+/// The same for large commands: while fewer keys than this have some in flight, a further key may have one, as long as
+/// they all fit into the largest window.
+const FEW_LARGE_KEYS: usize = 3;
 /// After this time without commands, the estimate is dropped.
 const ESTIMATE_KEPT_FOR: Duration = Duration::from_secs(1);
 
@@ -182,7 +185,12 @@ impl Gate {
     /// Whether a command may be sent regardless of the window and the queue.
     fn is_exempt(&self, Demand { key, units, .. }: Demand) -> bool {
         let is_rare = || self.keys.len() < FEW_KEYS && self.keys.get(&key).is_none_or(|&count| count < MIN_PER_KEY);
-        self.units_in_flight == 0 || (units == 1 && is_rare())
+        let is_rare_large = || {
+            self.keys.len() < FEW_LARGE_KEYS
+                && !self.keys.contains_key(&key)
+                && self.units_in_flight + units <= MAX_WINDOW
+        };
+        self.units_in_flight == 0 || if units == 1 { is_rare() } else { is_rare_large() }
     }
 
     /// Whether the window has room for a command.

@@ -183,3 +183,15 @@ async fn the_window_grows_for_a_distant_shard() {
     let sent = outcomes(shard.offer(10_000, 2, DEFAULT).await).await;
     assert!(sent[15_000..].iter().all(|(outcome, took)| *outcome == Outcome::Done && *took < ms(120)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_key_with_large_commands_does_not_shut_out_those_of_other_keys() {
+    let admission = Admission::default();
+    let admit = |key, timeout| admission.admit("g", ("a", KeyHash(key)), 100_000, TimeLimit::new(timeout));
+    for _ in 0..5 {
+        let slow = admit(0, 60 * SECOND).await.unwrap();
+        assert!(admit(1, DEFAULT).now_or_never().is_some_and(|admitted| admitted.is_ok()));
+        sleep(3 * SECOND).await;
+        slow.finish(End::Answered);
+    }
+}

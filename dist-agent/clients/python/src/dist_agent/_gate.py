@@ -43,7 +43,7 @@ MAX_BATCH_COMMANDS = 256
 """The maximum number of commands in one batch."""
 
 MAX_OPEN_COMMANDS = 1024
-"""A lane of commands starts no request while this many of its commands are in flight. A node queues twice as many."""
+"""A lane of commands starts no request while this many of its commands are in flight."""
 
 MAX_BATCHED_BYTES = 64 << 10
 """A larger command is sent alone, because a batch would save little."""

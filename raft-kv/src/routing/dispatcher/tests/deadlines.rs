@@ -83,6 +83,6 @@ async fn a_large_command_gets_time_for_its_transfer() {
     let command = ShardCommand::ForgetClient { key: "k".into(), client: "c".repeat(2 << 20), after: 0 };
     let target = Target { keyspace: "a", id: None, type_name: Count::NAME, key: "k", hash: KeyHash::of("k") };
     let limit = TimeLimit::new(Duration::from_secs(20));
-    let reply = dispatcher.command::<Shard<Count>, _>(target, None, &command, limit, Ok).await;
+    let reply = dispatcher.command::<Shard<Count>, _>(target, Some(""), &command, limit, Ok).await;
     assert!(matches!(reply, Ok(ShardReply::Forgot(_))), "{reply:?}");
 }
