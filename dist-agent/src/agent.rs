@@ -245,6 +245,12 @@ pub trait Agent: Wire {
         None
     }
 
+    /// The module that `register_successor` registers. Clients need it, too, although they register nothing.
+    #[doc(hidden)]
+    fn successor() -> Option<module_registry::Successor> {
+        None
+    }
+
     /// Returns the conversions for earlier versions of the agent's types. [`versions!`](crate::versions!) generates
     /// this method. If these conversions cover a version, the runtime uses them instead of [`Agent::upgrade`] and the
     /// other `upgrade` and `downgrade` methods.

@@ -361,6 +361,8 @@ pub(crate) trait Module: Send + Sync {
     fn forms(&self) -> u32;
     /// The version of the cluster's data formats that the module's newest version needs.
     fn newest_version_forms(&self) -> u32;
+    /// The module that nodes run in place of this one, if there is one.
+    fn successor(&self) -> Option<&'static dyn Module>;
     /// Whether `command` may run even while a node of the cluster is at its data limit. `command` must be encoded in
     /// the module's newest format.
     fn runs_when_full(&self, command: &[u8]) -> bool;
@@ -447,6 +449,10 @@ pub(crate) fn module_of<A: Agent>() -> &'static dyn Module {
     &TypedModule::<A>(PhantomData)
 }
 
+/// The module that nodes run in place of a built-in one.
+#[allow(missing_debug_implementations, reason = "programs cannot name this type")]
+pub struct Successor(pub(crate) &'static dyn Module);
+
 impl<A: Agent> Module for TypedModule<A> {
     fn name(&self) -> &'static str {
         A::MODULE
@@ -466,6 +472,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn forms(&self) -> u32 {
         A::FORMS
+    }
+
+    fn successor(&self) -> Option<&'static dyn Module> {
+        A::successor().map(|successor| successor.0)
     }
 
     fn newest_version_forms(&self) -> u32 {

@@ -309,8 +309,8 @@ impl<'a> CommandExecution<'a> {
 
     /// Once no rollback is possible, converts a command for a built-in module to the module's newest version.
     fn convert_to_newest(&mut self) {
-        if let Some(module) = self.agents.registry.module(self.id.module())
-            && let Some(command) = module.raised_command(self.version, &self.command)
+        let module = self.module.successor().unwrap_or(self.module);
+        if let Some(command) = module.raised_command(self.version, &self.command)
             && self.agents.nodes.published().writes_forms(module.newest_version_forms())
         {
             (self.module, self.version, self.command) = (module, module.version(), command);

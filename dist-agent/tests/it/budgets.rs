@@ -312,9 +312,12 @@ async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_an_agent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_a_plain_handle() {
-    let node = Site::new(1, 1).start(0, registry::<Budget>()).await.unwrap();
+    let site = Site::new(1, 1);
+    let node = site.start(0, registry::<Budget>()).await.unwrap();
     node.kv.fleet().release_upgrade(Duration::from_secs(20)).await.unwrap();
-    let budget = node.agents.budget("default", "acme").unwrap();
+    // A client has no registered modules.
+    let client = site.client("web").await;
+    let budget = client.budget("default", "acme").unwrap();
     for (number, command) in purchase_after_downgrade().into_iter().enumerate() {
         let key = format!("step-{number}").parse::<IdempotencyKey>().unwrap();
         let send = || budget.agent().command(command.clone()).idempotency(key.clone());
@@ -324,6 +327,7 @@ async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_a_plain_handle()
     }
     let left = async || budget.usage().await.ok().and_then(|usage| Some(usage.get("a")?.left));
     eventually("the next window has the purchase", Some(1_500), left).await;
+    client.shutdown().await;
     node.stop().await;
 }
 

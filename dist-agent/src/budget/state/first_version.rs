@@ -9,6 +9,7 @@ use rafted_value::{UpgradeError, Wire, decode};
 
 use super::WideBudget;
 use crate::agent::module_registry::{RegisterError, Registry};
+use crate::agent::module_registry::{Successor, module_of};
 use crate::agent::versions::{Forms, Part, Types, Versioned};
 use crate::agent::{Agent, Moment, Outcome, StateChange};
 use crate::budget::account::Account;
@@ -106,6 +107,10 @@ impl Agent for Budget {
 
     fn register_successor(registry: &mut Registry) -> Option<Result<(), RegisterError>> {
         Some(registry.register::<WideBudget>())
+    }
+
+    fn successor() -> Option<Successor> {
+        Some(Successor(module_of::<WideBudget>()))
     }
 }
 
