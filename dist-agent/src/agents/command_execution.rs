@@ -34,6 +34,10 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_
 /// agents it has, and a deleted agent counts against the limit until the next report. The retries leave time for that
 /// report to arrive.
 const SETTLED_AFTER: Duration = Duration::from_millis(600);
+/// A larger command gets a slot before its first attempt. Without one, a command that creates an agent is logged twice.
+const LARGE_COMMAND_BYTES: usize = 8 << 10;
+/// How long such a command waits for the slot. It may not need one.
+const ADVANCE_SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct CommandExecution<'a> {
     agents: &'a Inner,
@@ -218,6 +222,9 @@ impl<'a> CommandExecution<'a> {
             if let Some(oldest) = self.oldest_state.take() {
                 Box::pin(self.check_state(incarnation, oldest)).await?;
             }
+            if given.is_none() && self.command.len() > LARGE_COMMAND_BYTES && !self.agents.recent.contains(self.hash) {
+                given = Box::pin(self.slot_in_advance(self.pool(incarnation, range))).await;
+            }
             let slot = self.slot(incarnation, range, given.take());
             match self.send(incarnation, slot).await? {
                 Attempt::Replied(reply) => return Ok(reply),
@@ -236,6 +243,14 @@ impl<'a> CommandExecution<'a> {
         }
         let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() };
         Err(why.map_or_else(timed_out, |why| *why))
+    }
+
+    /// Requests a slot before it is known whether the agent exists. If there is none, the command is sent without one.
+    async fn slot_in_advance(&self, pool: PoolName) -> Option<Box<Slot>> {
+        match self.agents.quotas.request_slot(&pool, 0, ADVANCE_SLOT_TIMEOUT.min(self.left() / 4)).await {
+            Ok(SlotAnswer::Slot(slot)) => Some(Box::new(slot)),
+            _ => None,
+        }
     }
 
     /// Requests a slot for the next attempt. If the quota has no free slot, pauses, and stores the reason in `why`.
