@@ -70,6 +70,11 @@ impl AgentNodes {
         self.nodes.iter().map(Peer::id).collect()
     }
 
+    /// Returns the nodes' processes.
+    pub fn peers(&mut self) -> &mut [Peer] {
+        &mut self.nodes
+    }
+
     /// Divides the agents into this number of shards, and keeps that number.
     pub fn set_shards(&mut self, shards: u32) -> Result<()> {
         self.command_first(&format!("shards {shards}"))
@@ -196,7 +201,7 @@ impl AgentNodes {
 }
 
 /// Divides a range into parts of about the same size.
-fn shares(all: Range<u64>, parts: usize) -> impl Iterator<Item = Range<u64>> {
+pub fn shares(all: Range<u64>, parts: usize) -> impl Iterator<Item = Range<u64>> {
     let (count, parts) = (all.end - all.start, parts as u64);
     let border = move |part: u64| all.start + count * part / parts;
     (0..parts).map(move |part| border(part)..border(part + 1))

@@ -2,12 +2,13 @@
 //! handle is dropped. A *side* is one of the systems that a benchmark compares, and a *round* is one timed run of a
 //! side.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -22,6 +23,16 @@ use super::protocols::{Protocol, Role};
 thread_local! {
     /// The program that replaces the current executable during [`with_program`].
     static OTHER_PROGRAM: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+    /// The deadline of [`with_time_limit`].
+    static DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Calls `measure`. Once `limit` has passed, each wait for the output of a [`Peer`] fails.
+pub fn with_time_limit<T>(limit: Duration, measure: impl FnOnce() -> T) -> T {
+    DEADLINE.set(Some(Instant::now() + limit));
+    let measured = measure();
+    DEADLINE.set(None);
+    measured
 }
 
 /// Calls `start`. The servers and clients that it starts run `program` instead of the current executable.
@@ -58,11 +69,12 @@ impl Drop for Killed {
     }
 }
 
-/// A server or client of a benchmark: a child process of the current executable, which reads commands line by line.
+/// A server or client of a benchmark: a child process that reads commands line by line.
 pub struct Peer {
     pub process: Killed,
     input: ChildStdin,
-    output: BufReader<ChildStdout>,
+    /// The lines of the output. A thread reads them, so that a wait for a line can time out.
+    output: Receiver<String>,
     role: Role,
 }
 
@@ -122,17 +134,21 @@ impl Peer {
     pub fn spawn(protocol: Protocol, role: Role, arguments: &[OsString]) -> Result<(Peer, f64)> {
         let mut command = Command::new(program()?);
         command.args(["peer", &value_name(protocol), &value_name(role)]).args(arguments);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let (input, output) = (child.stdin.take(), child.stdout.take());
-        let mut peer = Peer {
-            process: Killed(child),
-            input: input.context("no input")?,
-            output: BufReader::new(output.context("no output")?),
-            role,
-        };
+        let mut peer = Peer::run(&mut command, role)?;
         let ready = peer.expect("ready").with_context(|| format!("a {protocol:?} {role:?} did not start"))?;
         let at = ready.split_whitespace().next_back().and_then(|word| word.parse().ok());
         Ok((peer, at.unwrap_or(f64::NAN)))
+    }
+
+    /// Starts any program, and does not wait for it.
+    pub fn run(command: &mut Command, role: Role) -> Result<Peer> {
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process = Killed(child.with_context(|| format!("cannot start {:?}", command.get_program()))?);
+        let input = process.0.stdin.take().context("no input")?;
+        let lines = BufReader::new(process.0.stdout.take().context("no output")?).lines();
+        let (sender, output) = mpsc::channel();
+        std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        Ok(Peer { process, input, output, role })
     }
 
     pub fn id(&self) -> u32 {
@@ -145,10 +161,12 @@ impl Peer {
     }
 
     fn line(&mut self) -> Result<String> {
-        let mut line = String::new();
-        let bytes = self.output.read_line(&mut line)?;
-        ensure!(bytes > 0, "the {:?} process ended; its output is above", self.role);
-        Ok(line.trim_end().to_owned())
+        let left = DEADLINE.get().map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        match self.output.recv_timeout(left) {
+            Ok(line) => Ok(line),
+            Err(RecvTimeoutError::Disconnected) => bail!("the {:?} process ended; its output is above", self.role),
+            Err(RecvTimeoutError::Timeout) => bail!("the {:?} process has not answered within --time-limit", self.role),
+        }
     }
 
     /// Like `send_work`, but also waits until the client's warm-up is over.

@@ -266,8 +266,16 @@ impl Cluster {
 
     /// Returns the address at which the first node serves clients.
     pub fn client_address(&self) -> Result<SocketAddr> {
-        let Some(Node::Program { client, .. }) = self.nodes.first() else { bail!("the nodes serve no such clients") };
-        Ok(*client)
+        self.client_addresses().first().copied().context("the nodes serve no such clients")
+    }
+
+    /// Returns the addresses at which the nodes serve clients.
+    pub fn client_addresses(&self) -> Vec<SocketAddr> {
+        let address = |node: &Node| match node {
+            Node::Ours(_) => None,
+            Node::Program { client, .. } => Some(*client),
+        };
+        self.nodes.iter().filter_map(address).collect()
     }
 
     /// Returns the ids of the nodes' processes.

@@ -15,6 +15,17 @@ pub fn own_cpu_time() -> Duration {
     Duration::ZERO
 }
 
+/// Raises the limit on open files as far as the system allows. Child processes inherit the limit.
+pub fn raise_open_file_limit() {
+    #[cfg(unix)]
+    {
+        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+        let files = getrlimit(Resource::Nofile);
+        // If the system refuses this, a benchmark with too many connections reports the error.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    }
+}
+
 /// Returns the CPU time of a process, in steps of a hundredth of a second; zero if `/proc` does not show it.
 pub fn cpu_time_of(process: u32) -> Duration {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();

@@ -12,6 +12,7 @@
 //!      |---> commands (rows) --> agent_nodes or cluster, of this program and of an earlier one
 //!      |---> zones (rows) --> cluster, whose nodes are connected through relay or tcp_relay
 //!      |---> growth (rows) --> agent_nodes, each limited by cpu_shares
+//!      |---> tenfold (rows) --> cluster, which gets its requests from this process; agent_nodes; zones
 //!      |---> quota (rows), in this process
 //!      |---> raft_fleet (rows) --> nodes of fleets, as `peer fleet server`
 //!      |---> workers (rows) --> nodes with live workers, as `peer workers server`
@@ -23,6 +24,7 @@
 //! With `--profile`, the module `profile` samples the processes of each round, and draws flame graphs. The result table
 //! is then not printed.
 
+mod tenfold;
 mod zones;
 mod growth;
 mod commands;
@@ -168,6 +170,9 @@ fn measure(options: &Options) -> Result<ExitCode> {
     }
     if options.measures(Layer::Growth) {
         rows.extend(growth::measure(options)?);
+    }
+    if options.measures(Layer::Tenfold) {
+        rows.extend(tenfold::measure(options)?);
     }
     if let (true, Some(only)) = (rows.is_empty(), &options.only) {
         eprintln!("no row is named {only:?}; a trailing `*` matches any suffix, as in \"idle-*\"");

@@ -57,6 +57,8 @@ pub struct Options {
     pub network: Network,
     #[command(flatten)]
     pub per_node: PerNode,
+    #[command(flatten)]
+    pub tenfold: Tenfold,
 }
 
 /// The simulated network of the layer `zones`.
@@ -81,7 +83,7 @@ pub struct Network {
 #[derive(clap::Args, Clone)]
 #[command(next_help_heading = "The layer `growth`")]
 pub struct PerNode {
-    /// The percentage of one core that each node may use
+    /// The percentage of one core that each node may use, also in the rows `overload-*` of the layer `tenfold`
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(5..=800))]
     pub cpu_per_node: u32,
     /// The number of shards, divided by the number of nodes
@@ -90,6 +92,24 @@ pub struct PerNode {
     /// The number of clients in each node
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=2_048))]
     pub clients_per_node: u32,
+}
+
+/// The loads of the layer `tenfold`.
+#[derive(clap::Args, Clone)]
+#[command(next_help_heading = "The layer `tenfold`")]
+pub struct Tenfold {
+    /// Scales the numbers of listeners, tenants, agents, values and calls, in percent. Use 1 for a quick trial
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    pub size: u64,
+    /// The time after which a load fails, in seconds. Each of its two sizes has this much time
+    #[arg(long, value_name = "SECONDS", default_value_t = 180, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub time_limit: u64,
+    /// The number of commands in each request of the rows `overload-*`
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    pub batch: u64,
+    /// The commit whose Python and TypeScript clients are the baseline
+    #[arg(long, value_name = "COMMIT", default_value = "bed0190d")]
+    pub earlier_clients: String,
 }
 
 impl Network {
@@ -126,6 +146,7 @@ pub enum Layer {
     Commands,
     Zones,
     Growth,
+    Tenfold,
 }
 
 impl Options {
@@ -147,6 +168,9 @@ impl Options {
             if !earlier.is_file() {
                 return Some(format!("--earlier {given}: no such file; pass a copy of `target/release/bench`"));
             }
+        }
+        if self.profile && self.layer == Some(Layer::Tenfold) {
+            return Some("--profile: the layer `tenfold` draws no flame graphs; name another layer".to_owned());
         }
         if self.profile { refusal_of_perf() } else { None }
     }

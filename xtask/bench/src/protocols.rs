@@ -18,6 +18,7 @@ mod postgres;
 mod redis;
 mod pool;
 mod zones;
+mod listeners;
 mod budget_load;
 mod fleet;
 mod workers;
@@ -32,7 +33,8 @@ mod streams;
 mod tcp;
 mod tls;
 
-pub use agents::{AGENTS, QUOTA, TICK};
+pub use self::http::requests;
+pub use agents::{AGENTS, QUOTA, TICK, key};
 pub use shard::{KEYS as SHARD_KEYS, VALUE_BYTES as SHARD_VALUE_BYTES};
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -150,6 +152,8 @@ pub enum Protocol {
     HttpBudgets,
     /// An HTTP client that writes to budgets or keys at a constant rate
     HttpPaced,
+    /// An HTTP client that listens to topics, and publishes to them
+    HttpListeners,
     /// A client that keeps budgets in PostgreSQL
     Postgres,
     /// A client that keeps budgets in Redis
@@ -214,6 +218,7 @@ pub fn run(options: PeerOptions) -> Result<()> {
                 | Protocol::HttpKeys
                 | Protocol::HttpBudgets
                 | Protocol::HttpPaced
+                | Protocol::HttpListeners
                 | Protocol::Postgres
                 | Protocol::Redis,
             ) => bail!("this protocol has no server of its own"),
@@ -234,6 +239,7 @@ pub fn run(options: PeerOptions) -> Result<()> {
             (Role::Client, Protocol::HttpKeys) => work(http::connect_to_keys(&options).await?).await,
             (Role::Client, Protocol::HttpBudgets) => budget_load::run(http::connect_to_budgets(&options).await?).await,
             (Role::Client, Protocol::HttpPaced) => http::paced::run(&options).await,
+            (Role::Client, Protocol::HttpListeners) => listeners::run(http::topics::connect(&options).await?).await,
             (Role::Client, Protocol::Postgres) => budget_load::run(postgres::connect(&options).await?).await,
             (Role::Client, Protocol::Redis) => budget_load::run(redis::connect(&options).await?).await,
         }
@@ -249,6 +255,7 @@ fn runtime(options: &PeerOptions) -> io::Result<Runtime> {
         Protocol::Raft | Protocol::Shard | Protocol::RaftInMemory => options.groups == 1,
         Protocol::Etcd | Protocol::EtcdZones | Protocol::Http | Protocol::HttpZones | Protocol::HttpKeys => true,
         Protocol::HttpBudgets | Protocol::HttpPaced | Protocol::Postgres | Protocol::Redis => true,
+        Protocol::HttpListeners => true,
         Protocol::Agents | Protocol::AgentsInMemory if agents::has_one_thread() => {
             // Use the same runtime settings as a node of the `dist-agent` program.
             return Builder::new_multi_thread().worker_threads(1).enable_all().build();

@@ -187,6 +187,14 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Starts one system, and runs one round with many clients, and then one with a single client at the leader's node.
+pub fn many_and_one(options: &Options, name: &'static str, side: Side, tls: &Path) -> Result<(Round, Round)> {
+    let mut system = System::start(options, name, side, tls)?;
+    let (many, _) = system.round(options, "zones-256", &Vec::from_iter(0..node_count(options)), CLIENTS)?;
+    let leader = number(&system.cluster.command_client("leader")?, "node")? as usize;
+    Ok((many, system.round(options, "zones-leader", &[leader], 1)?.0))
+}
+
 /// Measures the real round trip through an idle relay, in microseconds. It exceeds `--delay`, because the relay's
 /// threads need time to wake up.
 fn ping(options: &Options) -> Result<Rounds> {

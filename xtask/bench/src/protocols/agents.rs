@@ -12,10 +12,12 @@
 //!   "among COUNT work KIND ..." --> "begin", {"operations", ...}: commands to random agents among the first COUNT
 //!   "new work KIND ..."         --> "begin", {"operations", ...}: each command activates a new agent
 //!   "budgets ...", "orders ..." --> see the modules with these names
+//!   "listeners ..."             --> see the module `protocols::listeners`
 //! ```
 
 mod budgets;
 mod orders;
+mod topics;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use dist_agent::budget::Budget;
-use dist_agent::modules::{After, Counter, CounterCommand, Timer, TimerCommand, TimerQuery};
+use dist_agent::modules::{After, Counter, CounterCommand, Timer, TimerCommand, TimerQuery, Topic};
 use dist_agent::{AGENTS_KEYSPACE, Agents, AgentsConfig, Registry};
 use futures_util::{StreamExt, TryStreamExt};
 use raft_fleet::Fleet;
@@ -32,8 +34,10 @@ use raft_fleet::batched_comm::{Identity, Traffic};
 use raft_kv::{KeyedTypes, Kv, Policy};
 use serde_json::{Value as Json, json};
 
+use self::topics::{LibraryTopics, Watched};
 use super::budget_load::Tally;
 use super::keyspace::{resize, resize_with};
+use super::listeners::Listeners;
 use super::shard::scattered;
 use super::{Client, PeerOptions, Protocol, do_work, input, now_us, parse};
 use crate::machine::own_cpu_time;
@@ -71,6 +75,8 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     registry.register::<Counter>()?;
     registry.register::<Timer>()?;
     registry.register::<Budget>()?;
+    registry.register::<Topic>()?;
+    registry.register::<Watched>()?;
     let registry = Arc::new(registry);
     let members = &options.members;
     let builder = Fleet::builder(&options.name).listen(options.address);
@@ -92,10 +98,15 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     let kv = Kv::start(fleet.clone(), types);
     kv.ready().await;
     let agents = Agents::start(kv.clone(), registry, config).await;
+    let mut listeners = Listeners::new(LibraryTopics(agents.clone()));
     let node = Node { name: options.name.as_str().into(), kv, agents, next: Arc::default(), tally: Tally::default() };
     let mut input = input();
     while let Some(line) = input.recv().await {
-        node.handle_command(&line).await.with_context(|| format!("command {line:?} failed"))?;
+        let done = match line.strip_prefix("listeners ") {
+            Some(command) => listeners.handle_command(command).await,
+            None => node.handle_command(&line).await,
+        };
+        done.with_context(|| format!("command {line:?} failed"))?;
     }
     Ok(())
 }

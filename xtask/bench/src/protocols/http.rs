@@ -3,6 +3,8 @@
 //! client.
 
 pub mod paced;
+pub mod topics;
+pub mod requests;
 
 use std::net::SocketAddr;
 use std::ops::Range;
