@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{
-    ClientSession, Clock, CommandError, CommandId, GroupClient, NotHappened, QueryError, Value, reply_of, send_query,
+    ClientSession, Clock, CommandError, CommandId, Forms, GroupClient, NotHappened, QueryError, Value, reply_of,
+    send_in_forms, send_query,
 };
 use tokio::time::Instant;
 
@@ -28,8 +29,15 @@ impl Access {
 
     /// Runs a command of the cluster group, the Raft group that stores which nodes and groups exist. Retries do not
     /// apply the command twice.
+    ///
+    /// The command has the group's first version, because only registrations need a later one. The first command of a
+    /// later version waits for an answer from each member, and that command must not be the one that records a crash.
     pub(crate) async fn cluster_command(&self, command: Command, timeout: Duration) -> Result<Reply, CommandError> {
-        self.command::<Cluster>(&self.session, CLUSTER_GROUP, &command, (None, 0), timeout).await
+        let send = |id, left| {
+            let send = move |bytes| self.client.boxed_command(CLUSTER_GROUP, bytes, left);
+            send_in_forms::<Cluster, _>(Forms::FIRST, &command, Some(id), 0, send)
+        };
+        reply_of::<Cluster>(&self.session.run(CLUSTER_GROUP, None, timeout, || self.clock.wall(), send).await?)
     }
 
     /// Runs a command of a group. Retries do not apply the command twice. `number` is the command's id, if the caller
