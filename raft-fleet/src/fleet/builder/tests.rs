@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use batched_comm::{Address, EndpointConfig, MemoryCa};
-use rafted_value::{CommandError, MAX_OPEN_SERIALS, NotHappened, encode_command};
+use rafted_value::{CommandError, MAX_OPEN_SERIALS, NotHappened, Value as _, encode_command_as};
 use tempfile::TempDir;
 
 use super::*;
@@ -101,7 +101,7 @@ async fn a_client_does_not_pass_for_a_node() {
     }
     let client = Client::connect(world.addresses.clone(), world.ca.issue("app").unwrap()).await.unwrap();
     let command = Command::Drain { node: "n1".into() };
-    let bytes = encode_command::<Cluster>(&command, None, 0).unwrap();
+    let bytes = encode_command_as::<Cluster>(Cluster::version_in(1), &command, None, 0).unwrap();
     let refused = client.client().command(CLUSTER_GROUP, bytes.clone(), DEADLINE).await;
     assert!(matches!(refused, Err(CommandError::NotHappened(NotHappened::Malformed(_)))), "{refused:?}");
     fleets[0].client().command(CLUSTER_GROUP, bytes, DEADLINE).await.expect("a node may send this command");
