@@ -32,6 +32,8 @@ pub(crate) const MAX_RELEASED_AT_ONCE: usize = 500;
 
 /// The error message of a failed backup ends with this text if starting the backup again may help.
 pub(crate) const BACK_UP_AGAIN: &str = "back up again";
+/// Begins the message of an error after which the same request may succeed.
+pub(crate) const NOT_PAUSED: &str = "the shards could not be paused at the same time";
 
 /// A part of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -27,7 +27,7 @@ use super::request::{ApiQuery, Options, Page, cursor};
 use crate::agent::message::{AGENTS_KEYSPACE, CHECKPOINT_FORMS};
 use crate::agents::cell_version;
 use crate::blob::{Blob, EXPIRY_FORMS};
-use crate::node::backup::{BACK_UP_AGAIN, Block, SavedKey};
+use crate::node::backup::{BACK_UP_AGAIN, Block, NOT_PAUSED, SavedKey};
 use crate::node::http::state::Serving;
 
 /// How long the shards keep a checkpoint after its last renewal. So an abandoned backup holds memory for this long.
@@ -170,8 +170,10 @@ async fn begin(serving: &Serving, without: &[String], options: &Options) -> Resu
     }
     let taken = serving.kv.take_checkpoint(without.to_vec(), CHECKPOINT_KEPT_FOR).timeout(options.timeout()).await?;
     let Some(Checkpoint { id, time, newest_keyspace }) = taken else {
-        let message = "the shards could not be paused at the same time, because they are overloaded or moving: back up \
-                       later, or add --no-pause to read each shard at a different moment";
+        let message = format!(
+            "{NOT_PAUSED}, because they are overloaded or moving: back up later, or add --no-pause to read each shard \
+             at a different moment"
+        );
         return Err(ApiError::new(Code::WRONG_STATE, message));
     };
     let (time, next) = (time.as_millis(), NextBlock::Quotas { after: None });

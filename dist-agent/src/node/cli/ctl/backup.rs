@@ -17,7 +17,7 @@ use ureq::http::Method;
 use super::requests::Answered;
 use super::{Answer, Client, CtlError};
 use crate::agents::{self, MAX_RESTORED_BYTES};
-use crate::node::backup::{self, BACK_UP_AGAIN, Block};
+use crate::node::backup::{self, BACK_UP_AGAIN, Block, NOT_PAUSED};
 use crate::node::settings::toml_file::FileError;
 use crate::node::timestamp::rfc3339;
 
@@ -231,7 +231,9 @@ pub(super) fn retry_for(
 ) -> Result<Answered, CtlError> {
     let is_temporary = |error: &CtlError| match error {
         CtlError::NoNode { .. } => true,
-        CtlError::Refused { code, .. } => matches!(code.as_str(), "overloaded" | "unknown_outcome"),
+        CtlError::Refused { code, message, .. } => {
+            matches!(code.as_str(), "overloaded" | "unknown_outcome") || message.starts_with(NOT_PAUSED)
+        }
         _ => false,
     };
     let since = Instant::now();
