@@ -248,6 +248,11 @@ def test_a_listener_begins_now_at_the_start_or_at_a_position(nodes: Nodes) -> No
         # An agent keeps 128 KiB of messages, so only the last four of these remain.
         for _ in range(5):
             topic.command({"publish": "x" * 30_000})
+        # The nodes keep the others for ten seconds more.
+        deadline = time.monotonic() + TIMEOUT
+        while first(START, 1) != [None] or first(position, 1) != [None]:
+            assert time.monotonic() < deadline, "the old messages are still there"
+            time.sleep(0.5)
         assert first(position, 2) == first(START, 2) == [None, 4]
         for agent, after in [(topic, "nonsense"), (cluster.agent("acme", "counter", "c"), None)]:
             with pytest.raises(Refused, match="invalid_request"):
