@@ -229,19 +229,22 @@ pub(super) fn retry_for(
     timeout: Duration,
     mut send: impl FnMut() -> Result<Answered, CtlError>,
 ) -> Result<Answered, CtlError> {
-    let is_temporary = |error: &CtlError| match error {
-        CtlError::NoNode { .. } => true,
-        CtlError::Refused { code, message, .. } => {
-            matches!(code.as_str(), "overloaded" | "unknown_outcome") || message.starts_with(NOT_PAUSED)
-        }
-        _ => false,
-    };
     let since = Instant::now();
     loop {
         match send() {
             Err(error) if is_temporary(&error) && since.elapsed() < timeout => thread::sleep(PAUSE),
             result => return result,
         }
+    }
+}
+
+fn is_temporary(error: &CtlError) -> bool {
+    match error {
+        CtlError::NoNode { .. } => true,
+        CtlError::Refused { code, message } => {
+            matches!(code.as_str(), "overloaded" | "unknown_outcome") || message.contains(NOT_PAUSED)
+        }
+        _ => false,
     }
 }
 
@@ -291,5 +294,29 @@ impl Counts {
     pub(super) fn text(&self) -> String {
         let Self { quotas, keyspaces, keys, agents } = self;
         format!("{quotas} quotas, {keyspaces} keyspaces, {keys} keys and {agents} agents")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dist_agent_dev::client::{Kind, Problem};
+
+    use super::super::requests::failed;
+    use super::*;
+
+    #[test]
+    fn a_backup_is_retried_if_the_shards_could_not_be_paused() {
+        let wrong_state = |message: String| Problem {
+            kind: Kind::Refused,
+            node: "localhost:8101".to_owned(),
+            code: "wrong_state".to_owned(),
+            message,
+            status: Some(409),
+            retry_after: None,
+            is_overtaken: false,
+            by_node: Vec::new(),
+        };
+        assert!(is_temporary(&failed(wrong_state(format!("{NOT_PAUSED}, because they are moving")), None)));
+        assert!(!is_temporary(&failed(wrong_state(format!("the checkpoint has expired: {BACK_UP_AGAIN}")), None)));
     }
 }
