@@ -326,12 +326,20 @@ fn leadership(raft: &Raft) -> Option<Leadership> {
     Some(Leadership { term: raft.metrics().borrow_watched().current_term, is_current })
 }
 
-/// Renews the leader's lease by sending heartbeats, if the lease has expired or is about to expire. This happens after
-/// the group has hibernated, for example. Without a lease, openraft refuses commands and membership changes, and their
-/// callers would have to back off and retry.
+/// Renews the leader's lease by sending heartbeats, if the lease is missing or is about to expire. This happens just
+/// after an election, and after the group has hibernated. Without a lease, openraft refuses commands and membership
+/// changes, and their callers would have to back off and retry.
 pub(crate) async fn renew(raft: &Raft, lease: Duration) {
-    let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
-    if acknowledged.is_none_or(|at| at.elapsed() < lease.mul_f64(LEASE_RENEWAL_FRACTION)) {
+    let may_write = {
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        match metrics.last_quorum_acked {
+            Some(at) => at.elapsed() < lease.mul_f64(LEASE_RENEWAL_FRACTION),
+            // A single voter needs no lease.
+            None => metrics.membership_config.voter_ids().nth(1).is_none(),
+        }
+    };
+    if may_write {
         return;
     }
     // Ignore errors: if the renewal fails, the next request to openraft also fails, and reports the error.

@@ -35,6 +35,8 @@ pub struct Hub {
     bodies: Arc<Mutex<Bodies>>,
     /// How long each answer to a request for the time is on its way.
     time_delay: Arc<Mutex<Duration>>,
+    /// How long each other answer is on its way.
+    answer_delay: Arc<Mutex<Duration>>,
 }
 
 /// Statistics of the sent bodies, by sender and receiver, and the planned interruptions.
@@ -93,6 +95,11 @@ impl Hub {
     /// Delays the answers to requests for a member's time. Other answers are not affected.
     pub fn delay_time_reports(&self, delay: Duration) {
         *self.time_delay.lock() = delay;
+    }
+
+    /// Delays all answers except those to requests for a member's time.
+    pub fn delay_answers(&self, delay: Duration) {
+        *self.answer_delay.lock() = delay;
     }
 
     pub fn heal(&self) {
@@ -188,8 +195,8 @@ impl Transport for Link {
             let answer = tokio::time::timeout(timeout, replica.handle(request, timeout)).await;
             let answer = answer.map_err(|_| TransportError::Lost(format!("{timeout:?} passed")))?;
             hub.note(&here, &node, &answer);
-            let delay = *hub.time_delay.lock();
-            if asks_time && !delay.is_zero() {
+            let delay = if asks_time { *hub.time_delay.lock() } else { *hub.answer_delay.lock() };
+            if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
             if hub.is_cut(&node, &here) { Err(TransportError::Lost("cut meanwhile".into())) } else { Ok(answer) }

@@ -1,11 +1,13 @@
-//! Tests a group whose members are far apart. They use real QUIC on a simulated network, in virtual time.
+//! Tests a group whose members are far apart. The tests use virtual time.
+
+use std::time::Duration;
 
 use batched_comm::test_net::TestNet;
 use futures_util::future::join_all;
-use rafted_value::Role;
+use rafted_value::{Role, TokioClock, encode_command};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::TIMEOUT;
+use crate::cluster::{Cluster, Command, Journal, TIMEOUT};
 use crate::large_commands::{DELAY, slow_group};
 
 #[tokio::test(start_paused = true)]
@@ -29,4 +31,22 @@ async fn a_command_does_not_wait_for_the_round_trip_of_an_earlier_one() {
     // Without pipelining, the median is at least one and a half round trips. The slowest commands prove nothing,
     // because the first ones may have to wait until the leader has renewed its lease.
     assert!(times[times.len() / 2] < round_trip.mul_f64(1.2), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_accepts_a_command_before_its_first_heartbeat_is_answered() {
+    let cluster = Cluster::in_virtual_time(&["n1", "n2", "n3"], TokioClock::default()).await;
+    let command = || encode_command::<Journal>(&Command::Add(1), None, 0).unwrap();
+    cluster.lead("n1").await;
+    cluster.nodes["n1"].replica.propose(command(), TIMEOUT).await.unwrap();
+    cluster.hub.delay_answers(Duration::from_millis(30));
+    let successor = &cluster.nodes["n2"].replica;
+    let first_command = async {
+        let mut changes = successor.status_changes();
+        while successor.status().role != Role::Leader && changes.changed().await {}
+        successor.propose(command(), TIMEOUT).await
+    };
+    tokio::join!(cluster.lead("n2"), first_command).1.unwrap();
+    assert_eq!(cluster.local("n2"), [1, 1]);
+    cluster.shutdown().await;
 }
