@@ -36,7 +36,7 @@ const LONG: Duration = Duration::from_secs(5);
 
 /// The loads. The name of a row is the name of its load, a hyphen, and the name of the aim.
 const LOADS: [(&str, &[Aim], Load); 13] = [
-    ("listeners-http", listeners::AIMS, |run| listeners::over_http(run).boxed_local()),
+    ("listeners-http", listeners::HTTP_AIMS, |run| listeners::over_http(run).boxed_local()),
     ("listeners-library", listeners::AIMS, |run| listeners::in_library(run).boxed_local()),
     ("tenants", tenants::AIMS, |run| tenants::measure(run).boxed_local()),
     ("million", million::AIMS, |run| million::measure(run).boxed_local()),

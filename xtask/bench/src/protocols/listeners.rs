@@ -58,8 +58,10 @@ pub trait Topics: Clone + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns a count that grows if the node runs queries for listeners or watches.
-    async fn queries(&self) -> Result<f64>;
+    /// Returns the number of queries that the node has run for watches, if this process can count them.
+    fn queries(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The listeners of one process.
@@ -136,7 +138,7 @@ impl<T: Topics> Listeners<T> {
                 json!({ "lost": pending + state.wrong, "error": state.error })
             }
             ["watch"] => self.topics.watch().await.map(|()| json!({}))?,
-            ["queries"] => json!({ "queries": self.topics.queries().await? }),
+            ["queries"] => json!({ "queries": self.topics.queries() }),
             ["write", ms] => {
                 let (end, mut writes) = (Instant::now() + Duration::from_millis(ms.parse()?), 0);
                 while Instant::now() < end {

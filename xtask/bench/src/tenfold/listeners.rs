@@ -25,12 +25,13 @@ const FEW_CPU: &str = "with 10 listeners";
 pub const AIMS: &[Aim] = &[
     Aim::new("unconnected", "listeners").at_most(0.0),
     Aim::new("p50", "ms").against(Baseline::Figure(ALLOWED_DELAY)).at_most(1.0),
-    // The bound is above 0, because a node may also check a shard periodically.
-    Aim::new("queries", "per write elsewhere").at_most(0.01),
     Aim::new("write-cpu", "us").against(Baseline::Figure(FEW_CPU)),
     Aim::new("reconnect", "s"),
     Aim::new("lost", "messages").at_most(0.0),
+    Aim::new("queries", "per write elsewhere").at_most(0.0),
 ];
+/// Queries can be counted only inside the nodes.
+pub const HTTP_AIMS: &[Aim] = AIMS.split_at(AIMS.len() - 1).0;
 
 pub async fn over_http(run: &mut Run) -> Result<()> {
     let (cluster, _) = run.start(Side::HttpDurable)?;
@@ -64,7 +65,10 @@ fn measure(run: &mut Run, mut processes: Processes, full: u64) -> Result<()> {
     require_zero(&added, "unconnected")?;
     run.figures.set("p50", processes.median_delay(ms)?);
     let (queries, cpu_us) = processes.write_elsewhere(ms)?;
-    run.figures.set("queries", queries);
+    if let Some(queries) = queries {
+        // A watch also reads on a slow timer, which can hit one of two rounds. Reads that writes cause would hit both.
+        run.figures.set("queries", queries.min(processes.write_elsewhere(ms)?.0.context("no count of queries")?));
+    }
     run.figures.set("write-cpu", cpu_us);
 
     // Each listener must get one message that is published while it is away, and one after it has returned.
@@ -118,11 +122,17 @@ impl Processes<'_> {
 
     /// Writes to an agent without listeners. Returns the queries per write, and the nodes' CPU time per write in
     /// microseconds.
-    fn write_elsewhere(&mut self, ms: u128) -> Result<(f64, f64)> {
-        let (queries, cpu) = (sum(&self.send("queries")?, "queries")?, cpu_seconds(&self.nodes));
+    fn write_elsewhere(&mut self, ms: u128) -> Result<(Option<f64>, f64)> {
+        let (before, cpu) = (self.queries()?, cpu_seconds(&self.nodes));
         let writes = sum(&self.send(&format!("write {ms}"))?, "writes")?;
         let cpu = cpu_seconds(&self.nodes) - cpu;
-        Ok(((sum(&self.send("queries")?, "queries")? - queries) / writes, cpu * 1e6 / writes))
+        let queries = self.queries()?.zip(before).map(|(after, before)| (after - before) / writes);
+        Ok((queries, cpu * 1e6 / writes))
+    }
+
+    /// Returns the number of queries so far, if the processes count them.
+    fn queries(&mut self) -> Result<Option<f64>> {
+        Ok(self.send("queries")?.iter().map(|answer| answer["queries"].as_f64()).sum())
     }
 }
 

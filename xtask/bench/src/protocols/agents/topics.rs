@@ -80,7 +80,7 @@ impl Topics for LibraryTopics {
         Ok(())
     }
 
-    async fn queries(&self) -> Result<f64> {
-        Ok(QUERIES.load(Ordering::Relaxed) as f64)
+    fn queries(&self) -> Option<u64> {
+        Some(QUERIES.load(Ordering::Relaxed))
     }
 }

@@ -75,9 +75,4 @@ impl Topics for HttpTopics {
     async fn write_elsewhere(&self) -> Result<()> {
         self.http.insist(0, &add_one(&key(0), PATIENT)).await.map(drop)
     }
-
-    /// No metric counts queries. But a linearizable query needs a round of heartbeats, and those are counted.
-    async fn queries(&self) -> Result<f64> {
-        self.http.metric(r#"rafted_value_read_rounds_total{type="kv.shard.agent"}"#).await
-    }
 }
