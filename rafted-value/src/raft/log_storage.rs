@@ -195,6 +195,9 @@ impl RaftLogStorage<Types> for LogStore {
         let last = entries.last().map(|entry| entry.index);
         self.wal.wait_for_queue_space().await;
         self.wal.append_with_others(self.replica, entries, Box::new(move |result| callback.io_completed(result)));
+        // The callback's error comes too late. Before it, openraft may apply these indexes, and would read the entries
+        // that the new ones should have replaced.
+        self.wal.check_open()?;
         if let Some((end, last)) = self.end.as_ref().zip(last) {
             end.send_replace(last + 1);
         }

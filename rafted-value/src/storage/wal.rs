@@ -327,6 +327,14 @@ impl Wal {
         self.state_lock().index.state(replica)
     }
 
+    /// Fails if the log has failed or is closed. Such a log refuses all records.
+    pub(crate) fn check_open(&self) -> io::Result<()> {
+        match &self.state_lock().phase {
+            LogPhase::Open => Ok(()),
+            ended => Err(ended.error()),
+        }
+    }
+
     /// Waits until at most `MAX_QUEUED_BYTES` are queued. This is the only backpressure: the other methods add records
     /// to the queue even when it is over the limit.
     pub(crate) async fn wait_for_queue_space(&self) {

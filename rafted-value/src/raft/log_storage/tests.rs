@@ -220,3 +220,12 @@ async fn the_state_machine_neither_skips_nor_repeats_nor_undoes_an_entry() {
     assert_eq!(error.to_string(), "got a snapshot of 3 entries, but 4 entries are already applied");
     assert_eq!(machine.applied_state().await.unwrap().0, Some(log_id(1, 3)));
 }
+
+#[tokio::test]
+async fn an_append_that_the_log_refuses_fails_before_its_entries_can_be_applied() {
+    let (_dir, mut log, _) = Mode::Files.open().await.unwrap();
+    log.append([entry(1, 0, openraft::EntryPayload::Blank)], IOFlushed::noop()).await.unwrap();
+    log.wal.close();
+    log.truncate_after(None).await.unwrap();
+    assert!(log.append([entry(2, 0, openraft::EntryPayload::Blank)], IOFlushed::noop()).await.is_err());
+}
