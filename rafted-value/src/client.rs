@@ -18,13 +18,16 @@
 
 mod membership_change;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, WeakShared};
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::config::{GroupConfig, LARGEST_COMMAND_BYTES};
@@ -64,7 +67,11 @@ pub trait Route: Send + Sync + 'static {
 pub struct GroupClient {
     route: Arc<dyn Route>,
     transport: Arc<dyn Transport>,
+    successors: Arc<Mutex<Successors>>,
 }
+
+/// The running checks for a new leader, by the group and its old leader.
+type Successors = BTreeMap<(String, String), WeakShared<BoxFuture<'static, Option<String>>>>;
 
 /// The timeout of a query's first attempt. It doubles after each attempt that got no answer.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,8 +80,8 @@ const LONGEST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// additional time for its transfer. The transport reports a lost connection much earlier, so a leader that has not
 /// answered is usually just busy. A second copy would add to its load.
 const COMMAND_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// While a command waits for its reply, the client checks for a new leader. The pause before each check is half of the
-/// command's time, within these bounds.
+/// While a command waits for its reply, the client checks for a new leader. The pause before the first check is half
+/// of the command's time, within these bounds. Further checks follow after the shortest pause.
 const MIN_LEADER_CHECK_PAUSE: Duration = Duration::from_millis(250);
 const MAX_LEADER_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of nodes that one check for a new leader asks. The group's members come first.
@@ -112,7 +119,7 @@ enum Outcome {
 impl GroupClient {
     /// Creates a client that finds replicas through `route` and sends requests through `transport`.
     pub fn new(route: Arc<dyn Route>, transport: Arc<dyn Transport>) -> Self {
-        Self { route, transport }
+        Self { route, transport, successors: Arc::default() }
     }
 
     /// Whether this process knows the group. Returns `false` if the group was removed, or if this process has not
@@ -263,13 +270,32 @@ impl GroupClient {
         tokio::select! {
             biased;
             outcome = sent => outcome,
-            leader = Box::pin(self.successor_of(group, node, pause)) => Outcome::Replaced(leader),
+            Some(leader) = Box::pin(self.successor_of(group, node, pause)) => Outcome::Replaced(leader),
         }
     }
 
-    /// Waits until a node other than `old` leads the group, and returns its name. Asks the other nodes, because a
-    /// leader that is cut off from its followers may not know that it was replaced.
-    async fn successor_of(&self, group: &str, old: &str, pause: Duration) -> String {
+    /// Waits until a node other than `old` leads the group, and returns its name. All commands that wait for `old`
+    /// share one check. Otherwise a leader that is slow from overload would multiply the messages of each command.
+    async fn successor_of(&self, group: &str, old: &str, pause: Duration) -> Option<String> {
+        let check = {
+            let (mut running, key) = (self.successors.lock(), (group.to_owned(), old.to_owned()));
+            running.get(&key).and_then(WeakShared::upgrade).filter(|check| check.peek().is_none()).unwrap_or_else(
+                || {
+                    // The check is a task, so that its steps do not wake the commands. It ends with the last of them.
+                    let (client, (group, old), mut task) = (self.clone(), key.clone(), JoinSet::new());
+                    task.spawn(async move { client.ask_for_successor(&group, &old, pause).await });
+                    let check = async move { task.join_next().await?.ok() }.boxed().shared();
+                    running.retain(|_, check| check.upgrade().is_some());
+                    running.extend(check.downgrade().map(|check| (key, check)));
+                    check
+                },
+            )
+        };
+        check.await
+    }
+
+    /// Asks the other nodes, because a leader that is cut off from its followers may not know that it was replaced.
+    async fn ask_for_successor(&self, group: &str, old: &str, pause: Duration) -> String {
         loop {
             let others = self.route.nodes(group).into_iter().filter(|node| node != old);
             for node in others.take(MAX_NODES_PER_LEADER_CHECK).collect::<Vec<_>>() {
@@ -280,7 +306,7 @@ impl GroupClient {
                     _ => {}
                 }
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(MIN_LEADER_CHECK_PAUSE).await;
         }
     }
 

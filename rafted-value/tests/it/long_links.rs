@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use batched_comm::test_net::TestNet;
 use futures_util::future::join_all;
-use rafted_value::{Role, TokioClock, encode_command};
+use rafted_value::{ClientSession, Clock, Role, TokioClock, encode_command};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Command, Journal, TIMEOUT};
+use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT};
 use crate::large_commands::{DELAY, slow_group};
 
 #[tokio::test(start_paused = true)]
@@ -48,5 +48,32 @@ async fn a_new_leader_accepts_a_command_before_its_first_heartbeat_is_answered()
     };
     tokio::join!(cluster.lead("n2"), first_command).1.unwrap();
     assert_eq!(cluster.local("n2"), [1, 1]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_that_wait_for_a_silent_leader_share_one_check_for_its_successor() {
+    const COMMANDS: usize = 100;
+    let (clock, session) = (TokioClock::default(), ClientSession::random());
+    let cluster = Cluster::in_virtual_time(&["n1", "n2", "n3"], clock.clone()).await;
+    cluster.lead("n1").await;
+    let client = cluster.client("outside");
+    let add = async || {
+        let open = session.open(clock.wall(), TIMEOUT).await;
+        let command = encode_command::<Journal>(&Command::Add(1), Some(open.id()), 0).unwrap();
+        client.command(GROUP, command, TIMEOUT).await.unwrap();
+    };
+    add().await;
+    cluster.hub.silence("outside", "n1");
+    let (began, before) = (Instant::now(), cluster.hub.sent("outside", "n3"));
+    let replace_leader = async {
+        sleep(Duration::from_millis(2_500)).await;
+        let checks = cluster.hub.sent("outside", "n3") - before;
+        assert!((1..10).contains(&checks), "{checks}");
+        cluster.lead("n2").await;
+    };
+    tokio::join!(join_all((0..COMMANDS).map(|_| add())), replace_leader);
+    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert_eq!(cluster.local("n2").len(), 1 + COMMANDS);
     cluster.shutdown().await;
 }
