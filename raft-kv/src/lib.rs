@@ -68,6 +68,7 @@ pub use crate::{
     kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,
     kv::keyspace::{PrefixCursor, Subscription},
+    routing::admission::Permit,
     shard::{
         Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
         Position, Remembered, ShardActivity, TEXT, Tally, Tenure, Ticked, time_of_version,

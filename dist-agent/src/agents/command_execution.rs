@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, fingerprint};
+use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, Permit, fingerprint};
 use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
@@ -36,7 +36,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_
 const SETTLED_AFTER: Duration = Duration::from_millis(600);
 /// A larger command gets a slot before its first attempt. Without one, a command that creates an agent is logged twice.
 const LARGE_COMMAND_BYTES: usize = 8 << 10;
-/// How long such a command waits for the slot. It may not need one.
+/// How long a command waits for a slot once its turn at the shard has come. It may not need one.
 const ADVANCE_SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct CommandExecution<'a> {
@@ -222,11 +222,13 @@ impl<'a> CommandExecution<'a> {
             if let Some(oldest) = self.oldest_state.take() {
                 Box::pin(self.check_state(incarnation, oldest)).await?;
             }
-            if given.is_none() && self.command.len() > LARGE_COMMAND_BYTES && !self.agents.recent.contains(self.hash) {
-                given = Box::pin(self.slot_in_advance(self.pool(incarnation, range))).await;
+            let mut permit = None;
+            if given.is_some() || (self.command.len() > LARGE_COMMAND_BYTES && !self.agents.recent.contains(self.hash))
+            {
+                permit = Some(Box::pin(self.admit_with_slot(self.pool(incarnation, range), &mut given)).await?);
             }
             let slot = self.slot(incarnation, range, given.take());
-            match self.send(incarnation, slot).await? {
+            match self.send(incarnation, slot, permit).await? {
                 Attempt::Replied(reply) => return Ok(reply),
                 Attempt::EffectEnded(end) => {
                     if let Some(effect) = &mut self.effect {
@@ -245,12 +247,18 @@ impl<'a> CommandExecution<'a> {
         Err(why.map_or_else(timed_out, |why| *why))
     }
 
-    /// Requests a slot before it is known whether the agent exists. If there is none, the command is sent without one.
-    async fn slot_in_advance(&self, pool: PoolName) -> Option<Box<Slot>> {
-        match self.agents.quotas.request_slot(&pool, 0, ADVANCE_SLOT_TIMEOUT.min(self.left() / 4)).await {
-            Ok(SlotAnswer::Slot(slot)) => Some(Box::new(slot)),
-            _ => None,
+    /// Waits for the command's turn at its shard, and only then ensures that `slot` is fresh. In the opposite order,
+    /// each slot would expire in a long queue. If the quota grants no slot, the command is sent without one.
+    async fn admit_with_slot(&self, pool: PoolName, slot: &mut Option<Box<Slot>>) -> Result<Box<Permit>, AgentError> {
+        let permit = self.agents.keyspace.admit(self.id.as_stored(), self.command.len(), self.left()).await;
+        put_back(slot.take_if(|slot| permit.is_err() || !slot.is_fresh(Instant::now())));
+        let (permit, timeout) = (permit?, ADVANCE_SLOT_TIMEOUT.min(self.left() / 4));
+        if slot.is_none()
+            && let Ok(SlotAnswer::Slot(fresh)) = self.agents.quotas.request_slot(&pool, 0, timeout).await
+        {
+            *slot = Some(Box::new(fresh));
         }
+        Ok(permit)
     }
 
     /// Requests a slot for the next attempt. If the quota has no free slot, pauses, and stores the reason in `why`.
@@ -394,8 +402,13 @@ impl<'a> CommandExecution<'a> {
         }
     }
 
-    async fn send(&self, incarnation: u64, slot: Option<Box<Slot>>) -> Result<Attempt, AgentError> {
-        let ran = match self.request(incarnation, slot.as_deref()).versioned().await {
+    async fn send(
+        &self,
+        incarnation: u64,
+        slot: Option<Box<Slot>>,
+        permit: Option<Box<Permit>>,
+    ) -> Result<Attempt, AgentError> {
+        let ran = match self.request(incarnation, slot.as_deref(), permit).versioned().await {
             Ok(ran) => ran,
             Err(error) => {
                 if !error.is_unknown() {
@@ -417,7 +430,7 @@ impl<'a> CommandExecution<'a> {
         self.interpret_reply(ran.reply)
     }
 
-    fn request(&self, incarnation: u64, slot: Option<&Slot>) -> CommandRequest<AgentCell> {
+    fn request(&self, incarnation: u64, slot: Option<&Slot>, permit: Option<Box<Permit>>) -> CommandRequest<AgentCell> {
         let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
         let command = UserCommand {
             incarnation,
@@ -430,6 +443,9 @@ impl<'a> CommandExecution<'a> {
         let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
         let command = if self.full.is_some() { command.without_growth() } else { command };
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
+        if let Some(permit) = permit {
+            request = request.admitted(permit);
+        }
         if let Some(key) = &self.key {
             // The fingerprint (the command's hash) leaves out the slot, because a retry that adds a slot must still
             // count as the same request.

@@ -223,7 +223,9 @@ impl Quotas {
         let (cache, began) = (&self.inner.cache, Instant::now());
         let request_lock = cache.request_lock(quota);
         let _one_at_a_time = in_time(timeout, request_lock.lock()).await?;
-        if let Some(cached) = cache.get(quota, CACHE_LEASE, Instant::now()) {
+        // Accept terms that were valid when this request began. Otherwise, if answers take longer than the lease, each
+        // waiting request would need a read of its own.
+        if let Some(cached) = cache.get(quota, CACHE_LEASE, began) {
             return Ok(cached.terms);
         }
         let asked = Instant::now();
@@ -415,11 +417,13 @@ impl Quotas {
         }
         let group = self.inner.group.clone();
         let released = self.inner.spawn_with_result(async move {
-            for command in releases {
+            let group = &group;
+            let release = |command: QuotaGroupCommand| async move {
                 if let Err(error) = group.command(command).timeout(RELEASE_TIMEOUT).await {
                     tracing::debug!(%error, "releasing slots failed; they stay reserved until they expire");
                 }
-            }
+            };
+            stream::iter(releases).for_each_concurrent(QUOTAS_AT_ONCE, release).await;
         });
         // Ignore the error, which occurs only when the process shuts down.
         let _ = released.await;

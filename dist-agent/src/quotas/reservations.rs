@@ -31,6 +31,9 @@ use crate::quotas::state::{GRANT_LIFETIME, MAX_GRANT, QuotaGroupCommand};
 /// How long a pool may be idle before its slots are released. Other nodes may be waiting for these slots.
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_millis(300);
 
+/// How long a grant's slots are sent. The rest of their lifetime is left for the way to the shard.
+const FRESH_FOR: Duration = GRANT_LIFETIME.saturating_sub(Duration::from_secs(2));
+
 /// How long a pool counts as *busy* after a grant. A busy pool prefetches slots when it runs low, and doubles the size
 /// of its next batch.
 const BUSY_WITHIN: Duration = Duration::from_secs(1);
@@ -95,10 +98,10 @@ struct ReservationUse {
 }
 
 impl ReservationUse {
-    /// Whether the slots are probably still valid, by this process's clock. The shard makes the final check, by its log
-    /// time.
+    /// Whether the slots will probably still be valid at the shard, by this process's clock. The shard makes the final
+    /// check, by its log time.
     fn is_fresh(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.granted) < GRANT_LIFETIME
+        now.saturating_duration_since(self.granted) < FRESH_FOR
     }
 }
 
@@ -270,6 +273,13 @@ impl Slot {
     /// Whether the slot is valid for the quota and the hash range that `pool` names.
     pub(crate) fn is_of(&self, pool: &PoolName) -> bool {
         self.name == *pool
+    }
+
+    /// Whether the slot will probably still be valid at the shard, if it is sent now.
+    pub(crate) fn is_fresh(&self, now: Instant) -> bool {
+        let pools = self.grants.pools.lock();
+        let held = pools.get(&self.name).and_then(|pool| pool.grants.get(&self.grant.reservation));
+        held.is_some_and(|held| held.is_fresh(now))
     }
 
     /// Puts the slot back, because the shard answered without using it.

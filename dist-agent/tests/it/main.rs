@@ -42,6 +42,7 @@ mod forgotten_versions;
 mod http_sinks;
 mod joining;
 mod keys;
+mod large_bursts;
 #[cfg(unix)]
 mod listening;
 #[cfg(unix)]

@@ -19,6 +19,7 @@ use crate::error::{KvError, check_client, check_key};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::Route;
+use crate::routing::admission::Permit;
 use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
@@ -45,6 +46,7 @@ pub struct CommandRequest<K: KeyedValue> {
     keep: Duration,
     /// Boxed, because few commands have it.
     sequence: Option<Box<Once>>,
+    permit: Option<Box<Permit>>,
     timeout: Duration,
 }
 
@@ -93,6 +95,14 @@ impl<K: KeyedValue> Keyspace<K> {
         self.dispatcher.admission.check(groups, account, TimeLimit::new(timeout))
     }
 
+    /// Waits until the shard of `key` has room for a command of `bytes` bytes. Every command does this automatically.
+    /// If a part of the command could expire during the wait, call this method and then [`CommandRequest::admitted`].
+    #[doc(hidden)]
+    pub async fn admit(&self, key: &str, bytes: usize, timeout: Duration) -> Result<Box<Permit>, KvError> {
+        let account = K::account(key).unwrap_or_default();
+        self.dispatcher.admit(self.target(key), account, bytes, TimeLimit::new(timeout)).await.map(Box::new)
+    }
+
     /// Fetches the locations of the keyspace's shards, unless this process already knows them. Every request does this
     /// automatically.
     pub fn find(&self) -> Request<()> {
@@ -104,7 +114,8 @@ impl<K: KeyedValue> Keyspace<K> {
     /// Await the request, or set its options first, such as the [timeout](CommandRequest::timeout).
     pub fn command(&self, key: &str, command: K::Command) -> CommandRequest<K> {
         let run = Run { key: key.to_owned(), precondition: Precondition::None, once: None, command };
-        CommandRequest { keyspace: self.clone(), run, keep: KEPT_FOR, sequence: None, timeout: DEFAULT_TIMEOUT }
+        let (keyspace, timeout) = (self.clone(), DEFAULT_TIMEOUT);
+        CommandRequest { keyspace, run, keep: KEPT_FOR, sequence: None, permit: None, timeout }
     }
 
     /// Reads a key linearizably. Await the request, or first set its [timeout](QueryRequest::timeout) or a
@@ -250,6 +261,7 @@ impl<K: KeyedValue> Keyspace<K> {
         &self,
         id: Option<u64>,
         CheckedRun { command, once }: &CheckedRun<K>,
+        permit: Option<Box<Permit>>,
         limit: TimeLimit,
     ) -> Result<VersionedReply<K::Reply>, KvError> {
         let read = |reply| match reply {
@@ -261,9 +273,12 @@ impl<K: KeyedValue> Keyspace<K> {
             unreachable!("`CheckedRun::new` creates this variant")
         };
         let target = Target { id, ..self.target(key) };
-        let party = (!K::finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
-        let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await?;
-        done.map_err(|refused| refusal_error(refused, once.clone()))
+        let party = (permit.is_none() && !K::finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
+        let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await;
+        if let Some(permit) = permit {
+            permit.finish_with(&done);
+        }
+        done?.map_err(|refused| refusal_error(refused, once.clone()))
     }
 
     async fn route(&self, limit: TimeLimit) -> Result<Arc<Route>, KvError> {
@@ -472,6 +487,14 @@ impl<K: KeyedValue> CommandRequest<K> {
         self
     }
 
+    /// Sends the command without waiting, because the caller has waited in [`Keyspace::admit`].
+    #[doc(hidden)]
+    pub fn admitted(mut self, mut permit: Box<Permit>) -> Self {
+        permit.begin_now();
+        self.permit = Some(permit);
+        self
+    }
+
     /// Sets for how long the key remembers a request that has a name or a serial number. The time is measured in log
     /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 24 hours, which is the default. If the
     /// request is sent again after that time, it runs again. A key remembers a limited number of
@@ -485,14 +508,14 @@ impl<K: KeyedValue> CommandRequest<K> {
     /// Sends the command, and returns both the reply and the key's version after the command.
     pub fn versioned(self) -> impl Future<Output = Result<VersionedReply<K::Reply>, KvError>> + Send {
         // An `async fn` would keep several copies of the command in its future.
-        let Self { keyspace, run, keep, sequence, timeout } = self;
+        let Self { keyspace, run, keep, sequence, permit, timeout } = self;
         let checked = match sequence {
             Some(once) => CheckedRun::in_sequence(run, *once),
             None => CheckedRun::new(run, keep),
         };
         async move {
             match &checked {
-                Ok(checked) => keyspace.run(None, checked, TimeLimit::new(timeout)).await,
+                Ok(checked) => keyspace.run(None, checked, permit, TimeLimit::new(timeout)).await,
                 Err(error) => Err(error.clone()),
             }
         }

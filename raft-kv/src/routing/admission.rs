@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::NotHappened;
+use rafted_value::{NotHappened, UnknownOutcome};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-pub(crate) use self::gate::End;
-use self::gate::{Demand, Entered, Gate, UNIT_BYTES};
+use self::gate::{Demand, End, Entered, Gate, UNIT_BYTES};
 use self::pace::Mark;
+use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::routing::request::TimeLimit;
 
@@ -43,7 +43,7 @@ struct Gates {
 type SharedGate = Arc<Mutex<Gate>>;
 
 /// The permission to send one command. The command counts as in flight until this is dropped.
-pub(crate) struct Permit {
+pub struct Permit {
     gate: SharedGate,
     demand: Demand,
     mark: Mark,
@@ -123,9 +123,23 @@ impl Gates {
 }
 
 impl Permit {
+    /// Records that the command is sent only now, so that the time since its admission does not count as the shard's.
+    pub(crate) fn begin_now(&mut self) {
+        self.mark = self.gate.lock().mark(self.demand, Instant::now());
+    }
+
     /// Releases the permit, and reports how its command has ended.
-    pub(crate) fn finish(mut self, end: End) {
+    fn finish(mut self, end: End) {
         self.end = end;
+    }
+
+    /// Releases the permit of a command that has this outcome.
+    pub(crate) fn finish_with<T>(self, outcome: &Result<T, KvError>) {
+        self.finish(match outcome {
+            Ok(_) => End::Answered,
+            Err(KvError::Unknown(UnknownOutcome::Timeout(_))) => End::Unanswered,
+            Err(_) => End::Unmeasured,
+        });
     }
 }
 

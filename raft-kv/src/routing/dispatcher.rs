@@ -41,7 +41,7 @@ use tracing::{Instrument as _, debug_span};
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
-use crate::routing::admission::{Admission, End};
+use crate::routing::admission::{Admission, Permit};
 use crate::routing::request::{TimeLimit, attempt_timeout};
 use crate::routing::watches::Watches;
 use crate::routing::{Route, Routing};
@@ -238,13 +238,22 @@ impl Dispatcher {
             route = self.route_to(target, limit).await?;
         }
         let outcome = self.send_command::<V, T>(route, &target, command, &limit, read).await;
-        let Some(permit) = permit else { return outcome };
-        permit.finish(match &outcome {
-            Ok(_) => End::Answered,
-            Err(KvError::Unknown(UnknownOutcome::Timeout(_))) => End::Unanswered,
-            Err(_) => End::Unmeasured,
-        });
+        if let Some(permit) = permit {
+            permit.finish_with(&outcome);
+        }
         outcome
+    }
+
+    /// Waits until a command of `bytes` bytes may be sent to the shard of `target`.
+    pub(crate) async fn admit(
+        &self,
+        target: Target<'_>,
+        account: &str,
+        bytes: usize,
+        limit: TimeLimit,
+    ) -> Result<Permit, KvError> {
+        let route = self.route_to(target, limit).await?;
+        Ok(self.admission.admit(group_of(&route, target), (account, target.hash), bytes, limit).await?)
     }
 
     /// Sends a command that was admitted, and retries it until its outcome is known. The arguments are references, to

@@ -259,7 +259,7 @@ impl<K: KeyedValue> Keyspace<K> {
         let run_key = |runs: Vec<(usize, Run<K::Command>)>| async move {
             let mut ended = Vec::with_capacity(runs.len());
             for (at, run) in runs {
-                let ran = async { self.run(id, &CheckedRun::new(run, KEPT_FOR)?, limit).await };
+                let ran = async { self.run(id, &CheckedRun::new(run, KEPT_FOR)?, None, limit).await };
                 ended.push((at, ran.await));
             }
             ended

@@ -65,7 +65,7 @@ pub(super) enum Entered {
 
 /// How a command in flight has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(super) enum End {
     Answered,
     Unanswered,
     /// The command was refused or cancelled, so its duration says nothing about the shard's speed.
@@ -101,19 +101,10 @@ impl Gate {
         if self.is_exempt(demand) {
             return Entered::Sent(self.send(demand, now));
         }
-        let has_room = self.waiting.is_empty() && self.fits(demand);
-        if self.overload.is_present(now) {
-            let wait = if has_room { Duration::ZERO } else { self.expected_wait(party, demand) };
-            if self.is_too_long(wait, demand, now) {
-                // A refusal despite free room must not prolong the overload. Otherwise an overload would never end for
-                // callers whose deadlines are close to the round trip.
-                if !has_room {
-                    self.overload.count_excess(now);
-                }
-                return Entered::Refused;
-            }
+        if self.refuses(party, demand, now) {
+            return Entered::Refused;
         }
-        if has_room {
+        if self.has_room(demand) {
             return Entered::Sent(self.send(demand, now));
         }
         let (turn, called) = oneshot::channel();
@@ -122,18 +113,31 @@ impl Gate {
         Entered::Waits(ticket, called)
     }
 
-    /// Whether a command of `party` for a further key would be refused immediately, because the queue is too long. If
-    /// so, the command counts as refused.
+    /// Whether a command of `party` for a further key would be refused immediately. If so, the command counts as
+    /// refused.
     pub(super) fn sheds(&mut self, party: &str, limit: TimeLimit, now: Instant) -> bool {
         let demand = Demand { key: KeyHash(0), units: 1, limit };
-        let sheds = self.keys.len() >= FEW_KEYS
-            && !self.waiting.is_empty()
-            && self.overload.is_present(now)
-            && self.is_too_long(self.expected_wait(party, demand), demand, now);
-        if sheds {
+        self.keys.len() >= FEW_KEYS && self.refuses(party, demand, now)
+    }
+
+    /// Whether an overload forbids a command that is not exempt. If so, the command counts as refused.
+    fn refuses(&mut self, party: &str, demand: Demand, now: Instant) -> bool {
+        if !self.overload.is_present(now) {
+            return false;
+        }
+        let has_room = self.has_room(demand);
+        let wait = if has_room { Duration::ZERO } else { self.expected_wait(party, demand) };
+        let refuses = self.is_too_long(wait, demand, now);
+        // A refusal despite free room must not prolong the overload. Otherwise an overload would never end for callers
+        // whose deadlines are close to the round trip.
+        if refuses && !has_room {
             self.overload.count_excess(now);
         }
-        sheds
+        refuses
+    }
+
+    fn has_room(&self, demand: Demand) -> bool {
+        self.waiting.is_empty() && self.fits(demand)
     }
 
     /// Removes a command that has stopped waiting, if it is still in the queue.
@@ -169,7 +173,12 @@ impl Gate {
     fn send(&mut self, demand: Demand, now: Instant) -> Mark {
         self.units_in_flight += demand.units;
         *self.keys.entry(demand.key).or_default() += 1;
-        self.pace.mark(now)
+        self.mark(demand, now)
+    }
+
+    /// Begins to measure a command that already counts as in flight.
+    pub(super) fn mark(&self, demand: Demand, now: Instant) -> Mark {
+        self.pace.mark(self.units_in_flight - demand.units < MIN_WINDOW, now)
     }
 
     fn remove(&mut self, demand: Demand) {

@@ -26,6 +26,7 @@ pub(super) struct Mark {
     round: u64,
     answered: u64,
     sent: Instant,
+    was_alone: bool,
 }
 
 /// A sample, or an estimate.
@@ -39,12 +40,12 @@ pub(super) struct Speed {
 const MIN_REPLY_TIME: Duration = Duration::from_micros(10);
 
 impl Pace {
-    pub(super) fn mark(&self, now: Instant) -> Mark {
-        Mark { round: self.round, answered: self.answered, sent: now }
+    /// `is_alone` says that too few commands are in flight to delay each other.
+    pub(super) fn mark(&self, is_alone: bool, now: Instant) -> Mark {
+        Mark { round: self.round, answered: self.answered, sent: now, was_alone: is_alone }
     }
 
-    /// Records the outcome of a command. `answered` is its number of units, or 0 if it got no reply. `is_alone` says
-    /// that too few commands are in flight to delay each other.
+    /// Records the outcome of a command. `answered` is its number of units, or 0 if it got no reply.
     pub(super) fn record(&mut self, mark: Mark, answered: u32, is_alone: bool, now: Instant) {
         self.answered += u64::from(answered);
         let reply_time = now.saturating_duration_since(mark.sent).max(MIN_REPLY_TIME);
@@ -56,7 +57,9 @@ impl Pace {
         if self.best[1].is_none_or(|best| best.units_per_second <= units_per_second) {
             self.best[1] = Some(Speed { units_per_second, reply_time });
         }
-        // A longer time may replace the shortest one, because the leader may have moved far away.
+        // A longer time may replace the shortest one, because the leader may have moved far away. But the command
+        // must have been alone from the start: the last commands of a large batch also end alone.
+        let is_alone = is_alone && mark.was_alone;
         if answered > 0 && (is_alone || self.shortest.is_none_or(|shortest| reply_time < shortest)) {
             self.shortest = Some(reply_time);
         }

@@ -195,3 +195,18 @@ async fn one_slow_key_with_large_commands_does_not_shut_out_those_of_other_keys(
         slow.finish(End::Answered);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_slow_batch_does_not_make_a_shard_seem_far_away() {
+    let admission = Admission::default();
+    let admit = |key| admission.admit("g", ("a", KeyHash(key)), SMALL, TimeLimit::new(DEFAULT)).now_or_never();
+    let first = admit(0).unwrap().unwrap();
+    sleep(ms(5)).await;
+    first.finish(End::Answered);
+    for _ in 0..4 {
+        let batch: Vec<_> = (0..).map_while(|key| admit(key)?.ok()).collect();
+        assert!((100..=MAX_WINDOW as usize).contains(&batch.len()), "{}", batch.len());
+        sleep(ms(200)).await;
+        batch.into_iter().for_each(|permit| permit.finish(End::Answered));
+    }
+}
