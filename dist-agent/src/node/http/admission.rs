@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
 use axum::RequestExt as _;
@@ -22,10 +23,11 @@ use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::error::{ApiError, Code};
+use super::request::timeout_of;
 use super::{dashboard, sse};
 use crate::caller::Caller;
 use crate::node::http::auth::{ApiClient, Clients, Role};
-use crate::node::http::connections::CertifiedNames;
+use crate::node::http::connections::{CertifiedNames, Delayed};
 
 /// The role that each route requires. `None` means that the route skips all checks. A client that is limited to certain
 /// quotas may use only routes with `{quota}`, and only for those quotas. A test compares this table with the routes of
@@ -103,9 +105,10 @@ const ROLE_FOR_COMMANDS: Role = Role::Write;
 const WHO_AM_I: &str = "/v1/whoami";
 
 const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
+const WATCH: &str = "/v1/agents/{quota}/{module}/{key}/watch";
 
 /// The routes that may answer with an event stream.
-const STREAMS: [&str; 4] = [LISTEN, "/v1/agents/{quota}/{module}/{key}/watch", "/v1/events", "/v1/kv/{keyspace}"];
+const STREAMS: [&str; 4] = [LISTEN, WATCH, "/v1/events", "/v1/kv/{keyspace}"];
 
 /// Returns the role that a request requires. If the router does not know the path or method, `Read` is enough. The
 /// client then gets 404 or 405 instead of 403. A path that was added to the router but forgotten in [`ROUTES`] requires
@@ -127,6 +130,10 @@ const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 const MONITORING: [&str; 2] = ["/metrics", "/v1/health"];
 /// How many requests to the routes of [`MONITORING`] may be open beyond the limit on open requests.
 const MAX_EXTRA_MONITORING: usize = 16;
+/// A request is *late* if a flood has delayed it by more than `timeout / LATE_DIVISOR`.
+const LATE_DIVISOR: u32 = 8;
+/// One of this many late requests is admitted. Otherwise a large flood would leave the node time only for refusals.
+const LATE_PER_ADMITTED: u32 = 8;
 
 /// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
 /// extension. If authentication has failed, the client gets the error only if the route's handler has a `Caller`
@@ -156,13 +163,14 @@ pub(crate) struct Admission {
     permits: Arc<Semaphore>,
     monitoring_permits: Arc<Semaphore>,
     max_open: u32,
+    late_requests: Arc<AtomicU32>,
 }
 
 impl Admission {
     /// Creates an `Admission` that allows at most `max_open` open requests.
     pub(crate) fn new(clients: Option<watch::Receiver<Arc<Clients>>>, max_open: u32) -> Self {
         let [permits, monitoring_permits] = [max_open as usize, MAX_EXTRA_MONITORING].map(Semaphore::new).map(Arc::new);
-        Self { clients, has_any_host: false, permits, monitoring_permits, max_open }
+        Self { clients, has_any_host: false, permits, monitoring_permits, max_open, late_requests: Arc::default() }
     }
 
     /// Sets whether a node without a list of clients accepts any host name. An operator enables this with
@@ -276,7 +284,26 @@ impl Admission {
         Ok(())
     }
 
+    /// Refuses most late requests, so that the node catches up with a flood.
+    fn check_delay(&self, request: &Request) -> Result<(), ApiError> {
+        let Some(&Delayed(delay)) = request.extensions().get() else { return Ok(()) };
+        let Ok(timeout) = timeout_of(request.headers()) else { return Ok(()) };
+        let is_chosen = || self.late_requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(LATE_PER_ADMITTED);
+        let is_monitoring = MONITORING.contains(&request.uri().path());
+        if delay <= timeout / LATE_DIVISOR || is_monitoring || (delay < timeout && is_chosen()) {
+            return Ok(());
+        }
+        let message = format!(
+            "this node gets more requests than it can read, and this one has waited for {} of its {} ms; ask another \
+             node, or send many commands in one request",
+            delay.as_millis(),
+            timeout.as_millis()
+        );
+        Err(ApiError::new(Code::OVERLOADED, message))
+    }
+
     fn permit(&self, request: &Request) -> Result<OwnedSemaphorePermit, ApiError> {
+        self.check_delay(request)?;
         let extra = |error| match MONITORING.contains(&request.uri().path()) {
             true => self.monitoring_permits.clone().try_acquire_owned(),
             false => Err(error),
@@ -301,15 +328,24 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     let Some(needed) = needed(request.method(), path).filter(|_| !is_for_all) else {
         return next.run(request).await;
     };
+    let is_only_stream = path.is_some_and(|path| [LISTEN, WATCH].contains(&path.as_str()));
     let revoked = admission.revocation(&request);
     match admission.check_routed(&mut request, needed).await {
         Ok(permit) => {
+            // After the failure of a node, thousands of streams begin at once. They must leave room for commands.
+            let permit = (!is_only_stream).then_some(permit);
             let mut answer = next.run(request).await;
             if let Some(revoked) = revoked {
                 answer = sse::until(answer, revoked);
             }
-            // Streams have a limit of their own, so they count as open requests only until they begin.
-            if sse::is_stream(&answer) { answer } else { until_sent(answer, permit) }
+            // Streams have a limit of their own, so they do not count as open requests.
+            match permit {
+                Some(permit) if !sse::is_stream(&answer) => until_sent(answer, permit),
+                _ => answer,
+            }
+        }
+        Err(error) if error.code == Code::OVERLOADED && sse::is_requested(request.headers()) => {
+            sse::retry_on_temporary_error(error.into_response())
         }
         Err(error) => {
             let asks_for_password = is_page && error.code == Code::UNAUTHENTICATED;

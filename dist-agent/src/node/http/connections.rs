@@ -12,6 +12,7 @@
 
 mod idle_timer;
 mod socket;
+mod intake;
 
 use std::future::poll_fn;
 use std::io;
@@ -40,6 +41,8 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use self::idle_timer::IdleTimer;
+pub(super) use self::intake::Delayed;
+use self::intake::{Intake, Turns, Wait};
 use self::socket::{Socket, SocketWatch};
 use super::sse;
 
@@ -62,6 +65,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after `accept` fails, for instance because too many files are open.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// After this many new connections, the node's other tasks run (`intake.rs`).
+const ACCEPTS_BETWEEN_PAUSES: usize = 32;
 
 /// The maximum number of open connections, including idle ones. Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 131_072;
@@ -110,15 +116,21 @@ pub(crate) async fn serve(
 ) {
     let mut stopping = stopped_by.clone();
     let max_connections = max_connections();
-    let mut connections = JoinSet::new();
+    let (mut connections, intake, mut accepts) = (JoinSet::new(), Intake::start(), 0);
     let begin = |connections: &mut JoinSet<()>, stream| {
         let tls = tls.as_ref().map(|tls| tls.borrow().clone());
-        connections.spawn(connection(stream, tls, routes.clone(), stopped_by.clone()));
+        connections.spawn(connection(stream, intake.turns(), tls, routes.clone(), stopped_by.clone()));
     };
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < max_connections => match accepted {
-                Ok((stream, _)) => begin(&mut connections, stream),
+                Ok((stream, _)) => {
+                    begin(&mut connections, stream);
+                    accepts = (accepts + 1) % ACCEPTS_BETWEEN_PAUSES;
+                    if accepts == 0 {
+                        intake::pause().await;
+                    }
+                }
                 Err(error) => wait_after(&error).await,
             },
             // Remove connections that have ended.
@@ -172,10 +184,20 @@ async fn wait_after(error: &io::Error) {
     }
 }
 
-async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, routes: Routes, stopping: watch::Receiver<bool>) {
-    let (socket, watch, dropped) = Socket::new(stream);
+async fn connection(
+    stream: TcpStream,
+    turns: Turns,
+    tls: Option<TlsAcceptor>,
+    routes: Routes,
+    stopping: watch::Receiver<bool>,
+) {
+    let (socket, watch, dropped) = Socket::new(stream, turns);
     let served = async {
-        encrypt((socket, watch.clone()), tls, routes, stopping).await;
+        match tls {
+            // The state of TLS takes several KB, which plain connections should not have to allocate.
+            Some(tls) => Box::pin(encrypt((socket, watch.clone()), tls, routes, stopping)).await,
+            None => serve_http((socket, watch.clone()), None, routes, stopping).await,
+        }
         // After a protocol upgrade, such as to a WebSocket, a handler owns the socket. Keep this task alive until the
         // handler drops the socket. Otherwise the connection would not count towards the limit, and a stopping node
         // would not wait for it.
@@ -189,11 +211,10 @@ async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>, routes: Routes,
 
 async fn encrypt(
     (stream, watch): (Socket, SocketWatch),
-    tls: Option<TlsAcceptor>,
+    tls: TlsAcceptor,
     routes: Routes,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let Some(tls) = tls else { return serve_http((stream, watch), None, routes, stopping).await };
     let handshake = tokio::select! {
         handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
         () = stopped(&mut stopping) => return,
@@ -215,10 +236,13 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     routes: Routes,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let router = TowerToHyperService::new(routes.router);
+    let (router, socket) = (TowerToHyperService::new(routes.router), watch.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
         if let Some(names) = &names {
             request.extensions_mut().insert(names.clone());
+        }
+        if let Wait::Ended(Some(delayed)) = watch.last_wait() {
+            request.extensions_mut().insert(delayed);
         }
         let request = match &routes.shortcut {
             Some(shortcut) => match shortcut.clone().answer(request.map(Body::new)) {
@@ -241,10 +265,12 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     };
     if ended.is_none() {
         // A graceful shutdown in hyper drops a request whose headers are incomplete. So if headers have begun to
-        // arrive, wait for the rest of them first.
+        // arrive, or wait for their turn, read them first.
         ended = poll_fn(|context| match connection.as_mut().poll(context) {
             Poll::Ready(ended) => Poll::Ready(Some(ended)),
-            Poll::Pending if timer.is_within_headers() => Poll::Pending,
+            Poll::Pending if timer.is_within_headers() || matches!(socket.last_wait(), Wait::Began { .. }) => {
+                Poll::Pending
+            }
             Poll::Pending => Poll::Ready(None),
         })
         .await;
@@ -376,6 +402,29 @@ mod tests {
     }
 
     const REQUEST: &str = "GET / HTTP/1.1\r\nHost: node\r\n\r\n";
+
+    #[tokio::test]
+    async fn a_stopping_node_answers_the_requests_that_wait_for_their_turn() {
+        const CLIENTS: usize = 300;
+        let (address, stop, permits, mut open) = start_slow().await;
+        let mut clients = Vec::new();
+        for _ in 0..CLIENTS {
+            let client = TcpStream::connect(address).await.unwrap();
+            write(&client, REQUEST).await;
+            clients.push(client);
+        }
+        open.wait_for(|open| *open == CLIENTS).await.unwrap();
+        permits.add_permits(CLIENTS);
+        open.wait_for(|open| *open == 0).await.unwrap();
+
+        clients.iter().for_each(|client| assert_eq!(client.try_write(REQUEST.as_bytes()).unwrap(), REQUEST.len()));
+        assert!(*open.wait_for(|open| *open > 0).await.unwrap() < CLIENTS);
+        stop.send_replace(true);
+        permits.add_permits(CLIENTS);
+        for client in &clients {
+            assert_eq!(read_to_end(client).await.matches("here").count(), 2);
+        }
+    }
 
     #[tokio::test]
     async fn a_client_that_has_sent_everything_gets_its_answer() {

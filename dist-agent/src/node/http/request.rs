@@ -138,7 +138,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Options {
 
 impl Options {
     pub(super) fn read(headers: &HeaderMap, now: Instant) -> Result<Self, ApiError> {
-        let timeout = text(headers, &TIMEOUT_HEADER)?.map_or(Ok(DEFAULT_TIMEOUT), read_timeout)?;
+        let timeout = timeout_of(headers)?;
         let key = text(headers, &IDEMPOTENCY_HEADER)?;
         let refusals = if key.is_some() { text(headers, &REFUSALS_HEADER)? } else { None };
         let idempotency = idempotency(key, text(headers, &KEEP_HEADER)?, refusals)?;
@@ -179,6 +179,11 @@ impl Options {
         }
         Ok(body)
     }
+}
+
+/// Returns the whole timeout of a request.
+pub(super) fn timeout_of(headers: &HeaderMap) -> Result<Duration, ApiError> {
+    text(headers, &TIMEOUT_HEADER)?.map_or(Ok(DEFAULT_TIMEOUT), read_timeout)
 }
 
 /// Reads the header `X-Exact-Integers`, which says how to interpret large integers in the JSON of a command or query.

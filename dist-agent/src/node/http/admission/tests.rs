@@ -406,6 +406,33 @@ async fn both_ways_of_a_command_share_the_limit_on_open_requests() {
     fleet.shutdown().await;
 }
 
+#[tokio::test]
+async fn a_browser_retries_a_stream_that_a_busy_node_refuses_and_new_streams_leave_room_for_commands() {
+    let (fleet, ways) = routes(None).await;
+    let call = |path, headers| TowerToHyperService::new(ways.router.clone()).call(request("GET", path, headers));
+    let listen = "/v1/agents/q/topic/a/listen";
+    let _streams = futures_util::future::join_all((0..10).map(|_| call(listen, &[]))).await;
+    assert_eq!(call("/v1/quotas", &[]).await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+
+    let _others = futures_util::future::join_all((0..10).map(|_| call("/v1/quotas", &[]))).await;
+    assert_eq!(call(listen, &[]).await.unwrap().status(), StatusCode::TOO_MANY_REQUESTS);
+    let for_browser = call(listen, &[("accept", "text/event-stream")]).await.unwrap();
+    assert_eq!(for_browser.status(), StatusCode::OK);
+    assert!(axum::body::to_bytes(for_browser.into_body(), 100).await.unwrap().starts_with(b"retry:"));
+    fleet.shutdown().await;
+}
+
+#[test]
+fn a_flooded_node_admits_few_late_requests_but_all_monitoring() {
+    let admission = Admission::new(None, 10);
+    let table = [("/v1/quotas", 100, 80), ("/v1/quotas", 101, 10), ("/v1/quotas", 800, 0), ("/metrics", 800, 80)];
+    for (path, delay_ms, expected) in table {
+        let mut request = request("GET", path, &[("x-timeout-ms", "800")]);
+        request.extensions_mut().insert(Delayed(std::time::Duration::from_millis(delay_ms)));
+        assert_eq!((0..80).filter(|_| admission.permit(&request).is_ok()).count(), expected, "{path}, {delay_ms}");
+    }
+}
+
 #[test]
 fn the_description_of_the_interface_names_these_routes_and_no_others() {
     let described: serde_json::Value = serde_json::from_str(include_str!("../openapi.json")).unwrap();

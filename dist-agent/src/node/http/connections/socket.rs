@@ -12,15 +12,18 @@ use std::io::{self, IoSlice};
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::oneshot;
 use tokio::time::Sleep;
+
+use super::intake::{Turns, Wait};
 
 /// The interval of TCP keepalive probes on a silent connection. The probes detect that the client's process has exited.
 /// If the client runs on Linux, the detection takes about a minute.
@@ -35,6 +38,7 @@ pub(super) struct Socket {
     /// After a read that has emptied the socket, this half waits for more input. `TcpStream::try_read` would first
     /// read again, which costs one more system call per request.
     reader: OwnedReadHalf,
+    turns: Turns,
     /// When its last handle is dropped, this half shuts down writing, and the socket is closed.
     writer: Arc<OwnedWriteHalf>,
     /// The timer for [`UNREAD_TIMEOUT`]. It is set while a write is blocked.
@@ -45,11 +49,14 @@ pub(super) struct Socket {
 
 /// A second handle to the socket. It reports when the connection breaks.
 #[derive(Clone)]
-pub(super) struct SocketWatch(Arc<OwnedWriteHalf>);
+pub(super) struct SocketWatch {
+    writer: Arc<OwnedWriteHalf>,
+    wait: Arc<Mutex<Wait>>,
+}
 
 impl Socket {
     /// Wraps `stream`. The returned receiver completes when the socket is dropped.
-    pub(super) fn new(stream: TcpStream) -> (Self, SocketWatch, oneshot::Receiver<()>) {
+    pub(super) fn new(stream: TcpStream, turns: Turns) -> (Self, SocketWatch, oneshot::Receiver<()>) {
         // Ignore errors. Without these socket options, the connection is only slower, or a disconnect is detected
         // later.
         let _ = stream.set_nodelay(true);
@@ -58,7 +65,8 @@ impl Socket {
         let (reader, writer) = stream.into_split();
         let writer = Arc::new(writer);
         let (alive, dropped) = oneshot::channel();
-        (Self { reader, writer: writer.clone(), unread: None, _alive: alive }, SocketWatch(writer), dropped)
+        let watch = SocketWatch { writer: writer.clone(), wait: turns.wait.clone() };
+        (Self { reader, turns, writer, unread: None, _alive: alive }, watch, dropped)
     }
 
     /// Calls `write` whenever the socket is ready, until the result is not `WouldBlock`. Fails if writes have been
@@ -84,10 +92,15 @@ impl Socket {
 }
 
 impl SocketWatch {
+    /// Returns the socket's last wait for a turn to read.
+    pub(super) fn last_wait(&self) -> Wait {
+        *self.wait.lock()
+    }
+
     /// Waits until the socket reports an error, which means that the client can no longer read an answer.
     pub(super) async fn broken(&self) {
         // `ready` fails only when the runtime shuts down, which ends the connection, too.
-        let _ = self.0.ready(Interest::ERROR).await;
+        let _ = self.writer.ready(Interest::ERROR).await;
     }
 
     /// Waits until the client has shut down its write half.
@@ -95,7 +108,7 @@ impl SocketWatch {
     pub(super) async fn write_half_closed(self) {
         // `Interest::PRIORITY` fires for TCP urgent data and for a closed write half. HTTP clients send no urgent data,
         // so this detects only the closed write half, even if other data is still unread.
-        let _ = self.0.ready(Interest::PRIORITY).await;
+        let _ = self.writer.ready(Interest::PRIORITY).await;
     }
 
     /// Never returns, because the closed write half is detected only on Linux and Android. On other systems, an event
@@ -112,7 +125,12 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.reader).poll_read(context, buffer)
+        ready!(self.reader.as_ref().poll_read_ready(context))?;
+        ready!(self.turns.poll_take(context));
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.reader).poll_read(context, buffer);
+        self.turns.count_read(buffer.filled().len() - before, buffer.remaining() == 0);
+        read
     }
 }
 
@@ -148,13 +166,14 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
+    use super::super::intake::Intake;
     use super::*;
 
     #[tokio::test]
     async fn a_short_request_costs_one_read() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (mut socket, ..) = Socket::new(listener.accept().await.unwrap().0);
+        let (mut socket, ..) = Socket::new(listener.accept().await.unwrap().0, Intake::start().turns());
         for _ in 0..2 {
             client.write_all(b"request").await.unwrap();
             assert_eq!(socket.read(&mut [0; 64]).await.unwrap(), 7);
