@@ -3,11 +3,11 @@
  * sent alone. A request contains only the commands that have no outcome yet.
  */
 
-import type { Client, Sending } from "./client.js";
 import type { Answer, Call, Lost, Send, Step } from "./core.js";
 import { DistAgentError, NotHappened, UnknownOutcome, type CallOptions } from "./errors.js";
 import { objectsInList } from "./json.js";
 import * as requests from "./requests.js";
+import type { Sender, Sending } from "./sender.js";
 
 /** One command for `Client.commands`. */
 export interface BatchCommand<Command = unknown> {
@@ -56,7 +56,7 @@ interface Open<Reply> extends Checked<Reply> {
  * @internal
  */
 export class Batch<Reply> {
-  readonly #client: Client;
+  readonly #client: Sender;
   readonly #quota: string;
   readonly #options: CallOptions;
   readonly #results: BatchResult<Reply>[] = [];
@@ -68,7 +68,7 @@ export class Batch<Reply> {
   #open: Open<Reply>[] = [];
   #isNodeOld = false;
 
-  constructor(client: Client, quota: string, options: CallOptions) {
+  constructor(client: Sender, quota: string, options: CallOptions) {
     [this.#client, this.#quota, this.#options] = [client, quota, options];
   }
 

@@ -2,9 +2,9 @@
 
 import * as requests from "./budget-requests.js";
 import type { Limits, OpenHold, ReserveOptions, TakeOptions, Units, Usage } from "./budget-requests.js";
-import type { Client, Sending } from "./client.js";
 import { DistAgentError, HoldEnded, LimitReached, type CallOptions } from "./errors.js";
 import { end, type OwnKey, type Request } from "./requests.js";
+import type { Sender, Sending } from "./sender.js";
 
 /**
  * The maximum timeout, in milliseconds, of the request that cleans up after the callback of `Hold.use`. The time is
@@ -23,11 +23,11 @@ const BACKGROUND_TIMEOUT = 10_000;
  * limit that does not exist, the call rejects with `Refused`.
  */
 export class Budget {
-  readonly #client: Client;
+  readonly #client: Sender;
   readonly #path: string;
 
   /** @internal */
-  constructor(client: Client, path: string) {
+  constructor(client: Sender, path: string) {
     [this.#client, this.#path] = [client, path];
   }
 
@@ -131,7 +131,7 @@ export class Budget {
 export class Hold {
   /** The name of the hold. Another process can pass it to `Budget.hold`. */
   readonly name: string;
-  readonly #client: Client;
+  readonly #client: Sender;
   readonly #path: string;
   #left: Units = {};
   /** Whether `settle` or `release` has been called, even if the call failed. */
@@ -141,7 +141,7 @@ export class Hold {
   #recorded: Units | undefined;
 
   /** @internal */
-  constructor(client: Client, path: string, name: string) {
+  constructor(client: Sender, path: string, name: string) {
     [this.#client, this.#path, this.name] = [client, path, name];
   }
 

@@ -4,7 +4,7 @@ import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
 import { Budget } from "./budget.js";
 import { checkedAddress, checkedTimeout, checkedToken } from "./checks.js";
 import { Call, FirstNodes, Names } from "./core.js";
-import type { Answer as NodeAnswer, Lost, Problem, Send, Serial, Step } from "./core.js";
+import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import { Gate } from "./gate.js";
@@ -12,6 +12,7 @@ import { KeyChanges, type KeyChange } from "./key-changes.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
 import type { AgentAnswer, MaxAge, Received, Request, Seen, SentLetters, Value } from "./requests.js";
+import type { Sending } from "./sender.js";
 import { AttemptTimer, now, onAbort, sleep } from "./timers.js";
 
 /**
@@ -42,38 +43,6 @@ export interface ClientOptions {
   readonly timeout?: number | undefined;
   /** An `Agent` from the package `undici` 7, to trust your own CA or to send a client certificate. Node.js only. */
   readonly dispatcher?: object | undefined;
-}
-
-/**
- * A request with its idempotency key. If the outcome is unknown, this object outlives the call, so that
- * `UnknownOutcome.retry` can send the request again.
- *
- * @internal
- */
-export interface Sending<T> {
-  readonly request: Request<T>;
-  readonly serial: Serial | undefined;
-  /** When the first call started, by the wall clock. This clock keeps running while the machine is suspended. */
-  readonly wallStart: number;
-  /** When the first call started, by the monotonic clock. This clock is never set back. */
-  readonly monotonicStart: number;
-  /** How long the nodes remember the idempotency key. */
-  readonly kept: number;
-  /**
-   * Whether the caller has already got `UnknownOutcome` for this request. If so, the outcome stays unknown until a node
-   * returns the result for this idempotency key.
-   */
-  mayHaveHappened: boolean;
-  /** Whether the outcome of the request is known. */
-  isFinished: boolean;
-  /**
-   * The successful response, if there was one. A later `retry` uses this response and sends nothing, because the nodes
-   * may forget a generated idempotency key once its request has finished. This matters if the cleanup of a budget's
-   * hold has sent the request again before the caller calls `retry`.
-   */
-  answer?: NodeAnswer;
-  /** The number of attempts so far, including those of `retry`. */
-  attempts: number;
 }
 
 /** Returns the time since the first call of a request started. */

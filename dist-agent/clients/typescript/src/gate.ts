@@ -19,9 +19,9 @@
  */
 
 import { answersOf, isExact, itemOf, KEY_BYTES, MAX_BYTES } from "./batch.js";
-import type { Sending } from "./client.js";
 import { nodeTimeoutOf, type Answer, type FirstNodes, type Lost, type Send } from "./core.js";
 import * as requests from "./requests.js";
+import type { Sending } from "./sender.js";
 import { now, onAbort } from "./timers.js";
 
 /** The maximum number of open requests to one node. Streams do not count. */

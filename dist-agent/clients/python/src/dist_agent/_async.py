@@ -9,13 +9,11 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 import anyio
-from anyio.lowlevel import current_token
 
 from . import _requests as requests
 from ._async_budget import AsyncBudget
 from ._batch import Batch, Command
-from ._cluster import BROKEN, Cluster, Sending, answer_of, is_stream, lost
-from ._connections import AsyncConnections
+from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
 from ._key_changes import KeyChange, KeyChanges, watch_keys
@@ -34,11 +32,12 @@ from ._requests import (
     SentLetters,
     Value,
 )
+from ._sender import AsyncSender
 
 T = TypeVar("T")
 
 
-class AsyncClient(Cluster[dict[object, AsyncConnections]]):
+class AsyncClient(AsyncSender):
     """An async client for a dist-agent cluster. Any number of tasks and event loops can share one client.
 
     Each event loop has its own connections, which are closed when the loop shuts down. To close them earlier, call
@@ -127,54 +126,6 @@ class AsyncClient(Cluster[dict[object, AsyncConnections]]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.aclose()
-
-    def _connect(self) -> dict[object, AsyncConnections]:
-        return {}
-
-    async def _open(self) -> AsyncConnections:
-        """Returns the connections for a new call."""
-        connections = await self._connections()
-        if connections.http.is_closed:
-            raise RuntimeError("the client is closed: create a new client")
-        return connections
-
-    async def _connections(self) -> AsyncConnections:
-        """Returns the connections of the current event loop, and creates them on first use."""
-        token: Any = current_token()
-        # In anyio 4.10 and older, the token is the loop itself.
-        loop = getattr(token, "native_token", token)
-        loops = self._own.connections
-        if (found := loops.get(loop)) is None:
-            for other, connections in list(loops.items()):
-                if connections.are_closed():
-                    loops.pop(other, None)
-            found = loops[loop] = AsyncConnections(self, loop)
-            await found.open()
-        return found
-
-    async def _run(self, request: Request[T], timeout: float | None) -> T:
-        return await self._run_again(await self._begin(request, timeout), timeout)
-
-    async def _begin(self, request: Request[T], timeout: float | None) -> Sending[T]:
-        await self._open()
-        return self._prepare(request, timeout)
-
-    async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
-        if sending.answer is not None:
-            return sending.read(sending.answer)
-        connections = await self._connections()
-        try:
-            call = self._call(sending, timeout)
-            step: Step = call.begin(time.monotonic())
-            while isinstance(step, Send):
-                await anyio.sleep(step.pause)
-                got = await connections.attempt(sending, step, call.deadline)
-                step = call.after(time.monotonic(), got)
-        except BaseException:
-            if sending.serial is not None:
-                sending.serial.interrupt()
-            raise
-        return self._settle(sending, call, step, lambda timeout: self._run_again(sending, timeout))
 
     async def _stream(self, request: Request[None], events: Events[T], timeout: float | None) -> AsyncGenerator[T]:
         sending = self._prepare(request, timeout)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Coroutine, Generator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import anyio
 
@@ -15,9 +15,7 @@ from ._cluster import Sending
 from ._errors import LimitReached
 from ._hold import BaseHold, is_orphaned
 from ._requests import Request, end
-
-if TYPE_CHECKING:
-    from ._async import AsyncClient
+from ._sender import AsyncSender
 
 
 class AsyncBudget:
@@ -30,7 +28,7 @@ class AsyncBudget:
     unknown limit, the call raises `Refused`.
     """
 
-    def __init__(self, client: AsyncClient, path: str) -> None:
+    def __init__(self, client: AsyncSender, path: str) -> None:
         self._client, self._path = client, path
 
     async def set(
@@ -139,7 +137,7 @@ class AsyncBudget:
         return await self._client._run(end(self._path, key, keep), timeout)
 
 
-class AsyncHold(BaseHold["AsyncClient"]):
+class AsyncHold(BaseHold[AsyncSender]):
     """A handle to a hold: units that are reserved in a budget. When you leave an `async with` block on the hold, the
     first matching rule applies:
 

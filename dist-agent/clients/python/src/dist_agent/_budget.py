@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from . import _budget_requests as requests
 from ._budget_requests import AtEnd, Limit, OpenHold, Units, Usage, then
@@ -13,9 +13,7 @@ from ._cluster import Sending
 from ._errors import LimitReached
 from ._hold import CLEANUP_TIMEOUT, BaseHold, is_orphaned
 from ._requests import Request, end
-
-if TYPE_CHECKING:
-    from ._sync import Client
+from ._sender import Sender
 
 
 class Budget:
@@ -28,7 +26,7 @@ class Budget:
     unknown limit, the call raises `Refused`.
     """
 
-    def __init__(self, client: Client, path: str) -> None:
+    def __init__(self, client: Sender, path: str) -> None:
         self._client, self._path = client, path
 
     def set(
@@ -134,7 +132,7 @@ class Budget:
         return self._client._run(end(self._path, key, keep), timeout)
 
 
-class Hold(BaseHold["Client"]):
+class Hold(BaseHold[Sender]):
     """A handle to a hold: units that are reserved in a budget. When you leave a `with` block on the hold, the first
     matching rule applies:
 

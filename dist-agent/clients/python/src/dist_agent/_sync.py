@@ -11,8 +11,7 @@ from typing import Any, Literal, Self, TypeVar
 from . import _requests as requests
 from ._batch import Batch, Command
 from ._budget import Budget
-from ._cluster import BROKEN, Cluster, Sending, answer_of, is_stream, lost
-from ._connections import Connections
+from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
 from ._key_changes import KeyChange, KeyChanges, watch_keys
@@ -31,11 +30,12 @@ from ._requests import (
     SentLetters,
     Value,
 )
+from ._sender import Sender
 
 T = TypeVar("T")
 
 
-class Client(Cluster[Connections]):
+class Client(Sender):
     """A blocking client for a dist-agent cluster. Any number of threads can share one client. Call `close` when you are
     done, or use the client in a `with` statement."""
 
@@ -118,40 +118,6 @@ class Client(Cluster[Connections]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-
-    def _connect(self) -> Connections:
-        return Connections(self)
-
-    def _open(self) -> Connections:
-        """Returns the connections for a new call."""
-        connections = self._own.connections
-        if connections.http.is_closed:
-            raise RuntimeError("the client is closed: create a new client")
-        return connections
-
-    def _run(self, request: Request[T], timeout: float | None) -> T:
-        return self._run_again(self._begin(request, timeout), timeout)
-
-    def _begin(self, request: Request[T], timeout: float | None) -> Sending[T]:
-        self._open()
-        return self._prepare(request, timeout)
-
-    def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
-        if sending.answer is not None:
-            return sending.read(sending.answer)
-        connections = self._own.connections
-        try:
-            call = self._call(sending, timeout)
-            step: Step = call.begin(time.monotonic())
-            while isinstance(step, Send):
-                time.sleep(step.pause)
-                got = connections.attempt(sending, step, call.deadline)
-                step = call.after(time.monotonic(), got)
-        except BaseException:
-            if sending.serial is not None:
-                sending.serial.interrupt()
-            raise
-        return self._settle(sending, call, step, lambda timeout: self._run_again(sending, timeout))
 
     def _stream(self, request: Request[None], events: Events[T], timeout: float | None, stop: Stop) -> Generator[T]:
         sending = self._prepare(request, timeout)
