@@ -55,6 +55,15 @@ def test_an_unreachable_node_does_not_hide_the_retry_delay_of_another_node() -> 
     assert step.retry_after == pytest.approx(7200)
 
 
+@pytest.mark.parametrize(("deadline", "is_retried"), [(2.0, False), (3.5, True)])
+def test_a_refusal_is_retried_only_if_there_is_time_for_the_answer(deadline: float, is_retried: bool) -> None:
+    call = Call(nodes=1, first=0, deadline=100 + deadline, changes=True)
+    call.begin(100.0)
+    step = call.after(100.7, Answer(429, b'{"error":"quota_limit_reached","message":"full","retry_after_ms":1000}'))
+    assert isinstance(step, Send) == is_retried
+    assert is_retried or (isinstance(step, Problem) and step.code == "quota_limit_reached")
+
+
 def test_a_started_watch_reconnects_indefinitely() -> None:
     call, now = Call(nodes=2, first=0, deadline=10.0, changes=False), 0.0
     call.begin(now)

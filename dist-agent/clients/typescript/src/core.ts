@@ -61,6 +61,12 @@ const LONGEST_RESERVE = 200;
 /** The minimum time for a retry. If less time would be left until the deadline, the call fails instead. */
 const SHORTEST_TRY = 10;
 
+/**
+ * After a limit has refused a call, a retry needs `REFUSAL_MARGIN * the duration of that attempt`, but at most
+ * `FIRST_ATTEMPT_TIMEOUT`. With less time, the retry could turn a clear refusal into an unknown outcome.
+ */
+const REFUSAL_MARGIN = 2;
+
 /** The maximum request timeout that a node accepts. */
 export const MAX_TIMEOUT = 3_600_000;
 
@@ -190,6 +196,7 @@ export class Call {
   readonly #changes: boolean;
   readonly #endsAgent: boolean;
   #deadline: number;
+  #attemptBegan = 0;
   #mayHaveHappened: boolean;
   #closesConnection = false;
   #attemptTimeout = FIRST_ATTEMPT_TIMEOUT;
@@ -252,7 +259,9 @@ export class Call {
     // Without a minimum pause, streams that end right after their first event would cause a busy loop.
     const pause = Math.max(this.#chooseNode(problem, next), this.#deadline === Infinity ? FIRST_PAUSE : 0);
     if (problem.status !== undefined && problem.retryAfter) this.#delay = { problem, end: now + problem.retryAfter };
-    const isOver = now + pause + SHORTEST_TRY >= this.#deadline;
+    const isRefused = next === "here" && !this.#mayHaveHappened;
+    const needed = isRefused ? Math.min(REFUSAL_MARGIN * (now - this.#attemptBegan), FIRST_ATTEMPT_TIMEOUT) : 0;
+    const isOver = now + pause + Math.max(needed, SHORTEST_TRY) >= this.#deadline;
     return isOver ? this.#end(this.#withDelay(now, problem), this.#mayHaveHappened) : this.#send(now, pause);
   }
 
@@ -298,6 +307,7 @@ export class Call {
   }
 
   #send(now: number, pause: number, longest = this.#attemptTimeout): Step {
+    this.#attemptBegan = now + pause;
     const timeout = Math.min(this.#deadline - now - pause, longest);
     const nodeTimeout = nodeTimeoutOf(timeout);
     return { send: { node: this.node, pause, timeout, nodeTimeout, isLastOfConnection: this.#closesConnection } };

@@ -37,6 +37,13 @@ test("a call lasts until its deadline", () => {
   assert.ok(pauses.every((pause, index) => index % 3 === 0 || pause === 0));
 });
 
+test("a refusal is retried only if there is time for the answer", () => {
+  const body = new TextEncoder().encode('{"error":"quota_limit_reached","message":"full","retry_after_ms":1000}');
+  const call = new Call({ nodes: 1, first: 0, deadline: 3_500, changes: true });
+  const [sent, end] = play(call, { status: 429, body }, () => 700);
+  assert.deepEqual([sent.length, end], [2, "not happened"]);
+});
+
 test("a node that hangs does not use up the deadline", () => {
   const call = new Call({ nodes: 2, first: 0, deadline: 20_000, changes: true });
   const [sent, end] = play(call, { reason: "silence", wasSent: true }, ({ timeout }) => timeout);

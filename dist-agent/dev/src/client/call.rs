@@ -39,6 +39,9 @@ const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// The client starts a retry only if more than this time is left before the call's deadline.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(10);
+/// After a limit has refused a call, a retry needs `REFUSAL_MARGIN * the duration of that attempt`, but at most
+/// [`FIRST_ATTEMPT_TIMEOUT`]. With less time, the retry could turn a clear refusal into an unknown outcome.
+const REFUSAL_MARGIN: u32 = 2;
 
 /// If a response comes from a server that is not a node, such as a proxy, the error message quotes at most this many
 /// bytes of the response.
@@ -166,6 +169,7 @@ pub struct Call<'a> {
     node: usize,
     rules: Rules,
     may_have_happened: bool,
+    attempt_began: Duration,
     round_pause: Duration,
     /// How many nodes were asked in this round.
     asked: usize,
@@ -186,7 +190,17 @@ impl<'a> Call<'a> {
     pub fn new(nodes: &'a [String], first: usize, rules: Rules) -> Call<'a> {
         let by_node = vec![None; nodes.len()];
         let (round_pause, shortest_pause) = (FIRST_PAUSE, Duration::MAX);
-        Call { nodes, node: first, rules, may_have_happened: false, round_pause, asked: 0, shortest_pause, by_node }
+        Call {
+            nodes,
+            node: first,
+            rules,
+            may_have_happened: false,
+            attempt_began: Duration::ZERO,
+            round_pause,
+            asked: 0,
+            shortest_pause,
+            by_node,
+        }
     }
 
     /// Returns the first attempt.
@@ -222,7 +236,11 @@ impl<'a> Call<'a> {
             Waits::ForNodes => retry == Retry::OnNextNode,
             Waits::Never => pause.is_zero(),
         };
-        let is_late = now.saturating_add(pause).saturating_add(MIN_ATTEMPT_TIME) >= self.rules.deadline;
+        let is_refused = retry == Retry::OnSameNode && !self.may_have_happened;
+        let took = if is_refused { now.saturating_sub(self.attempt_began) } else { Duration::ZERO };
+        let needed = took.saturating_mul(REFUSAL_MARGIN).clamp(MIN_ATTEMPT_TIME, FIRST_ATTEMPT_TIMEOUT);
+        self.attempt_began = now.saturating_add(pause);
+        let is_late = self.attempt_began.saturating_add(needed) >= self.rules.deadline;
         if is_late || !(is_waited_for || self.may_have_happened) {
             return self.end(problem, self.may_have_happened);
         }

@@ -58,6 +58,10 @@ the node's response arrive in time. It is `min(timeout / 10, LONGEST_RESERVE)`."
 SHORTEST_TRY = 0.01
 """The minimum time for a retry, in seconds. If less time would be left until the deadline, the call fails instead."""
 
+REFUSAL_MARGIN = 2
+"""After a limit has refused a call, a retry needs `REFUSAL_MARGIN * the duration of that attempt`, but at most
+`FIRST_ATTEMPT_TIMEOUT`. With less time, the retry could turn a clear refusal into an unknown outcome."""
+
 MAX_TIMEOUT = 3600.0
 """The maximum request timeout that a node accepts, in seconds."""
 
@@ -218,6 +222,7 @@ class Call:
         self._may_have_happened = may_have_happened
         self._ends_agent = ends_agent
         self._closes_connection = False
+        self._attempt_began = 0.0
         self._delay: tuple[Problem, float] | None = None
         """The latest error in which a node specified a retry delay, and the time at which this delay ends."""
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
@@ -264,7 +269,9 @@ class Call:
             pause = max(pause, FIRST_PAUSE)
         if problem.status is not None and problem.retry_after:
             self._delay = problem, now + problem.retry_after
-        if now + pause + SHORTEST_TRY >= self._deadline:
+        is_refused = then is Next.HERE and not self._may_have_happened
+        needed = min(REFUSAL_MARGIN * (now - self._attempt_began), FIRST_ATTEMPT_TIMEOUT) if is_refused else 0.0
+        if now + pause + max(needed, SHORTEST_TRY) >= self._deadline:
             return self._end(self._with_delay(now, problem), unknown=self._may_have_happened)
         return self._send(now, pause)
 
@@ -303,7 +310,7 @@ class Call:
         return replace(earlier, retry_after=end - now) if end > now else last
 
     def _send(self, now: float, pause: float) -> Send:
-        left = self._deadline - now - pause
+        self._attempt_began, left = now + pause, self._deadline - now - pause
         return Send(self.node, pause, min(left, self._attempt_timeout), self._closes_connection)
 
     def _end(self, problem: Problem, *, unknown: bool = False) -> Problem:
