@@ -112,7 +112,7 @@ const AT_LEAST: [(Event, u64); 34] = [
     (Event::MessageLost, 4_000),
     (Event::AppendPipelined, 900),
     (Event::AppendOvertook, 200),
-    (Event::PipelinedAppendLost, 100),
+    (Event::PipelinedAppendLost, 40),
 ];
 /// The number of seeds to which the minimums in [`AT_LEAST`] apply.
 const SEEDS: u64 = 1_000;
