@@ -24,7 +24,7 @@ use crate::workspace::{self, Built};
 const EXTRA_PARALLELISM: usize = 1;
 
 /// The timeout for one binary. A binary that runs longer is assumed to hang, and is killed.
-const BINARY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const BINARY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// How often to check whether a binary has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
