@@ -52,9 +52,8 @@ use rafted_value::{
 };
 
 use crate::cluster::replica_report::Recovery;
+use crate::forms::{CLUSTER, FIRST_RELEASE_VERSION};
 
-/// The [`Value::VERSION`] of the first release. Later versions have the same format.
-const FIRST_RELEASE_VERSION: u32 = 4;
 /// The name of the cluster group. No other group can have this name. A hash of this name determines which nodes hold
 /// the cluster group's replicas, just as it does for other groups.
 pub(crate) const CLUSTER_GROUP: &str = "cluster";
@@ -356,7 +355,7 @@ impl Value for Cluster {
     /// Since version 2, nodes report the group types that they know. Since version 3, groups can have an initial value.
     /// Since version 4, the number of replicas can change. Since version 5, the [minimum number of
     /// replicas](min_replicas) affects the choice of founders, so an older program must stop instead of diverging.
-    const VERSION: u32 = 5;
+    const VERSION: u32 = CLUSTER.newest();
 
     type Command = Command;
     type Reply = Reply;
@@ -364,7 +363,7 @@ impl Value for Cluster {
     type Answer = Answer;
 
     fn version_in(forms: u32) -> u32 {
-        if forms < min_replicas::FIRST_FORMS { FIRST_RELEASE_VERSION } else { Self::VERSION }
+        CLUSTER.at(forms)
     }
 
     fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {

@@ -28,6 +28,7 @@ pub mod info;
 mod event;
 mod config;
 mod error;
+mod forms;
 #[cfg(test)]
 mod random;
 

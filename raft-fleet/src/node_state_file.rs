@@ -42,7 +42,7 @@ messages! {
     }
 }
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = crate::forms::NODE_STATE_FILE;
 
 impl Refused {
     /// Returns the refusal to store for `failure`, or `None` if the data directory can still be used after the failure.

@@ -32,8 +32,9 @@ pub(crate) mod move_state;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rafted_value::{Context, Forms, LogTime, PieceError, PieceWriter, UpgradeError, Value, Wire, decode, encode};
+use rafted_value::{Context, LogTime, PieceError, PieceWriter, UpgradeError, Value, Wire, decode, encode};
 
+use crate::forms::{FIRST_RELEASE_VERSION, KEYSPACES};
 use crate::hash::{HashRange, Remainder};
 use crate::keyspaces::move_state::{Ended, Move, MoveNext, MoveStep};
 use crate::keyspaces::shard_load::LARGE_REPORT_INTERVAL;
@@ -222,7 +223,7 @@ impl Value for Keyspaces {
     /// - 4: a policy stores the load of a query to a missing key. The new field occupies bytes that were always zero in
     ///   version 3.
     /// - 5: a report can end a shard's cool-down early.
-    const VERSION: u32 = 5;
+    const VERSION: u32 = KEYSPACES.newest();
 
     type Command = KeyspacesCommand;
     type Reply = KeyspacesReply;
@@ -248,11 +249,7 @@ impl Value for Keyspaces {
     }
 
     fn version_in(forms: u32) -> u32 {
-        match forms {
-            ..=Forms::FIRST => FIRST_RELEASE_VERSION,
-            2 => 5,
-            _ => Self::VERSION,
-        }
+        KEYSPACES.at(forms)
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<KeyspacesCommand, UpgradeError> {
@@ -610,10 +607,6 @@ fn has_same_format(version: u32) -> bool {
 }
 
 const FIRST_VERSION_OF_THIS_FORMAT: u32 = 3;
-
-/// The `Keyspaces::VERSION` of this crate's first release. Nodes that are upgraded from that release keep writing this
-/// version for as long as the upgrade can be rolled back.
-const FIRST_RELEASE_VERSION: u32 = 4;
 
 /// A fake shard number that marks old commands. If a [`KeyspacesCommand::Report`] was written in version 4 or older,
 /// `upgrade_command` appends a dummy report with this shard number.

@@ -18,6 +18,7 @@ mod blocking;
 mod policy;
 mod keyed_value;
 mod hash;
+mod forms;
 
 pub use crate::error::KvError;
 pub use crate::hash::{KeyHash, fingerprint};

@@ -53,8 +53,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{
-    Context, Decider, Forms, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode,
-    encode,
+    Context, Decider, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode,
 };
 
 use self::archive::Key;
@@ -72,6 +71,9 @@ use self::named_requests::Rules;
 use self::ownership::{Owner, Ownership};
 use self::receipts::{NameHash, hash_name};
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
+use crate::forms::{
+    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, RECEIPTS_SINCE, SEQUENCES_SINCE, SHARD, SHARED_ENTRIES_SINCE,
+};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next, Outcome};
 
@@ -172,13 +174,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     type Answer = ShardAnswer<K::Answer>;
 
     fn version_in(forms: u32) -> u32 {
-        let format = match forms {
-            ..=Forms::FIRST => FIRST_FORMAT,
-            2 => 5,
-            3 => 6,
-            _ => FORMAT,
-        };
-        (format << SCHEMA_BITS) | (K::version_in(forms) & SCHEMA_MASK)
+        (SHARD.at(forms) << SCHEMA_BITS) | (K::version_in(forms) & SCHEMA_MASK)
     }
 
     /// Runs the command at log time 0.
@@ -571,30 +567,6 @@ impl<K: KeyedValue> Shard<K> {
         self.last_version.saturating_add(1).max(now.as_millis() << VERSIONS_PER_MILLISECOND_BITS)
     }
 }
-
-/// The version of the shard's own format, as opposed to that of the user's values. Raise it when the stored format or
-/// the behaviour of the shard's commands changes.
-///
-/// Version 5 lets a client set how long a key remembers its named requests. Version 6 adds *checkpoints* (copies of the
-/// keys at one moment) and *receipts* (compact records of requests without a serial number). From version 6 on, `Tick`,
-/// the periodic command that runs timeouts, also removes expired records of named requests. Version 7 adds
-/// sequences of requests.
-const FORMAT: u32 = 7;
-
-/// The first `FORMAT` with sequences of requests (`sequences.rs`).
-const SEQUENCES_SINCE: u32 = 7;
-
-/// The first `FORMAT` with receipts (`receipts.rs`).
-const RECEIPTS_SINCE: u32 = 6;
-
-/// The first `FORMAT` with checkpoints (`checkpoints.rs`).
-const CHECKPOINTS_SINCE: u32 = 6;
-
-/// The first `FORMAT` whose commands may share a log entry.
-const SHARED_ENTRIES_SINCE: u32 = 6;
-
-/// The `FORMAT` of the first published version of this crate.
-const FIRST_FORMAT: u32 = 4;
 
 /// The number of low bits in a shard's version that hold the *schema*: the version of the user's value type.
 const SCHEMA_BITS: u32 = 16;

@@ -81,6 +81,23 @@ impl RollbackData {
     }
 }
 
+/// The version in which a value is written under each forms number, beginning with [`Forms::FIRST`]. If
+/// [`Forms::NEWEST`] is raised, no crate compiles until its table has the new column.
+#[derive(Debug, Clone, Copy)]
+pub struct VersionByForms(pub [u32; Forms::NEWEST as usize]);
+
+impl VersionByForms {
+    /// The version under a forms number. A number outside the table counts as the nearest one.
+    pub const fn at(self, forms: u32) -> u32 {
+        self.0[if forms < Forms::NEWEST { forms } else { Forms::NEWEST }.saturating_sub(Forms::FIRST) as usize]
+    }
+
+    /// The version under [`Forms::NEWEST`].
+    pub const fn newest(self) -> u32 {
+        self.at(Forms::NEWEST)
+    }
+}
+
 impl Forms {
     /// The forms number of the first published version of this crate.
     pub const FIRST: u32 = 1;

@@ -36,6 +36,7 @@ mod hash;
 pub mod stats;
 #[cfg_attr(test, path = "../../batched-comm/tests/threads/mod.rs")]
 mod sync;
+mod formats;
 
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
 pub use crate::replica::decisions::MAX_DECIDED_BYTES;
@@ -195,5 +196,7 @@ pub type Rehearsal<V> = ValueHarness<V>;
 pub use crate::testing::value_harness::HarnessOutcome as Rehearsed;
 
 // Used by the code that the macro `messages!` generates.
+#[doc(hidden)]
+pub use crate::forms::VersionByForms;
 #[doc(hidden)]
 pub use rkyv;

@@ -26,7 +26,7 @@ use crate::raft_types::{LogId, SnapshotMeta, Vote};
 use crate::status::{Member, ReplicaId};
 use crate::value::LogTime;
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = crate::formats::RPC;
 
 /// The `kind` bytes of the requests that clients may send.
 const COMMAND: u8 = 6;

@@ -5,7 +5,8 @@
 
 use rafted_value::{Forms, PieceReader, PieceWriter, Value};
 
-use super::{Cluster, min_replicas};
+use super::Cluster;
+use crate::forms::MIN_REPLICAS_FORMS;
 
 const STORED: &str = include_str!("first_forms.txt");
 
@@ -16,7 +17,7 @@ fn with_the_first_forms_the_bytes_of_the_first_release_are_written() {
     let version = Cluster::version_in(Forms::FIRST);
     assert_eq!(version, 4, "while an upgrade can be rolled back, the first release's format must be written");
     assert_eq!([2, 3].map(Cluster::version_in), [4, 4], "the next two releases write the same format version");
-    assert_eq!(Cluster::version_in(min_replicas::FIRST_FORMS), 5, "programs that ignore the minimum must stop");
+    assert_eq!(Cluster::version_in(MIN_REPLICAS_FORMS), 5, "programs that ignore the minimum must stop");
     for line in STORED.lines().skip(1) {
         let [_, kind, found, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         assert_eq!(found, version.to_string());

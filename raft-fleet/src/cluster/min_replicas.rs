@@ -9,9 +9,6 @@ use crate::config::{ALLOWED_MIN_REPLICAS, USUAL_REPLICAS};
 
 /// The attribute in which a node publishes a minimum above [`USUAL_REPLICAS`].
 pub(crate) const ATTRIBUTE: &str = "raft-fleet.min-replicas";
-/// Nodes publish [`ATTRIBUTE`] only after these data formats are released. Older programs ignore the attribute, so they
-/// would choose other founders for a group when they apply the same command.
-pub(crate) const FIRST_FORMS: u32 = 4;
 
 impl Cluster {
     /// Returns the highest minimum of any registered node, even a dead one.

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::cluster::{CLUSTER_GROUP, Cluster, Command, NodePhase, Refusal, Registration, Reply, min_replicas};
 use crate::config::USUAL_REPLICAS;
 use crate::error::NodeFailure;
+use crate::forms::MIN_REPLICAS_FORMS;
 use crate::hibernation::{queue_after_start, start_asleep};
 use crate::messages::LastStart;
 use crate::node_context::{Node, Progress};
@@ -203,7 +204,7 @@ pub(crate) fn attributes(node: &Node) -> BTreeMap<String, String> {
     if let Some(upgrade_state) = node.profile.upgrade_state.get() {
         attributes.insert(upgrade::ATTRIBUTE.to_owned(), upgrade_state.to_string());
         let min = node.config.min_replicas();
-        if min > USUAL_REPLICAS && upgrade_state.agreed.released >= min_replicas::FIRST_FORMS {
+        if min > USUAL_REPLICAS && upgrade_state.agreed.released >= MIN_REPLICAS_FORMS {
             attributes.insert(min_replicas::ATTRIBUTE.to_owned(), min.to_string());
         }
     }

@@ -5,7 +5,7 @@ use rafted_value::WireError;
 use crate::error::ParsePlanError;
 
 /// The format number, which is the first byte of the data.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = crate::forms::RECOVERY_TEXT;
 
 /// Formats encoded data as hexadecimal digits. Encoding a report or a plan should never fail. If `encoded` is an error
 /// anyway, returns an empty string, which `from_text` rejects.

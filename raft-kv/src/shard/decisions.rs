@@ -32,10 +32,8 @@ use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round}
 use super::keys::Record;
 use super::message::{DueKey, Run, ShardCommand};
 use super::{SCHEMA_BITS, SCHEMA_MASK, Shard, clamp_limit};
+use crate::forms::DECISIONS_SINCE;
 use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next};
-
-/// The first format of shards with decided commands.
-const DECISIONS_SINCE: u32 = 6;
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
 /// have reached this total size.

@@ -15,7 +15,7 @@ use super::{ConfigError, GroupConfig};
 use crate::codec::{Coded, Malformed, Reader, Writer};
 
 /// The version of this encoding. A new setting needs a new version.
-pub(crate) const ENCODING_VERSION: u32 = 1;
+pub(crate) const ENCODING_VERSION: u32 = crate::formats::GROUP_CONFIG;
 
 /// Why settings cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -27,7 +27,7 @@ use crate::value::LogTime;
 /// The size of the header, which precedes the payload.
 pub(crate) const HEADER_BYTES: usize = 64;
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = crate::formats::COMMAND_ENVELOPE;
 const KIND_ONCE: u8 = 1;
 const KIND_PLAIN: u8 = 2;
 const TO_VALUE: u8 = 0;

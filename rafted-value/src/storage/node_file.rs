@@ -32,7 +32,7 @@ const MAX_GROWTH: u64 = 16 << 10;
 /// The reserve file is written in chunks of this size. On a nearly full disk, the file can then take the space that is
 /// left, even if that is less than its full size.
 const RESERVE_STEP: u64 = 4 << 10;
-const MAGIC: [u8; 8] = *b"rfnode\0\x03";
+const MAGIC: [u8; 8] = crate::formats::NODE_FILE;
 /// The offset of the format version in [`MAGIC`]. In every format version, the file ends with the same kind of
 /// checksum. So this program can verify the checksum in any version, and can tell a file of an unknown version from a
 /// damaged file.

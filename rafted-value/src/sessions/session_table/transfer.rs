@@ -29,7 +29,7 @@ const MAX_BYTES: usize = 256 << 10;
 /// command ran.
 pub(super) const MAX_MOVED_REPLY_BYTES: usize = 512 << 10;
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = crate::formats::MOVED_SESSIONS;
 
 /// Sessions with their records, as they move to another group.
 pub(crate) type Moved = Vec<(SessionId, Session, Vec<(u64, CommandRecord)>)>;

@@ -27,7 +27,7 @@ use crate::config::GroupConfig;
 use crate::raft_types::SnapshotMeta;
 use crate::value::LogTime;
 
-const MAGIC: [u8; 8] = *b"rvsnap\0\x04";
+const MAGIC: [u8; 8] = crate::formats::SNAPSHOT;
 /// The offset of the format version in [`MAGIC`].
 const FORMAT_AT: usize = 7;
 /// The maximum size of a frame's body when writing.

@@ -42,7 +42,7 @@ use super::{ReplicaRecord, SnapshotPointer, VoteRecord};
 use crate::status::LogPosition;
 use bytes::{Buf, Bytes};
 
-pub(crate) const FORMAT_VERSION: u16 = 1;
+pub(crate) const FORMAT_VERSION: u16 = crate::formats::LOG;
 /// The offset of a segment's first batch. It is large enough that the batch never shares a disk sector with the
 /// segment's header.
 pub(crate) const FIRST_OFFSET: u64 = 4096;

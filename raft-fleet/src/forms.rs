@@ -1,0 +1,16 @@
+//! The table of this crate's stored formats. *Forms* is the cluster's format number, which rises when an upgrade is
+//! released.
+
+use rafted_value::VersionByForms;
+
+/// The value of the cluster group. All these versions have the same layout.
+pub(crate) const CLUSTER: VersionByForms = VersionByForms([4, 4, 4, 5]);
+pub(crate) const FIRST_RELEASE_VERSION: u32 = CLUSTER.at(1);
+
+/// Nodes publish their minimum number of replicas only from these forms on. Older programs ignore that number, so they
+/// would choose other founders for a group when they apply the same command.
+pub(crate) const MIN_REPLICAS_FORMS: u32 = 4;
+
+// These versions are the same under all forms.
+pub(crate) const NODE_STATE_FILE: u8 = 2;
+pub(crate) const RECOVERY_TEXT: u8 = 1;

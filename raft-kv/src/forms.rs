@@ -1,0 +1,24 @@
+//! The table of this crate's stored formats. *Forms* is the cluster's format number, which rises when an upgrade is
+//! released. A name with `_SINCE` is a version of one value.
+
+use rafted_value::VersionByForms;
+
+/// The value that lists the keyspaces.
+pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 5]);
+pub(crate) const FIRST_RELEASE_VERSION: u32 = KEYSPACES.at(1);
+
+/// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
+/// changes. From version 5 on, a client can set how long a key remembers its named requests.
+pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7]);
+pub(crate) const FIRST_FORMAT: u32 = SHARD.at(1);
+pub(crate) const FORMAT: u32 = SHARD.newest();
+/// Requests without a serial number have compact records, and `Tick` removes expired records (`receipts.rs`).
+pub(crate) const RECEIPTS_SINCE: u32 = SHARD.at(3);
+/// A shard can keep copies of its keys at one moment (`checkpoints.rs`).
+pub(crate) const CHECKPOINTS_SINCE: u32 = SHARD.at(3);
+/// Commands may share a log entry.
+pub(crate) const SHARED_ENTRIES_SINCE: u32 = SHARD.at(3);
+/// The leader can decide commands (`decisions.rs`).
+pub(crate) const DECISIONS_SINCE: u32 = SHARD.at(3);
+/// Requests can belong to sequences (`sequences.rs`).
+pub(crate) const SEQUENCES_SINCE: u32 = SHARD.at(4);
