@@ -15,110 +15,82 @@
 // crate, too.
 extern crate self as dist_agent;
 
-#[macro_use]
-mod macros;
 #[cfg(feature = "node")]
 mod node;
-pub mod budget;
-mod builder;
-mod former_names;
-pub mod testing;
-#[cfg(feature = "workers")]
-mod state_store;
-mod local_node;
-mod agents;
-mod quotas;
-mod blob;
-mod agent;
-mod caller;
-mod error;
-mod config;
-mod id;
 
-pub use crate::agent::effect::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
-pub use crate::agent::feed::Position;
-pub use crate::agent::hook::{AgentHook, Change};
-pub use crate::agent::telling::Tells;
-pub use crate::agent::timers::OnTick;
-pub use crate::agent::{Agent, Moment, Outcome};
-pub use crate::agents::keys::Keys;
-pub use crate::agents::{AgentHandle, Agents, Listener, Received};
-pub use crate::builder::AgentsBuilder;
-pub use crate::caller::{Caller, Role};
-pub use crate::config::AgentsConfig;
-pub use crate::error::AgentError;
-pub use crate::id::AgentId;
+pub use dist_agent_core::{
+    Agent, AgentError, AgentHandle, AgentHook, AgentId, Agents, AgentsBuilder, AgentsConfig, Caller, Change, Delivery,
+    Effect, Identity, Keys, Listener, LogTime, Moment, NotDelivered, OnTick, Outcome, Position, QuotaLimits, Quotas,
+    Rate, Received, Role, Sink, SinkAnswer, Tells, budget, messages, testing, versions,
+};
+#[cfg(feature = "workers")]
+pub use {dist_agent_core::AgentStateStore, fleet_workers};
+pub use {raft_fleet, raft_kv};
+
 #[cfg(feature = "node")]
 pub use crate::node::{Node, NodeBuilder, NodeHandle, axum, modules};
-pub use crate::quotas::client::{QuotaLimits, Quotas};
-#[cfg(feature = "workers")]
-pub use crate::state_store::AgentStateStore;
-#[cfg(feature = "workers")]
-pub use fleet_workers;
-pub use quota::Rate;
-pub use raft_fleet::batched_comm::Identity;
-pub use rafted_value::LogTime;
-pub use {raft_fleet, raft_kv};
 
 /// Types for requests to agents: the requests themselves, their settings and their results.
 pub mod requests {
-    pub use crate::agents::keys::watching::KeysWatch;
-    pub use crate::agents::keys::{KeyDeleteRequest, KeyPutRequest, KeyValue};
-    pub use crate::agents::{
+    pub use dist_agent_core::agents::keys::watching::KeysWatch;
+    pub use dist_agent_core::agents::keys::{KeyDeleteRequest, KeyPutRequest, KeyValue};
+    pub use dist_agent_core::agents::{
         AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, AnswerPage,
-        AnswerRow, Cost, DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent, ListenRequest, QueryAll,
-        TypedWatch,
+        AnswerRow, Cost, QueryAll, TypedWatch,
     };
-    pub use crate::config::DEFAULT_TIMEOUT;
-    pub use crate::error::IdempotencyKey;
-    pub use crate::quotas::client::Quota;
+    pub use dist_agent_core::config::DEFAULT_TIMEOUT;
+    pub use dist_agent_core::effects::delivery::dead_letters::{
+        DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent,
+    };
+    pub use dist_agent_core::error::IdempotencyKey;
+    pub use dist_agent_core::listeners::listening::ListenRequest;
+    pub use dist_agent_core::quotas::client::Quota;
     pub use raft_kv::request::KeyChange;
 }
 
 /// The encoding of an agent's types as bytes and as JSON. [`messages!`] implements the traits in this module. Use the
 /// module's functions when a new version of an agent has to read data of an older version.
 pub mod wire {
-    pub use crate::agent::versions::{decode_version, encode_version};
     #[cfg(feature = "node")]
     pub use crate::node::HttpAgent;
+    pub use dist_agent_core::versions::{decode_version, encode_version};
     pub use rafted_value::{Wire, decode, encode};
 }
 
 /// All error types except [`AgentError`]. That error, which requests return, is at the root of the crate.
 pub mod errors {
-    pub use crate::agent::feed::PositionError;
-    pub use crate::agent::module_registry::RegisterError;
-    pub use crate::agents::keys::KeysError;
-    pub use crate::builder::StartError;
-    pub use crate::config::ConfigError;
-    pub use crate::error::IdempotencyKeyError;
-    pub use crate::id::IdError;
+    pub use dist_agent_api::Code as ErrorCode;
+    pub use dist_agent_core::agent::module_registry::RegisterError;
+    pub use dist_agent_core::agents::keys::KeysError;
+    pub use dist_agent_core::builder::StartError;
+    pub use dist_agent_core::config::ConfigError;
+    pub use dist_agent_core::error::IdempotencyKeyError;
+    pub use dist_agent_core::id::IdError;
+    pub use dist_agent_core::listeners::feed::PositionError;
     pub use quota::RateError;
     pub use rafted_value::{UpgradeError, WireError};
 }
 
 // These re-exports are hidden from the docs. Each item is either documented in one of the modules above, or used only
 // by other crates of this repository.
-#[doc(hidden)]
-pub use crate::agent::message::AGENTS_KEYSPACE;
-#[doc(hidden)]
-pub use crate::agent::module_registry::Registry;
-#[doc(hidden)]
-pub use crate::agent::versions;
-#[doc(hidden)]
-pub use crate::error::MAX_CLIENT_BYTES;
-#[doc(hidden)]
-#[allow(deprecated, reason = "programs may use it")]
-pub use crate::former_names::*;
-#[doc(hidden)]
-pub use crate::id::{MAX_KEY_BYTES, MAX_NAME_BYTES, check_name};
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub use crate::modules::Json;
 #[doc(hidden)]
 pub use crate::{errors::*, requests::*, wire::*};
 #[doc(hidden)]
-pub use dist_agent_macros;
+pub use dist_agent_core::agent::message::AGENTS_KEYSPACE;
+#[doc(hidden)]
+pub use dist_agent_core::agent::module_registry::Registry;
+#[doc(hidden)]
+pub use dist_agent_core::dist_agent_macros;
+#[doc(hidden)]
+pub use dist_agent_core::error::MAX_CLIENT_BYTES;
+#[doc(hidden)]
+#[allow(deprecated, reason = "programs may use it")]
+pub use dist_agent_core::former_names::*;
+#[doc(hidden)]
+pub use dist_agent_core::id::{MAX_KEY_BYTES, MAX_NAME_BYTES, check_name};
 #[doc(hidden)]
 pub use rafted_value;
 #[cfg(feature = "node")]

@@ -27,35 +27,27 @@ mod traces;
 mod threads;
 mod current_task;
 pub(crate) mod cli;
-mod https_client;
-mod backup;
 mod settings;
-mod compressed;
-mod key_headers;
-mod own_name;
-mod timestamp;
 mod json;
-#[cfg(test)]
-mod first_forms;
 
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_core::agent::hook::AgentHook;
+use dist_agent_core::agent::module_registry::{RegisterError, Registry, RegistryBuilder};
+use dist_agent_core::agents::Agents;
+use dist_agent_core::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
+use dist_agent_core::listeners::Tells;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::agent::effect::{Delivery, NotDelivered, Sink, SinkAnswer};
-use crate::agent::hook::AgentHook;
-use crate::agent::module_registry::{RegisterError, Registry, RegistryBuilder};
-use crate::agent::telling::Tells;
-use crate::agents::Agents;
-
 use self::current_task::{TrackedSink, track_sink};
 use self::json::codec::Codecs;
+use self::own_code::OwnCode;
+
 pub use self::json::codec::HttpAgent;
 pub use self::own_code::NodeHandle;
-use self::own_code::OwnCode;
 
 /// The web framework for the routes of [`NodeBuilder::router`], in the version that the node uses.
 pub use axum;
@@ -112,7 +104,9 @@ impl NodeBuilder {
     fn serve<A: HttpAgent>(&mut self) {
         self.codecs.insert::<A>();
         self.modules.add(|registry| {
-            registry.shown_replies.insert(A::MODULE, |reply| json::codec::to_json::<A::Reply>(reply).ok());
+            registry
+                .shown_replies
+                .insert(A::MODULE, |reply| Some(json::codec::to_json::<A::Reply>(reply).ok()?.to_string()));
             Ok(())
         });
     }
@@ -203,10 +197,10 @@ impl NodeBuilder {
         if !self.has_built_in_modules {
             return self;
         }
-        if !self.modules.has_name(<modules::Budget as crate::agent::Agent>::MODULE) {
+        if !self.modules.has_name(<modules::Budget as dist_agent_core::agent::Agent>::MODULE) {
             self = self.agent::<modules::Budget>().show_state::<modules::Budget>();
         }
-        if !self.modules.has_name(<modules::Topic as crate::agent::Agent>::MODULE) {
+        if !self.modules.has_name(<modules::Topic as dist_agent_core::agent::Agent>::MODULE) {
             self = self.agent::<modules::Topic>().show_state::<modules::Topic>().listeners::<modules::Topic>();
         }
         // The node runs version 2 of the module `timer`, whose state type is `SinkTimer`. The program may have called
@@ -228,9 +222,10 @@ impl std::fmt::Debug for NodeBuilder {
 
 #[cfg(test)]
 mod tests {
+    use dist_agent_core::agent::{Agent, Outcome};
+    use dist_agent_core::id::AgentId;
+
     use super::*;
-    use crate::agent::{Agent, Outcome};
-    use crate::id::AgentId;
 
     crate::messages! { struct OwnBudget; }
 

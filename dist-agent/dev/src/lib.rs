@@ -50,8 +50,6 @@ pub mod counting;
 pub mod placement;
 mod programs;
 
-#[doc(hidden)]
-pub mod client;
 mod guard;
 #[doc(hidden)]
 pub mod ports;
@@ -78,6 +76,8 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
+#[doc(hidden)]
+pub use dist_agent_client as client;
 
 use self::session::{AtEndOfInput, Session};
 

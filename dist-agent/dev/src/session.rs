@@ -134,7 +134,7 @@ pub fn run(
         environment: Some(Arc::new(move |_| variables.clone())),
     };
     let nodes = Nodes::new(setup, &addresses, addresses.len());
-    let client = Client::new(nodes.http());
+    let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
     let mut console = Console::new(nodes, &client, judge);
     let result = run_console(&mut console, &client, &directory, session, &program);
     let killed = stop(&mut console, &result);

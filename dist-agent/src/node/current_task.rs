@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::agent::effect::{Delivery, NotDelivered, Sink};
+use dist_agent_core::effects::{Delivery, NotDelivered, Sink};
 
 /// The maximum number of distinct task names. Once the table is full, tasks with a new name are recorded as unnamed.
 const MAX_NAMES: usize = 64;
@@ -119,10 +119,10 @@ fn index_of((what, name): Name<'_>) -> usize {
 mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
+    use dist_agent_core::id::AgentId;
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::id::AgentId;
 
     /// A sink that returns the name of the current task at two moments: when `deliver` is called, and when its future
     /// is polled.

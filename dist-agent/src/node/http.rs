@@ -25,7 +25,6 @@ mod workers;
 mod exposition;
 pub(crate) mod live_workers;
 pub(crate) mod state;
-pub(crate) mod overview;
 mod series;
 pub(crate) mod meanings;
 mod unread;
@@ -36,32 +35,36 @@ mod sse;
 mod stream_limit;
 pub(crate) mod auth;
 mod dashboard;
-mod error;
+mod answer;
 
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
+use axum::handler::Handler;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
-use axum::middleware::Next;
+use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
-use axum::routing::{delete, get, post};
-use axum::{Router, middleware};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use dist_agent_api::{Code, Endpoint, Route};
+use dist_agent_core::local_node::check_leaders;
+use dist_agent_core::node_support::http_error::ApiError;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use raft_fleet::Fleet;
 use tokio::sync::watch;
 use tracing::Instrument as _;
 
-pub(crate) use self::admission::Admission;
-use self::error::{ApiError, Code};
+use self::answer::Returns;
 use super::http::state::Serving;
 use super::json::codec::Codecs;
 use super::measuring::Measurements;
 use super::measuring::history::TimeLine;
 use super::traces;
-use crate::local_node::check_leaders;
+
+pub(crate) use self::admission::Admission;
 
 /// How long `/readyz` caches the result of `check_leaders`. That function checks that each of the cluster's essential
 /// Raft groups has a leader that answers.
@@ -123,7 +126,7 @@ impl SharedState {
     /// Returns the parts of the node that handlers use, or an error if the node is not serving. A handler calls this
     /// first and keeps the `Arc`, so that it can finish its request even if the node begins to stop.
     fn serving(&self) -> Result<Arc<Serving>, ApiError> {
-        self.serving.borrow().clone().ok_or_else(|| ApiError::new(Code::NOT_READY, self.not_serving()))
+        self.serving.borrow().clone().ok_or_else(|| ApiError::new(Code::NotReady, self.not_serving()))
     }
 
     /// Explains why the node is not serving.
@@ -167,62 +170,43 @@ impl SharedState {
     }
 }
 
-/// All routes. The table in [`admission`] lists the role that each route requires.
+/// Collects the routes with their handlers.
+#[derive(Default)]
+struct Routers {
+    /// The routes that work before the node is serving. A starting node may be waiting for Raft groups that are stuck.
+    /// An operator must then be able to recover the groups, or to remove a dead node.
+    early: Router<Shared>,
+    when_ready: Router<Shared>,
+}
+
+impl Routers {
+    fn add<Q, B, A, T: 'static, U>(
+        &mut self,
+        endpoint: Endpoint<Q, B, A>,
+        handler: impl Handler<T, Shared> + Returns<A, U>,
+    ) {
+        self.insert(endpoint.route, on(method_filter(endpoint.route), handler));
+    }
+
+    fn insert(&mut self, route: &Route, handler: MethodRouter<Shared>) {
+        let router = if route.is_early { &mut self.early } else { &mut self.when_ready };
+        *router = std::mem::take(router).route(route.path, handler);
+    }
+}
+
+fn method_filter(route: &Route) -> MethodFilter {
+    let filter = route.method.parse::<Method>().ok().and_then(|method| method.try_into().ok());
+    filter.unwrap_or_else(|| unreachable!("the table of routes has the unknown method {}", route.method))
+}
+
+/// Serves the table in [`dist_agent_api::routes`].
 pub(crate) fn router(shared: Shared, admission: Admission) -> Router {
-    Router::new()
-        .route("/v1/agents", get(agents::list_all))
-        .route("/v1/agents/{quota}", get(agents::list).post(agents::commands).delete(agents::delete))
-        .route("/v1/agents/{quota}/{module}/{key}", get(agents::inspect).delete(agents::end))
-        .route("/v1/agents/{quota}/{module}/{key}/command", post(agents::command))
-        .route("/v1/agents/{quota}/{module}/{key}/query", post(agents::query))
-        .route("/v1/agents/{quota}/{module}/{key}/watch", get(agents::watch))
-        .route("/v1/agents/{quota}/{module}/{key}/listen", get(agents::listen))
-        .route(
-            "/v1/agents/{quota}/{module}/{key}/dead_letters",
-            get(agents::effects::list_letters).post(agents::effects::send).delete(agents::effects::delete),
-        )
-        .route(
-            "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}",
-            post(agents::effects::send_one).delete(agents::effects::delete_one),
-        )
-        .route("/v1/agents/{quota}/{module}/{key}/effects", get(agents::effects::list))
-        .route("/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", post(agents::effects::give_up))
-        .route("/v1/query_all/{quota}/{module}", post(agents::query_all))
-        .route("/v1/quotas", get(quotas::list))
-        .route("/v1/quotas/{quota}", get(quotas::read).put(quotas::put).delete(quotas::delete))
-        .route("/v1/kv/{keyspace}", get(kv::list))
-        .route("/v1/kv/{keyspace}/{key}", get(kv::read).put(kv::put).delete(kv::delete))
-        .route("/v1/keyspaces", get(keyspaces::list))
-        .route("/v1/keyspaces/{keyspace}", get(keyspaces::read).put(keyspaces::put).delete(keyspaces::delete))
-        .route("/v1/keyspaces/{keyspace}/shards", get(keyspaces::shards))
-        .route("/v1/nodes", get(cluster::nodes))
-        .route("/v1/nodes/{node}/drain", post(cluster::drain).delete(cluster::activate))
-        .route("/v1/groups", get(cluster::groups))
-        .route("/v1/redundancy", get(cluster::redundancy))
-        .route("/v1/upgrade", get(upgrade::read).put(upgrade::hold))
-        .route("/v1/upgrade/release", post(upgrade::release))
-        .route("/v1/workers", get(workers::workers))
-        .route("/v1/whoami", get(about::whoami))
-        .route("/v1/modules", get(about::modules))
-        .route("/v1/health", get(health::health))
-        .route("/v1/stats", get(numbers::stats))
-        .route("/v1/hot", get(numbers::hot))
-        .route("/v1/shards", get(numbers::shards))
-        .route("/v1/events", get(events::listen))
-        .route("/v1/backup", get(backup::read))
-        .route("/v1/restore", post(restore::restore))
-        .route("/v1/restore/release", post(restore::release))
-        .route("/v1/openapi.json", get(openapi))
+    let mut routers = Routers::default();
+    dist_agent_api::add_routes!(routers);
+    routers
+        .when_ready
         .layer(middleware::from_fn_with_state(shared.clone(), only_when_ready))
-        // The routes below work before the node is serving. A starting node may be waiting for Raft groups that are
-        // stuck. An operator then needs these routes to recover the groups, or to remove a dead node.
-        .route("/v1/recovery", get(recovery::plan).post(recovery::apply))
-        .route("/v1/nodes/{node}", delete(cluster::remove))
-        .route("/", get(page))
-        .route("/dashboard/{file}", get(dashboard::file))
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics_page))
+        .merge(routers.early)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(middleware::from_fn_with_state((Arc::new(admission), shared.clone()), common_layer))
@@ -307,14 +291,18 @@ fn method_name(method: &Method) -> &'static str {
     }
 }
 
+async fn healthz() -> Response {
+    "ok\n".into_response()
+}
+
 async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
     if *shared.is_stopping.borrow() {
-        return Err(ApiError::new(Code::NOT_READY, "this node is about to stop: ask another node"));
+        return Err(ApiError::new(Code::NotReady, "this node is about to stop: ask another node"));
     }
     let fleet = serving.fleet();
     if let Some(fault) = fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str()) {
-        return Err(ApiError::new(Code::NOT_READY, problems::describe_disk_fault(fault)));
+        return Err(ApiError::new(Code::NotReady, problems::describe_disk_fault(fault)));
     }
     // `/readyz` has no authentication or rate limit, so check the leaders at most once a second.
     let mut probed = shared.probed.lock().await;
@@ -328,13 +316,13 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
     };
     match reached.err().or_else(|| shared.not_ready_reason.borrow().clone()) {
         None => Ok("ready\n".into_response()),
-        Some(reason) => Err(ApiError::new(Code::NOT_READY, reason)),
+        Some(reason) => Err(ApiError::new(Code::NotReady, reason)),
     }
 }
 
 async fn metrics_page(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let metrics = shared.metrics.as_ref();
-    let metrics = metrics.ok_or_else(|| ApiError::new(Code::NOT_FOUND, "this program records no metrics"))?;
+    let metrics = metrics.ok_or_else(|| ApiError::new(Code::NotFound, "this program records no metrics"))?;
     let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.streams.open());
     let text = metrics.render() + &counted;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
@@ -351,7 +339,8 @@ async fn page(State(shared): State<Shared>, headers: HeaderMap) -> Response {
 }
 
 async fn openapi() -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], include_str!("http/openapi.json")).into_response()
+    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}", dist_agent_api::openapi()));
+    ([(header::CONTENT_TYPE, "application/json")], TEXT.as_str()).into_response()
 }
 
 async fn not_found(uri: Uri) -> ApiError {
@@ -359,9 +348,9 @@ async fn not_found(uri: Uri) -> ApiError {
     if path.starts_with("/v1/") && (path.contains("//") || path.ends_with('/')) {
         return ApiError::invalid(format!("a part of the path {path:?} is empty; names and keys have at least 1 byte"));
     }
-    ApiError::new(Code::NOT_FOUND, format!("there is nothing at {path:?}; see /v1/openapi.json"))
+    ApiError::new(Code::NotFound, format!("there is nothing at {path:?}; see /v1/openapi.json"))
 }
 
 async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
-    ApiError::new(Code::METHOD_NOT_ALLOWED, format!("{:?} does not support {method}; see /v1/openapi.json", uri.path()))
+    ApiError::new(Code::MethodNotAllowed, format!("{:?} does not support {method}; see /v1/openapi.json", uri.path()))
 }

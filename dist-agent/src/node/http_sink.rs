@@ -18,7 +18,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
-use dist_agent_dev::client::escaped;
+use dist_agent_api::bodies::MAX_BODY_BYTES;
+use dist_agent_api::escaped;
+use dist_agent_core::agent::module_registry::RegistryBuilder;
+use dist_agent_core::agents::Agents;
+use dist_agent_core::effects::{Delivery, NotDelivered, SinkAnswer};
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
 use serde::Deserialize;
@@ -29,10 +33,7 @@ use tokio::sync::watch;
 use self::connections::{Answer, BodyEnd, Connections};
 use self::options::{OptionsByName, SinkOptions};
 use super::json::codec::{Codecs, Integers};
-use super::settings::{MAX_BODY_BYTES, SinkArgs, SinkUrl};
-use crate::agent::effect::{Delivery, NotDelivered, SinkAnswer};
-use crate::agent::module_registry::RegistryBuilder;
-use crate::agents::Agents;
+use super::settings::{SinkArgs, SinkUrl};
 
 /// The default time limit for one call.
 const DEFAULT_PATIENCE: Duration = Duration::from_secs(30);

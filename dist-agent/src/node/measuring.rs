@@ -7,14 +7,14 @@ pub(crate) mod memory_limit;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
-
 use std::time::{Duration, SystemTime};
 
+use dist_agent_api::bodies::Sample;
 use parking_lot::Mutex;
 use rafted_value::stats::TimeCounts;
 use tokio::time::Instant;
 
-use self::history::{History, Sample, Totals};
+use self::history::{History, Totals};
 use self::machine::{CertificateExpiry, Usage};
 
 /// The paths that a running node monitors. It checks the free space in its data directory, and the expiry times of its

@@ -1,18 +1,19 @@
 //! The modules (agent types) that are built into the program `dist-agent`: counter, register, log, lease, timer, topic
-//! and [budget](crate::budget).
+//! and [budget](dist_agent_core::budget).
 //!
 //! Leases and timers measure time in *ticks*, which last one second by default.
 
 mod timer;
 mod topic;
 
+use dist_agent_core::agent::timers::OnTick;
+use dist_agent_core::agent::{Agent, Outcome};
+use dist_agent_core::id::AgentId;
+
 pub(crate) use self::timer::SinkTimer;
 pub use self::topic::{Published, Topic, TopicCommand, TopicQuery};
-use crate::agent::timers::OnTick;
-use crate::agent::{Agent, Outcome};
-pub use crate::budget::Budget;
-use crate::id::AgentId;
 pub use crate::node::json::Json;
+pub use dist_agent_core::budget::Budget;
 
 /// Each lease is an agent. If a lease is free and gets no command for this many ticks, that agent is removed. With
 /// ticks of one second, this is one hour.

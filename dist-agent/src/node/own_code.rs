@@ -11,6 +11,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use axum::Router;
+use dist_agent_core::agent::message::AgentCell;
+use dist_agent_core::agent::module_registry::panic_message;
+use dist_agent_core::agents::Agents;
+use dist_agent_core::blob::Blob;
 use futures_util::FutureExt as _;
 use raft_fleet::Fleet;
 use raft_kv::{KeyedTypes, KeyedValue as _, Kv};
@@ -21,10 +25,6 @@ use tokio::task::JoinSet;
 use super::NodeBuilder;
 use super::http::own_routes;
 use super::http::state::Serving;
-use crate::agent::message::AgentCell;
-use crate::agent::module_registry::panic_message;
-use crate::agents::Agents;
-use crate::blob::Blob;
 
 /// How long a stopping node waits for the code of [`NodeBuilder::run`].
 pub(super) const RUN_STOP_TIMEOUT: Duration = Duration::from_secs(10);

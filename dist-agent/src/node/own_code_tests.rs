@@ -8,6 +8,9 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use clap::Parser as _;
+use dist_agent_core::blob::Blob;
+use dist_agent_core::caller::Caller;
+use dist_agent_core::error::AgentError;
 use futures_util::FutureExt as _;
 use hyper_util::rt::TokioIo;
 use raft_kv::{KeyedTypes, KeyedValue, Policy};
@@ -18,9 +21,6 @@ use tokio::time::{Instant, timeout};
 
 use super::NodeBuilder;
 use super::own_code::{NodeHandle, RUN_STOP_TIMEOUT};
-use crate::blob::Blob;
-use crate::caller::Caller;
-use crate::error::AgentError;
 use crate::node::modules::{Counter, CounterCommand};
 use crate::node::server::{Server, ServerError, ServerParts};
 use crate::node::settings::{Command, CommandLine};
@@ -354,7 +354,7 @@ async fn keyspaces_of_own_types_work_beside_plain_ones_and_a_backup_names_them()
         let Command::Ctl(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
             panic!()
         };
-        tokio::task::spawn_blocking(move || crate::node::cli::ctl::run(&args, Ok(Default::default()))).await.unwrap()
+        tokio::task::spawn_blocking(move || dist_agent_ctl::run(&args, Ok(Default::default()))).await.unwrap()
     };
     assert_eq!((backup("").await, file.exists()), (std::process::ExitCode::FAILURE, false));
     assert_eq!(backup("--without other,items").await, std::process::ExitCode::SUCCESS);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
+use dist_agent_core::node_support::own_name::own_name;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 use tokio::task::JoinSet;
@@ -17,17 +18,12 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use super::NodeBuilder;
-use super::cli::ctl;
-use super::cli::recover_cluster;
-use super::cli::wal;
+use super::cli::{recover_cluster, wal};
 use super::http::meanings;
-use super::http_sink;
-use super::own_name::own_name;
 use super::server::{Server, ServerError, ServerParts};
 use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
-use super::threads;
 use super::traces::Traces;
+use super::{NodeBuilder, http_sink, threads};
 
 /// The timeout for stopping a node. It starts only after the program's tasks and workers have stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +47,7 @@ pub(super) fn main(builder: NodeBuilder) -> ExitCode {
         Command::Node(args) => node(&args, builder).unwrap_or_else(|error| fail(&error)),
         Command::Dev(options) => dist_agent_dev::run(&options),
         Command::Tls(command) => tls(&command),
-        Command::Ctl(args) => ctl::run(&args, builder.parts().map(|(registry, ..)| registry)),
+        Command::Ctl(args) => dist_agent_ctl::run(&args, builder.parts().map(|(registry, ..)| registry)),
         Command::Wal(args) => wal::run(&args),
         Command::RecoverCluster(command) => recover_cluster::run(&command),
     }

@@ -4,6 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use dist_agent_core::agent::module_registry::Registry;
+use dist_agent_core::agents::NodeOwner;
+use dist_agent_core::agents::data_limit::Size;
+use dist_agent_core::config::ConfigError;
+use dist_agent_core::local_node::LocalNode;
+use dist_agent_core::node_support::text_file::FileError;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
 use tokio::sync::watch;
@@ -13,26 +19,17 @@ use super::certificates::{self, CertificateError};
 use super::host_names::{UnknownHost, address_of};
 use super::http::auth::follow;
 use super::http::command_route::CommandRoute;
-use super::http::connections;
-use super::http::connections::Routes;
+use super::http::connections::{self, Routes};
 use super::http::own_routes::OwnRoutes;
-use super::http::peers;
 use super::http::readiness::Readiness;
-use super::http::sampling;
 use super::http::state::{HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
-use super::http::{Admission, Shared, SharedState, router};
+use super::http::{Admission, Shared, SharedState, peers, router, sampling};
 use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
 use super::measuring::memory_limit::memory_limit;
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
-use super::settings::toml_file::FileError;
 use super::settings::{HttpArgs, NodeArgs};
 use super::threads;
-use crate::agent::module_registry::Registry;
-use crate::agents::NodeOwner;
-use crate::agents::data_limit::Size;
-use crate::config::ConfigError;
-use crate::local_node::LocalNode;
 
 /// Why a node failed to start, or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]

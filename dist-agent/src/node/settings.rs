@@ -2,18 +2,14 @@
 //! types are the only definition of the settings, and clap prints their doc comments as `--help`.
 
 mod file;
-mod quota;
 mod http;
 mod host_address;
-mod requests;
-mod ranking;
 mod seeds;
 mod sinks;
 mod sink_url;
 mod sizes;
 mod times;
 pub(crate) mod toml_file;
-pub(crate) mod rate;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -21,28 +17,24 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use dist_agent_core::config::{AgentsConfig, ConfigError};
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::duration::duration;
+use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_ctl::arguments::{CtlArgs, Output};
 use raft_fleet::FleetConfig;
 use rafted_value::ReplicaId;
 
-use crate::config::{AgentsConfig, ConfigError};
-use crate::id::check_name;
-use crate::node::own_name::own_name;
+use self::host_address::host_address;
+use self::sizes::{max_data, size};
+use self::times::{sleep_after, stop_delay, tick_interval};
 
 pub(crate) use self::host_address::HostAddress;
-use self::host_address::host_address;
-pub(crate) use self::http::{CredentialArgs, HttpArgs};
-pub(crate) use self::quota::{Limit, QuotaCommand};
-pub(crate) use self::ranking::Ranking;
-pub(crate) use self::requests::{
-    AgentArgs, DeadLetterArgs, EffectArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MAX_BATCH_COMMANDS,
-    MAX_BODY_BYTES, MaxAgeArgs, OnceArgs, QueryAllArgs, Unsure, ValueArgs,
-};
+pub(crate) use self::http::HttpArgs;
 pub(crate) use self::seeds::SeedArgs;
 pub(crate) use self::sink_url::SinkUrl;
 pub(crate) use self::sinks::SinkArgs;
-use self::sizes::{max_data, size};
 pub(crate) use self::times::SleepAfter;
-use self::times::{duration, lifetime, sleep_after, stop_delay, tick_interval};
 
 /// The whole command line.
 #[derive(Debug, Parser)]
@@ -192,238 +184,6 @@ pub(crate) enum TlsCommand {
         #[arg(long = "host", value_name = "H")]
         hosts: Vec<String>,
     },
-}
-
-/// The default addresses for `ctl`: those of the three nodes that `dev` starts. All three are listed, so that `ctl`
-/// still works when one node has been killed.
-pub(crate) const CTL_HTTP: &str = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103";
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct CtlArgs {
-    /// The HTTP address of a node. Several addresses, separated by commas, are tried in order
-    #[arg(
-        long = "http",
-        env = "DIST_AGENT_CTL_HTTP",
-        value_name = "URL",
-        value_delimiter = ',',
-        default_value = CTL_HTTP,
-        global = true
-    )]
-    pub(crate) http: Vec<String>,
-    /// How long to retry while the nodes cannot serve a request, such as 500ms, 30s or 2m. This applies to requests
-    /// that access an agent or a key, and to each part of a restore
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration, global = true)]
-    pub(crate) timeout: Duration,
-    /// The output format
-    #[arg(long, default_value = "table", global = true)]
-    pub(crate) output: Output,
-    #[command(flatten)]
-    pub(crate) credentials: CredentialArgs,
-    #[command(subcommand)]
-    pub(crate) command: CtlCommand,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
-    /// Human-readable tables
-    Table,
-    /// The JSON that the node returns
-    Json,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub(crate) enum CtlCommand {
-    /// Shows whether the cluster serves requests, and whether it is safe to stop a node now. Also lists problems, and
-    /// how to fix them
-    #[command(alias = "stat")]
-    Status,
-    /// Lists the busiest modules (agent types) of the last minute, and the busiest keys of the last few seconds
-    Top,
-    /// Waits, without a timeout, until it is safe to restart, replace or remove any one node
-    WaitSafe,
-    /// Lists the nodes
-    Nodes,
-    /// Lists the Raft groups and their leaders
-    Groups,
-    /// Sends a command to an agent, and prints the reply. The command runs once, even if it is retried
-    Command {
-        #[command(flatten)]
-        agent: AgentArgs,
-        #[command(flatten)]
-        once: OnceArgs,
-    },
-    /// Sends the commands in a file of JSON lines. If the load is interrupted, run it again: each line runs once
-    Load(LoadArgs),
-    /// Sends a query to an agent, and prints the answer
-    Query {
-        #[command(flatten)]
-        agent: AgentArgs,
-        #[command(flatten)]
-        age: MaxAgeArgs,
-    },
-    /// Sends a query to all agents of one module in a quota, and prints one line for each agent. The agents are read in
-    /// pages, each at a different moment
-    QueryAll(QueryAllArgs),
-    /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it
-    Watch(AgentArgs),
-    /// Prints each message that an agent sends to its listeners. Runs until you interrupt it
-    Listen(ListenArgs),
-    /// Lists dead letters (effects that have failed permanently), sends them again, or drops them
-    DeadLetters(DeadLetterArgs),
-    /// Lists the effects that wait to be carried out, or gives one up
-    Effects(EffectArgs),
-    /// Ends an agent: deletes its state, its timeout and its pending effects
-    End {
-        /// The quota (tenant) that the agent belongs to
-        quota: String,
-        /// The agent's module (its type)
-        module: String,
-        /// The agent's key
-        key: String,
-        #[command(flatten)]
-        once: OnceArgs,
-    },
-    /// Prints the value of a key
-    Get {
-        /// The name of the keyspace
-        keyspace: String,
-        /// The key to read
-        key: String,
-        #[command(flatten)]
-        age: MaxAgeArgs,
-    },
-    /// Stores a value under a key
-    Put {
-        /// The name of the keyspace. Create it first with `ctl keyspace put`
-        keyspace: String,
-        /// The key to write
-        key: String,
-        #[command(flatten)]
-        value: ValueArgs,
-        /// Delete the key after this time, such as 30s, 15m or 720h. From 1s to 10 years are allowed. By default, the
-        /// key does not expire
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
-        expires: Option<Duration>,
-        #[command(flatten)]
-        once: OnceArgs,
-    },
-    /// Prints the keys that begin with a prefix, and then each write and removal. Runs until you interrupt it
-    WatchKeys {
-        /// The name of the keyspace
-        keyspace: String,
-        /// The beginning of the keys. By default, all keys are watched
-        prefix: Option<String>,
-    },
-    /// Deletes a key and its value
-    Delete {
-        /// The name of the keyspace
-        keyspace: String,
-        /// The key to delete
-        key: String,
-        #[command(flatten)]
-        once: OnceArgs,
-    },
-    /// Lists, creates, changes and deletes keyspaces
-    #[command(subcommand)]
-    Keyspace(KeyspaceCommand),
-    /// Lists each node's live workers (tasks that are not replicated), with one row per worker group or registry (a set
-    /// of named workers)
-    Workers,
-    /// Lists the shards of one keyspace, or of all keyspaces
-    Shards {
-        /// The keyspace whose shards to list. The default is all keyspaces
-        keyspace: Option<String>,
-    },
-    /// Lists the agents of one quota, or of all quotas
-    Agents {
-        /// The quota whose agents to list. The default is all quotas
-        quota: Option<String>,
-        /// List only the agents of this module
-        #[arg(long)]
-        module: Option<String>,
-    },
-    /// Lists, creates, changes and deletes quotas. A quota is a tenant with a limit on its number of agents
-    #[command(subcommand)]
-    Quota(QuotaCommand),
-    /// Moves everything off a node, which then leaves the cluster
-    Drain {
-        /// The name of the node to drain
-        node: String,
-        /// Cancel the drain, so that the node gets replicas again. This works only while the node is still in the
-        /// cluster
-        #[arg(long)]
-        cancel: bool,
-        /// Drain the node even if its data may be needed to recover groups that have lost their majority
-        #[arg(long, conflicts_with = "cancel")]
-        force: bool,
-    },
-    /// Removes a stopped or lost node from the cluster
-    Remove {
-        /// The name of the node to remove
-        node: String,
-        /// Remove the node even if its data may be needed to recover groups that have lost their majority
-        #[arg(long)]
-        force: bool,
-    },
-    /// Shows whether an upgrade can be rolled back. Can also put the upgrade on hold, or release it (make it final)
-    #[command(subcommand)]
-    Upgrade(UpgradeCommand),
-    /// Recovers groups that have permanently lost their majority. Any data that was only on the lost nodes is lost
-    #[group(required = true, multiple = false)]
-    Recover {
-        /// Print a recovery plan, and change nothing. Save the plan in a file for --apply
-        #[arg(long)]
-        plan: bool,
-        /// Carry out the plan in this file, as printed by --plan
-        #[arg(long, value_name = "PLAN")]
-        apply: Option<PathBuf>,
-    },
-    /// Writes all quotas, agents, keyspaces and keys to a file, as they are at one moment
-    Backup {
-        /// The backup file to write
-        file: PathBuf,
-        /// Leave out these keyspaces. A backup cannot hold a keyspace that has a value type of your own program
-        #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
-        without: Vec<String>,
-        /// Never make commands wait. The shards are then read at different moments
-        #[arg(long)]
-        no_pause: bool,
-    },
-    /// Restores a backup. If the restore is interrupted, run it again
-    Restore {
-        /// The file that `backup` wrote
-        file: PathBuf,
-        /// Overwrite data that already exists in the cluster. By default, existing data is kept
-        #[arg(long)]
-        replace: bool,
-        /// Contact no node, and report which parts of the backup can be restored with the modules of this program
-        #[arg(long, conflicts_with = "replace")]
-        check: bool,
-        /// Write nothing, and report which parts of the backup the running cluster can restore
-        #[arg(long, conflicts_with_all = ["replace", "check"])]
-        dry_run: bool,
-    },
-    /// Prints the cluster's events as they happen, until you interrupt it
-    Events,
-}
-
-/// The subcommands of `ctl upgrade`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Subcommand)]
-pub(crate) enum UpgradeCommand {
-    /// Shows which nodes can be rolled back to the previous program, and for how long
-    Status,
-    /// Puts the upgrade on hold, so that it can still be rolled back. During the hold, the nodes write only data that
-    /// the previous program can read. They refuse requests that use a new module, a new kind of command, or a new field
-    /// of a command
-    Hold {
-        /// End the hold
-        #[arg(long)]
-        end: bool,
-    },
-    /// Makes an upgrade of dist-agent itself final now: the nodes start to write the new data formats, and can no
-    /// longer be rolled back. If only your own modules were upgraded, this command changes nothing, and does not end a
-    /// hold
-    Release,
 }
 
 /// Reads the write-ahead log of a stopped node. Nothing is written.

@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_api::bodies::WorkerRow;
+use dist_agent_api::rfc3339;
+use dist_agent_core::id::IdError;
+use dist_agent_core::state_store::AgentStateStore;
 use fleet_workers::{Failure, GroupOverview, RegistryOverview, Workers};
-use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::NodeBuilder;
 use super::http::live_workers::{self, LiveWorkers};
 use super::own_code::{NodeHandle, OwnCodeError, outcome_of};
-use super::timestamp::rfc3339;
-use crate::id::IdError;
-use crate::state_store::AgentStateStore;
 
 /// How long a stopping node waits for its workers to move to other nodes or to stop.
 const END_GRACE: Duration = Duration::from_secs(10);
@@ -92,39 +92,41 @@ impl NodeBuilder {
 }
 
 impl LiveWorkers for Workers {
-    fn rows(&self) -> Vec<Value> {
+    fn rows(&self) -> Vec<WorkerRow> {
         let overview = self.overview();
         let registries = overview.registries.iter().map(registry_row);
         overview.groups.iter().map(group_row).chain(registries).collect()
     }
 }
 
-fn group_row(group: &GroupOverview) -> Value {
+fn group_row(group: &GroupOverview) -> WorkerRow {
     let last = group.last_failure.as_ref();
     let failure = last.map(|last| last.ending.to_string().chars().take(MAX_FAILURE_CHARS).collect::<String>());
-    json!({
-        "name": group.name,
-        "type": "group",
-        "kind": group.kind,
-        "balance": group.balance,
-        "workers": group.load.members,
-        "busy": group.load.busy,
-        "waiting": group.load.waiting,
-        "restarts": group.restarts,
-        "failed_at": last.map(|last| rfc3339(last.at)),
-        "failure": failure,
-    })
+    WorkerRow {
+        name: group.name.clone(),
+        r#type: "group".into(),
+        kind: group.kind.to_owned(),
+        balance: group.balance.map(str::to_owned),
+        workers: group.load.members,
+        busy: Some(group.load.busy),
+        waiting: Some(group.load.waiting),
+        restarts: Some(group.restarts),
+        failed_at: last.map(|last| rfc3339(last.at)),
+        failure,
+        ..WorkerRow::default()
+    }
 }
 
-fn registry_row(registry: &RegistryOverview) -> Value {
-    json!({
-        "name": registry.name,
-        "type": "registry",
-        "kind": registry.kind,
-        "mode": registry.mode,
-        "workers": registry.here,
-        "nodes": registry.nodes,
-    })
+fn registry_row(registry: &RegistryOverview) -> WorkerRow {
+    WorkerRow {
+        name: registry.name.clone(),
+        r#type: "registry".into(),
+        kind: registry.kind.to_owned(),
+        mode: Some(registry.mode.to_owned()),
+        workers: registry.here,
+        nodes: Some(registry.nodes.clone()),
+        ..WorkerRow::default()
+    }
 }
 
 #[cfg(test)]

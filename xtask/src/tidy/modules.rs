@@ -9,6 +9,10 @@ use std::collections::BTreeMap;
 
 use super::source::{Source, Violation, find_word, line_of};
 
+/// The topics of `dist-agent-core` span two layers. Each has the rank of the module `agent`, except for the submodule
+/// that is named here, which has the rank of `agents`.
+const TOPICS: [(&str, &str); 3] = [("effects", "delivery"), ("listeners", "listening"), ("versions", "nodes")];
+
 /// The modules of one crate.
 struct Tree<'a> {
     /// The children of each module in the order of their declarations. The root is the empty path.
@@ -82,10 +86,27 @@ impl Tree<'_> {
     /// modules at which the paths first differ: first the name from `own`, then the name from `target`.
     fn wrong_order(&self, own: &[String], target: &[String]) -> Option<(String, String)> {
         let depth = own.iter().zip(target).take_while(|(own, target)| own == target).count();
-        let (user, used) = (own.get(depth)?, target.get(depth)?);
-        let siblings = self.children.get(&own[..depth])?;
-        let place = |name: &String| siblings.iter().position(|sibling| sibling == name);
-        (place(used)? < place(user)?).then(|| (user.clone(), used.clone()))
+        let (user, used) = match (self.rank(own)?, self.rank(target)?) {
+            (user, used) if depth == 0 || user != used => return self.misplaced(&[], user, used),
+            _ => (own.get(depth)?, target.get(depth)?),
+        };
+        self.misplaced(&own[..depth], user, used)
+    }
+
+    /// Returns the top-level module whose place in the order counts for `path`.
+    fn rank<'p>(&self, path: &'p [String]) -> Option<&'p str> {
+        let (first, has_topics) = (path.first()?, self.is_declared(&["agents".to_owned()]));
+        Some(match TOPICS.iter().find(|(topic, _)| has_topics && topic == first) {
+            Some((_, upper)) if path.get(1).is_some_and(|second| second == upper) => "agents",
+            Some(_) => "agent",
+            None => first,
+        })
+    }
+
+    fn misplaced(&self, parent: &[String], user: &str, used: &str) -> Option<(String, String)> {
+        let siblings = self.children.get(parent)?;
+        let place = |name: &str| siblings.iter().position(|sibling| sibling == name);
+        (place(used)? < place(user)?).then(|| (user.to_owned(), used.to_owned()))
     }
 
     /// Returns the modules that a file refers to through `crate::` or `super::`, each with the byte offset of the

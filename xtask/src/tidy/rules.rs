@@ -48,13 +48,16 @@ const NOT_SIMULATED: &str = "rafted-value/src/quic";
 /// The path prefixes of the code whose tests run in tokio's virtual time. This code must use tokio's clock. The system
 /// clock does not advance with virtual time. So if the code waits until the system clock reaches a deadline, such a
 /// test may hang.
-const IN_VIRTUAL_TIME: [&str; 6] = [
+const IN_VIRTUAL_TIME: [&str; 9] = [
     "batched-comm/src/",
     "rafted-value/src/",
     "raft-fleet/",
     "raft-kv/src/",
-    "dist-agent/src/agents",
-    "dist-agent/src/quotas",
+    "dist-agent/core/src/agents",
+    "dist-agent/core/src/effects/delivery",
+    "dist-agent/core/src/listeners/listening",
+    "dist-agent/core/src/versions/nodes",
+    "dist-agent/core/src/quotas",
 ];
 /// The parts of `IN_VIRTUAL_TIME` that may use the system clock: the clock modules, and the code that measures the
 /// duration of disk operations.
@@ -70,8 +73,18 @@ struct DependencyRule {
     free_in_tests: bool,
 }
 
-const HTTP_AND_JSON: &[&str] =
-    &["dist-agent/src/node", "dist-agent/src/main.rs", "dist-agent/Cargo.toml", "dist-agent/dev/", "xtask/"];
+const HTTP_AND_JSON: &[&str] = &[
+    "dist-agent/src/node",
+    "dist-agent/src/main.rs",
+    "dist-agent/Cargo.toml",
+    "dist-agent/api/",
+    "dist-agent/client/",
+    "dist-agent/core/src/node_support",
+    "dist-agent/core/Cargo.toml",
+    "dist-agent/ctl/",
+    "dist-agent/dev/",
+    "xtask/",
+];
 
 const DEPENDENCY_RULES: [DependencyRule; 4] = [
     DependencyRule { dependency: "openraft", allowed: &["rafted-value/", "xtask/bench/"], free_in_tests: false },

@@ -6,14 +6,14 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_core::node_support::text_file::{self, FileError};
 use raft_fleet::{
     ClusterRecovered, ClusterRecoveryPlan, ClusterReport, OfflineError, ParsePlanError, cluster_report,
     discard_set_aside, plan_cluster_recovery, recover_cluster,
 };
 
-use crate::node::own_name::own_name;
 use crate::node::settings::RecoverClusterCommand;
-use crate::node::settings::toml_file::{self, FileError};
 
 /// The prefix of the output line that holds an encoded recovery plan, or an encoded report on a node's data.
 const MARK: &str = "digits: ";
@@ -79,7 +79,7 @@ fn with_encoded_line(what: &impl Display, digits: &str) -> String {
 }
 
 fn read<T>(file: &Path, parse: impl Fn(&str) -> Result<T, ParsePlanError>) -> Result<T, CommandError> {
-    let text = toml_file::read(file)?;
+    let text = text_file::read(file)?;
     let digits = text.lines().rev().find_map(|line| line.strip_prefix(MARK)).unwrap_or(&text);
     Ok(parse(digits).map_err(|error| FileError::new(file, error))?)
 }

@@ -5,15 +5,16 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_ctl::arguments::Output;
+use dist_agent_ctl::table;
 use rafted_value::{
     Finding, InspectedRecord, InspectedReplica, InspectedSegment, InspectedVote, Inspection, LogEnd, LogPosition,
     RecordContent, ReplicaId, SegmentState, StoreError, Verification, WalError,
 };
 use serde_json::{Value, json};
 
-use super::table::Table;
-use crate::node::own_name::own_name;
-use crate::node::settings::{Output, WalArgs, WalCommand};
+use crate::node::settings::{WalArgs, WalCommand};
 
 /// The error of a command.
 #[derive(Debug, thiserror::Error)]
@@ -103,8 +104,8 @@ fn inspect(dir: &Path, output: Output) -> Result<bool, WalCommandError> {
             "snapshot_file",
         ];
         let cells = for_display(&json);
-        let segments = Table::of(&cells, "segments", &segment_fields).render();
-        let replicas = Table::of(&cells, "replicas", &replica_fields).render();
+        let segments = table::of_json(&cells["segments"], &segment_fields);
+        let replicas = table::of_json(&cells["replicas"], &replica_fields);
         format!("{damage}{who}\n{end}\n\n{segments}\n{replicas}")
     };
     print(&json, text, output)?;

@@ -4,27 +4,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::response::Json;
+use dist_agent_api::bodies::{ModuleList, ModuleRow, WhoAmI};
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::versions::nodes::modules_of;
 use raft_fleet::{NodeInfo, NodeState};
-use serde_json::{Value, json};
 
 use super::Shared;
-use super::error::ApiError;
-use crate::agents::node_versions::modules_of;
+use crate::node::http::answer::Answer;
 use crate::node::http::auth::{ApiClient, Role};
 
 /// Returns the client that sent the request, with its role and the quotas (tenants) that it may use. If the node was
 /// started without a list of clients, there is no authentication, and every client is an admin.
-pub(super) async fn whoami(State(shared): State<Shared>, request: Request) -> Result<Json<Value>, ApiError> {
+pub(super) async fn whoami(State(shared): State<Shared>, request: Request) -> Result<Answer<WhoAmI>, ApiError> {
     let node = shared.serving()?.fleet().name().to_string();
     let client = request.extensions().get::<Arc<ApiClient>>();
-    let (name, quotas) = (client.map(|client| &client.name), client.and_then(|client| client.quotas.as_ref()));
+    let (name, quotas) = (client.map(|client| client.name.clone()), client.and_then(|client| client.quotas.clone()));
     let role = client.map_or(Role::Admin, |client| client.role).to_string();
-    Ok(Json(json!({"name": name, "role": role, "quotas": quotas, "node": node})))
+    Answer::json(&WhoAmI { name, role, quotas: quotas.map(Vec::from_iter), node })
 }
 
 /// Lists the agent types that at least one node knows.
-pub(super) async fn modules(State(shared): State<Shared>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn modules(State(shared): State<Shared>) -> Result<Answer<ModuleList>, ApiError> {
     let serving = shared.serving()?;
     let nodes: Vec<NodeInfo> =
         serving.fleet().nodes().into_iter().filter(|node| node.state != NodeState::Dead).collect();
@@ -37,13 +37,13 @@ pub(super) async fn modules(State(shared): State<Shared>) -> Result<Json<Value>,
     }
     let row = |(module, newest): (&&str, &u32)| {
         let lacking = known.iter().filter(|(_, modules)| !modules.contains_key(module)).map(|(node, _)| *node);
-        json!({
-            "name": module,
-            "version": serving.agents.version_for_all(module),
-            "newest": newest,
-            "lacking": lacking.collect::<Vec<_>>(),
-            "shows_state": shared.codecs.shows(module),
-        })
+        ModuleRow {
+            name: (*module).to_owned(),
+            version: serving.agents.version_for_all(module),
+            newest: *newest,
+            lacking: lacking.map(str::to_owned).collect(),
+            shows_state: shared.codecs.shows(module),
+        }
     };
-    Ok(Json(json!({"modules": newest.iter().map(row).collect::<Vec<_>>()})))
+    Answer::json(&ModuleList { modules: newest.iter().map(row).collect() })
 }

@@ -18,107 +18,27 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use dist_agent_api::{Code, Route, routes};
+use dist_agent_core::caller::Caller;
+use dist_agent_core::node_support::http_caller::Authenticated;
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::error::{ApiError, Code};
 use super::request::timeout_of;
 use super::{dashboard, sse};
-use crate::caller::Caller;
 use crate::node::http::auth::{ApiClient, Clients, Role};
 use crate::node::http::connections::{CertifiedNames, Delayed};
 
-/// The role that each route requires. `None` means that the route skips all checks. A client that is limited to certain
-/// quotas may use only routes with `{quota}`, and only for those quotas. A test compares this table with the routes of
-/// the server.
-///
-/// `Read` allows reading data. It also allows listing the nodes and groups, because the web page shows them. `Write`
-/// adds sending commands and changing keys. Only `Admin` allows changing the cluster and its resource limits. Even
-/// reading a recovery plan requires `Admin`, because that request contacts every node.
-const ROUTES: &[(Method, &str, Option<Role>)] = &[
-    (Method::GET, "/healthz", None),
-    (Method::GET, "/readyz", None),
-    (Method::GET, "/dashboard/{file}", None),
-    (Method::GET, "/", Some(Role::Read)),
-    (Method::GET, "/metrics", Some(Role::Read)),
-    (Method::GET, "/v1/openapi.json", Some(Role::Read)),
-    (Method::POST, COMMAND, Some(ROLE_FOR_COMMANDS)),
-    (Method::POST, "/v1/agents/{quota}/{module}/{key}/query", Some(Role::Read)),
-    (Method::GET, "/v1/agents/{quota}/{module}/{key}/watch", Some(Role::Read)),
-    (Method::GET, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Read)),
-    (Method::POST, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Write)),
-    (Method::DELETE, "/v1/agents/{quota}/{module}/{key}/dead_letters", Some(Role::Write)),
-    (Method::POST, "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", Some(Role::Write)),
-    (Method::DELETE, "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", Some(Role::Write)),
-    (Method::GET, "/v1/agents/{quota}/{module}/{key}/effects", Some(Role::Read)),
-    (Method::POST, "/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", Some(Role::Write)),
-    (Method::GET, LISTEN, Some(Role::Read)),
-    (Method::GET, "/v1/agents/{quota}/{module}/{key}", Some(Role::Read)),
-    (Method::DELETE, "/v1/agents/{quota}/{module}/{key}", Some(Role::Write)),
-    (Method::GET, "/v1/agents", Some(Role::Read)),
-    (Method::GET, "/v1/agents/{quota}", Some(Role::Read)),
-    (Method::POST, "/v1/agents/{quota}", Some(Role::Write)),
-    (Method::DELETE, "/v1/agents/{quota}", Some(Role::Write)),
-    (Method::POST, "/v1/query_all/{quota}/{module}", Some(Role::Read)),
-    (Method::GET, "/v1/quotas", Some(Role::Read)),
-    (Method::GET, "/v1/quotas/{quota}", Some(Role::Read)),
-    (Method::PUT, "/v1/quotas/{quota}", Some(Role::Admin)),
-    (Method::DELETE, "/v1/quotas/{quota}", Some(Role::Admin)),
-    (Method::GET, "/v1/kv/{keyspace}", Some(Role::Read)),
-    (Method::GET, "/v1/kv/{keyspace}/{key}", Some(Role::Read)),
-    (Method::PUT, "/v1/kv/{keyspace}/{key}", Some(Role::Write)),
-    (Method::DELETE, "/v1/kv/{keyspace}/{key}", Some(Role::Write)),
-    (Method::GET, "/v1/keyspaces", Some(Role::Read)),
-    (Method::GET, "/v1/keyspaces/{keyspace}", Some(Role::Read)),
-    (Method::GET, "/v1/keyspaces/{keyspace}/shards", Some(Role::Read)),
-    (Method::PUT, "/v1/keyspaces/{keyspace}", Some(Role::Admin)),
-    (Method::DELETE, "/v1/keyspaces/{keyspace}", Some(Role::Admin)),
-    (Method::GET, "/v1/nodes", Some(Role::Read)),
-    (Method::GET, "/v1/groups", Some(Role::Read)),
-    (Method::GET, "/v1/workers", Some(Role::Read)),
-    (Method::GET, "/v1/redundancy", Some(Role::Read)),
-    (Method::GET, "/v1/modules", Some(Role::Read)),
-    (Method::GET, "/v1/shards", Some(Role::Read)),
-    (Method::GET, "/v1/health", Some(Role::Read)),
-    (Method::GET, "/v1/stats", Some(Role::Read)),
-    (Method::GET, "/v1/hot", Some(Role::Read)),
-    (Method::GET, WHO_AM_I, Some(Role::Read)),
-    (Method::DELETE, "/v1/nodes/{node}", Some(Role::Admin)),
-    (Method::POST, "/v1/nodes/{node}/drain", Some(Role::Admin)),
-    (Method::DELETE, "/v1/nodes/{node}/drain", Some(Role::Admin)),
-    (Method::GET, "/v1/upgrade", Some(Role::Admin)),
-    (Method::PUT, "/v1/upgrade", Some(Role::Admin)),
-    (Method::POST, "/v1/upgrade/release", Some(Role::Admin)),
-    (Method::GET, "/v1/recovery", Some(Role::Admin)),
-    (Method::POST, "/v1/recovery", Some(Role::Admin)),
-    (Method::GET, "/v1/events", Some(Role::Read)),
-    (Method::GET, "/v1/backup", Some(Role::Admin)),
-    (Method::POST, "/v1/restore", Some(Role::Admin)),
-    (Method::POST, "/v1/restore/release", Some(Role::Admin)),
-];
+pub(super) const COMMAND: &str = routes::COMMAND.route.path;
+const ROLE_FOR_COMMANDS: Role = routes::COMMAND.route.role.expect("commands need a role");
 
-pub(super) const COMMAND: &str = "/v1/agents/{quota}/{module}/{key}/command";
-const ROLE_FOR_COMMANDS: Role = Role::Write;
-
-/// The route that tells a client its own permissions. Even clients that are limited to certain quotas may use it.
-const WHO_AM_I: &str = "/v1/whoami";
-
-const LISTEN: &str = "/v1/agents/{quota}/{module}/{key}/listen";
-const WATCH: &str = "/v1/agents/{quota}/{module}/{key}/watch";
-
-/// The routes that may answer with an event stream.
-const STREAMS: [&str; 4] = [LISTEN, WATCH, "/v1/events", "/v1/kv/{keyspace}"];
-
-/// Returns the role that a request requires. If the router does not know the path or method, `Read` is enough. The
-/// client then gets 404 or 405 instead of 403. A path that was added to the router but forgotten in [`ROUTES`] requires
-/// `Admin`.
-fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
-    let method = if *method == Method::HEAD { &Method::GET } else { method };
-    let Some(path) = path.map(MatchedPath::as_str) else { return Some(Role::Read) };
-    let mut of_path = ROUTES.iter().filter(|(_, its_path, _)| *its_path == path).peekable();
-    let otherwise = if of_path.peek().is_some() { Role::Read } else { Role::Admin };
-    of_path.find(|(its_method, _, _)| its_method == method).map_or(Some(otherwise), |(_, _, role)| *role)
+/// Returns the request's row in the table of routes, or `None` if its path or method is unknown.
+fn route_of(request: &Request) -> Option<&'static Route> {
+    let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
+    let path = request.extensions().get::<MatchedPath>()?.as_str();
+    routes::ALL.iter().copied().find(|route| route.path == path && route.method == method)
 }
 
 /// Reserves a quarter of `--max-open-requests` for the node's built-in routes. The user's program can add its own
@@ -127,19 +47,13 @@ fn needed(method: &Method, path: Option<&MatchedPath>) -> Option<Role> {
 const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 
 /// The routes that show an overload to the operator. They must still answer when the limit on open requests is reached.
-const MONITORING: [&str; 2] = ["/metrics", "/v1/health"];
+const MONITORING: [&str; 2] = [routes::METRICS.route.path, routes::HEALTH.route.path];
 /// How many requests to the routes of [`MONITORING`] may be open beyond the limit on open requests.
 const MAX_EXTRA_MONITORING: usize = 16;
 /// A request is *late* if a flood has delayed it by more than `timeout / LATE_DIVISOR`.
 const LATE_DIVISOR: u32 = 8;
 /// One of this many late requests is admitted. Otherwise a large flood would leave the node time only for refusals.
 const LATE_PER_ADMITTED: u32 = 8;
-
-/// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
-/// extension. If authentication has failed, the client gets the error only if the route's handler has a `Caller`
-/// argument.
-#[derive(Clone)]
-pub(super) struct Authenticated(pub(super) Result<Caller, ApiError>);
 
 /// The requirement that a client must meet for its request to be admitted.
 #[derive(Clone, Copy)]
@@ -208,7 +122,8 @@ impl Admission {
 
     /// Checks a request that the router has matched, and attaches its caller to it.
     async fn check_routed(&self, request: &mut Request, role: Role) -> Result<OwnedSemaphorePermit, ApiError> {
-        let asks_for_itself = request.extensions().get::<MatchedPath>().is_some_and(|path| path.as_str() == WHO_AM_I);
+        let asks_for_itself =
+            request.extensions().get::<MatchedPath>().is_some_and(|path| path.as_str() == routes::WHO_AM_I.route.path);
         // Read the quota from the decoded path, as the handlers do. If the path cannot be decoded, there is no quota.
         let path = if self.clients.is_some() { request.extract_parts::<RawPathParams>().await.ok() } else { None };
         let quota = path.iter().flatten().find(|(name, _)| *name == "quota").map(|(_, quota)| quota);
@@ -224,11 +139,9 @@ impl Admission {
     }
 
     /// Returns a future that completes when the request's event stream must end. That happens when the client is
-    /// removed from the list of clients, or its rights change. Returns `None` if the route has no streams, or the node
-    /// has no such list.
+    /// removed from the list of clients, or its rights change. Returns `None` if the node has no such list.
     fn revocation(&self, request: &Request) -> Option<BoxFuture<'static, ()>> {
-        let path = self.clients.as_ref().and(request.extensions().get::<MatchedPath>())?.as_str();
-        let mut clients = self.clients.clone().filter(|_| STREAMS.contains(&path))?;
+        let mut clients = self.clients.clone()?;
         let tokens = request.headers().get_all(header::AUTHORIZATION).iter();
         let headers: HeaderMap = tokens.map(|token| (header::AUTHORIZATION, token.clone())).collect();
         let names = request.extensions().get::<CertifiedNames>().cloned();
@@ -254,7 +167,7 @@ impl Admission {
                 "this node has reached its limit of {} open requests for this route; ask another node",
                 self.max_open - reserved
             );
-            return Err(ApiError::new(Code::OVERLOADED, message));
+            return Err(ApiError::new(Code::Overloaded, message));
         }
         let caller = self.caller_of_public(request, if may_write { Role::Write } else { Role::Read });
         request.extensions_mut().insert(Authenticated(caller));
@@ -299,7 +212,7 @@ impl Admission {
             delay.as_millis(),
             timeout.as_millis()
         );
-        Err(ApiError::new(Code::OVERLOADED, message))
+        Err(ApiError::new(Code::Overloaded, message))
     }
 
     fn permit(&self, request: &Request) -> Result<OwnedSemaphorePermit, ApiError> {
@@ -311,7 +224,7 @@ impl Admission {
         self.permits.clone().try_acquire_owned().or_else(extra).map_err(|_| {
             let message =
                 format!("this node has reached its limit of {} open requests; ask another node", self.max_open);
-            ApiError::new(Code::OVERLOADED, message)
+            ApiError::new(Code::Overloaded, message)
         })
     }
 }
@@ -325,11 +238,14 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
     // `/` serves either a plain page or the dashboard. Only the plain page needs authentication, because the dashboard
     // itself asks its user for a token.
     let is_for_all = is_page && request.method().is_safe() && dashboard::is_requested(request.headers());
-    let Some(needed) = needed(request.method(), path).filter(|_| !is_for_all) else {
+    let route = route_of(&request);
+    // For an unknown route, `Read` is enough. The client then gets 404 or 405 instead of 403.
+    let Some(needed) = route.map_or(Some(Role::Read), |route| route.role).filter(|_| !is_for_all) else {
         return next.run(request).await;
     };
-    let is_only_stream = path.is_some_and(|path| [LISTEN, WATCH].contains(&path.as_str()));
-    let revoked = admission.revocation(&request);
+    let stream = route.filter(|route| route.may_stream());
+    let is_only_stream = stream.is_some_and(|route| route.first_field.is_none());
+    let revoked = stream.and_then(|_| admission.revocation(&request));
     match admission.check_routed(&mut request, needed).await {
         Ok(permit) => {
             // After the failure of a node, thousands of streams begin at once. They must leave room for commands.
@@ -344,11 +260,11 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
                 _ => answer,
             }
         }
-        Err(error) if error.code == Code::OVERLOADED && sse::is_requested(request.headers()) => {
+        Err(error) if error.code == Code::Overloaded && sse::is_requested(request.headers()) => {
             sse::retry_on_temporary_error(error.into_response())
         }
         Err(error) => {
-            let asks_for_password = is_page && error.code == Code::UNAUTHENTICATED;
+            let asks_for_password = is_page && error.code == Code::Unauthenticated;
             let mut response = error.into_response();
             if asks_for_password {
                 let basic = HeaderValue::from_static("Basic realm=\"dist-agent: a token as the password\"");
@@ -400,7 +316,7 @@ fn refuse_cross_site_writes(request: &Request) -> Result<(), ApiError> {
     if is_from_here {
         return Ok(());
     }
-    Err(ApiError::new(Code::FORBIDDEN, "cross-site requests from a browser may only read"))
+    Err(ApiError::new(Code::Forbidden, "cross-site requests from a browser may only read"))
 }
 
 /// Prevents DNS rebinding on a node without authentication, by rejecting host names that contain a dot. Otherwise, a
@@ -418,7 +334,7 @@ fn refuse_dns_rebinding(request: &Request) -> Result<(), ApiError> {
         "a node without a list of clients refuses host names such as {name:?}: start the node with --tokens, or use \
          its IP address"
     );
-    Err(ApiError::new(Code::FORBIDDEN, message))
+    Err(ApiError::new(Code::Forbidden, message))
 }
 
 /// The host that the request is addressed to.
@@ -432,7 +348,7 @@ fn identify<'a>(
     headers: &HeaderMap,
     certified: Option<&CertifiedNames>,
 ) -> Result<&'a Arc<ApiClient>, ApiError> {
-    let unauthenticated = |message| ApiError::new(Code::UNAUTHENTICATED, message);
+    let unauthenticated = |message| ApiError::new(Code::Unauthenticated, message);
     let mut given = headers.get_all(header::AUTHORIZATION).iter();
     match (given.next(), given.next(), certified) {
         (Some(given), None, _) => {
@@ -446,7 +362,7 @@ fn identify<'a>(
         (None, _, Some(CertifiedNames(names))) => {
             names.iter().find_map(|name| clients.by_certificate(name.as_str())).ok_or_else(|| {
                 let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
-                ApiError::new(Code::FORBIDDEN, format!("no known client has a certificate for {names:?}"))
+                ApiError::new(Code::Forbidden, format!("no known client has a certificate for {names:?}"))
             })
         }
         (None, _, None) => Err(unauthenticated("this node requires a token: send `Authorization: Bearer TOKEN`")),
@@ -496,7 +412,7 @@ fn require_role(client: &ApiClient, needed: Role) -> Result<(), ApiError> {
 }
 
 fn forbidden(client: &ApiClient, reason: &str) -> ApiError {
-    ApiError::new(Code::FORBIDDEN, format!("access is denied to the client {:?}, {reason}", client.name))
+    ApiError::new(Code::Forbidden, format!("access is denied to the client {:?}, {reason}", client.name))
 }
 
 /// Makes the request count as open until the body of its answer has been sent completely.

@@ -12,19 +12,22 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{Json, Response};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use axum::http::StatusCode;
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{
+    AgentDeleteQuery, AgentList, AgentListQuery, AgentRow, AllAgentsQuery, QueryAnswer, Reply,
+};
+use dist_agent_core::agents::{Cost, QueryOptions};
+use dist_agent_core::caller::Caller;
+use dist_agent_core::effects::delivery::dead_letters::DeadLetterSummary;
+use dist_agent_core::error::AgentError;
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
-use super::error::{ApiError, Code};
-use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor, paged};
+use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::state::Serving;
-use crate::agents::{Cost, DeadLetterSummary, QueryOptions};
-use crate::caller::Caller;
-use crate::error::AgentError;
-use crate::id::AgentId;
+use crate::node::http::answer::Answer;
 use crate::node::json::codec::Codec;
 
 pub(super) use self::batch::commands;
@@ -33,20 +36,13 @@ pub(super) use self::listening::listen;
 pub(super) use self::query_all::query_all;
 pub(super) use self::watching::watch;
 
-/// The answer to a command or query: an object with one member, whose value is JSON text.
-fn answer(member: &str, json: &str) -> Response {
-    let mut response = Response::new(["{\"", member, "\":", json, "}"].concat().into());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
-}
-
 pub(super) async fn command(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     ApiCaller(caller): ApiCaller,
     options: Options,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<Reply>, ApiError> {
     let serving = shared.serving()?;
     run_command(&shared, &serving, &id?, caller, options, body).await
 }
@@ -59,15 +55,15 @@ pub(super) async fn run_command(
     caller: Caller,
     options: Options,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<Reply>, ApiError> {
     let codec = codec(shared, id.module())?;
     let command = codec.command(&options.json(body).await?, options.integers);
     let command = command.map_err(|error| malformed("command", id, &error))?;
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
-    let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
-    Ok(answer("reply", &reply))
+    let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    Answer::json(&Reply { reply })
 }
 
 pub(super) async fn query(
@@ -76,7 +72,7 @@ pub(super) async fn query(
     options: Options,
     MaxAge(max_age): MaxAge,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<QueryAnswer>, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
     let codec = codec(&shared, id.module())?;
@@ -84,8 +80,8 @@ pub(super) async fn query(
     let query = query.map_err(|error| malformed("query", &id, &error))?;
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
     let found = serving.agents.query_with(&id, query, options).await?;
-    let found = codec.answer(&found).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))?;
-    Ok(answer("answer", &found))
+    let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    Answer::json(&QueryAnswer { answer: found })
 }
 
 /// Ends (deletes) one agent. Its module must accept commands over HTTP.
@@ -104,24 +100,10 @@ pub(super) async fn end(
     let timeout = options.timeout();
     match serving.agents.end(&id, options.idempotency, timeout).await {
         Err(AgentError::AgentNotFound { .. }) => {
-            Err(ApiError::new(Code::AGENT_NOT_FOUND, format!("nothing was ended, because there was no agent {id}")))
+            Err(ApiError::new(Code::AgentNotFound, format!("nothing was ended, because there was no agent {id}")))
         }
         ended => Ok(ended.map(|()| StatusCode::NO_CONTENT)?),
     }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct AgentListQuery {
-    module: Option<String>,
-    cursor: Option<String>,
-    limit: Option<u32>,
-    /// Whether to list only the agents that have dead letters.
-    #[serde(default)]
-    dead_letters: bool,
-    /// Whether to list only the agents that have waiting effects.
-    #[serde(default)]
-    effects_waiting: bool,
 }
 
 pub(super) async fn list(
@@ -129,7 +111,7 @@ pub(super) async fn list(
     ApiPath(quota): ApiPath<String>,
     ApiQuery(listed): ApiQuery<AgentListQuery>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<AgentList>, ApiError> {
     let page = Page::new(listed.cursor, listed.limit);
     let (after, limit) = (page.after()?, page.limit()?);
     let module = listed.module.as_deref();
@@ -142,49 +124,33 @@ pub(super) async fn list(
         let page = (after.as_deref(), limit);
         let (rows, next) =
             agents.search_outboxes((&quota, module), page, options.timeout(), effects::waiting_summary).await?;
-        return Ok(paged(json!({"agents": rows}), next.map(|next| cursor(&next))));
+        return listed_page(rows, next);
     }
     if listed.dead_letters {
         module.map(|module| codec(&shared, module)).transpose()?;
         let found = agents.with_dead_letters(&quota, module, after.as_deref(), limit, options.timeout()).await?;
-        let rows = found.agents.iter().map(|DeadLetterSummary { id, letters, last_reason }| {
-            json!({"module": id.module(), "key": id.key(), "letters": letters, "last_reason": last_reason})
+        let rows = found.agents.into_iter().map(|DeadLetterSummary { id, letters, last_reason, .. }| AgentRow {
+            letters: Some(letters),
+            last_reason: Some(last_reason),
+            ..row(&id)
         });
-        return Ok(paged(json!({"agents": rows.collect::<Vec<_>>()}), found.next.map(|next| cursor(&next))));
+        return listed_page(rows.collect(), found.next);
     }
     let found = agents.list(&quota, module, after.as_deref(), limit, options.timeout()).await?;
-    let rows = found.agents.iter().map(|id| json!({"module": id.module(), "key": id.key()}));
-    Ok(paged(json!({"agents": rows.collect::<Vec<_>>()}), found.next.map(|next| cursor(&next))))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct AllAgentsQuery {
-    module: Option<String>,
-    cursor: Option<String>,
-    limit: Option<u32>,
+    let rows = found.agents.iter().map(row);
+    listed_page(rows.collect(), found.next)
 }
 
 pub(super) async fn list_all(
     State(shared): State<Shared>,
     ApiQuery(listed): ApiQuery<AllAgentsQuery>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<AgentList>, ApiError> {
     let page = Page::new(listed.cursor, listed.limit);
     let (after, limit, agents) = (page.after()?, page.limit()?, &shared.serving()?.agents);
     let found = agents.list_all(listed.module.as_deref(), after.as_deref(), limit, options.timeout()).await?;
-    let rows = found.agents.iter().map(|id| json!({"quota": id.quota(), "module": id.module(), "key": id.key()}));
-    Ok(paged(json!({"agents": rows.collect::<Vec<_>>()}), found.next.map(|next| cursor(&next))))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct AgentDeleteQuery {
-    module: Option<String>,
-    /// Whether to delete the agents of all modules. This must be requested explicitly. Otherwise, a caller who forgets
-    /// the `module` parameter would delete more agents than intended.
-    #[serde(default)]
-    all: bool,
+    let rows = found.agents.iter().map(|id| AgentRow { quota: Some(id.quota().to_owned()), ..row(id) });
+    listed_page(rows.collect(), found.next)
 }
 
 pub(super) async fn delete(
@@ -201,10 +167,18 @@ pub(super) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
+fn row(id: &AgentId) -> AgentRow {
+    AgentRow { module: id.module().to_owned(), key: id.key().to_owned(), ..AgentRow::default() }
+}
+
+fn listed_page(agents: Vec<AgentRow>, last: Option<String>) -> Result<Answer<AgentList>, ApiError> {
+    Answer::json(&AgentList { agents, next: last.as_deref().map(cursor) })
+}
+
 fn codec(shared: &Shared, module: &str) -> Result<Arc<dyn Codec>, ApiError> {
     shared.codecs.get(module).ok_or_else(|| {
         let known = shared.codecs.names().join(", ");
-        ApiError::new(Code::UNKNOWN_MODULE, format!("the module {module:?} is not known; known modules: {known}"))
+        ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known; known modules: {known}"))
     })
 }
 

@@ -7,15 +7,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::text_file::FileError;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
-pub(crate) use crate::caller::Role;
-use crate::id::check_name;
-use crate::node::settings::toml_file::FileError;
+use crate::node::settings::toml_file::wrong_toml;
 
 pub(crate) use self::file::follow;
+pub(crate) use dist_agent_api::Role;
 
 /// The minimum length of a token. A shorter token could be guessed.
 const MIN_TOKEN_BYTES: usize = 16;
@@ -61,7 +62,7 @@ impl Clients {
 
     /// Parses the contents of a clients file. `path` is used only in errors.
     fn read(path: &Path, text: &str) -> Result<Self, FileError> {
-        let file: ClientsFile = toml::from_str(text).map_err(|error| FileError::wrong_toml(path, text, &error))?;
+        let file: ClientsFile = toml::from_str(text).map_err(|error| wrong_toml(path, text, &error))?;
         if file.client.is_empty() {
             return Err(FileError::new(path, "it has 0 [[client]] entries, but must have at least 1"));
         }

@@ -14,20 +14,24 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::{HeaderName, HeaderValue, header};
+use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{BackupQuery, Detail};
+use dist_agent_api::headers::NEXT_CURSOR;
+use dist_agent_core::agent::message::AGENTS_KEYSPACE;
+use dist_agent_core::agents::cell_version;
+use dist_agent_core::blob::Blob;
+use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS};
+use dist_agent_core::node_support::backup::{Block, SavedKey};
+use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor};
 use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
 use super::Shared;
-use super::error::{ApiError, Code};
-use super::quotas::{Limits, read_all};
+use super::quotas::{limits_of, read_all};
 use super::request::{ApiQuery, Options, Page, cursor};
-use crate::agent::message::{AGENTS_KEYSPACE, CHECKPOINT_FORMS};
-use crate::agents::cell_version;
-use crate::blob::{Blob, EXPIRY_FORMS};
-use crate::node::backup::{BACK_UP_AGAIN, Block, NOT_PAUSED, SavedKey};
 use crate::node::http::state::Serving;
 
 /// How long the shards keep a checkpoint after its last renewal. So an abandoned backup holds memory for this long.
@@ -39,24 +43,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 /// The time limit for renewing or deleting a checkpoint.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The HTTP header that holds the cursor of the next block. The answer that contains the last block has no such header.
-const NEXT_CURSOR: HeaderName = HeaderName::from_static("next-cursor");
-
 /// The number of quotas in one block.
 const QUOTAS_PER_BLOCK: u32 = 200;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct BackupQuery {
-    cursor: Option<String>,
-    /// The keyspaces to leave out, separated by commas.
-    #[serde(default)]
-    without: String,
-    /// Whether to begin a backup of one moment. It is not the default, because older versions of the program cannot
-    /// read such a backup.
-    #[serde(default)]
-    moment: bool,
-}
 
 /// The cursor of a backup.
 #[derive(Debug, Serialize, Deserialize)]
@@ -122,7 +110,8 @@ pub(super) async fn read(
     options: Options,
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
-    let without: Vec<String> = asked.without.split(',').map(|name| name.trim().to_owned()).collect();
+    let without: Vec<String> =
+        asked.without.unwrap_or_default().split(',').map(|name| name.trim().to_owned()).collect();
     let position = match Page::new(asked.cursor, None).after()? {
         None => None,
         Some(text) => Some(serde_json::from_str(&text).map_err(|_| ApiError::wrong_cursor())?),
@@ -143,11 +132,11 @@ pub(super) async fn read(
         }
         Ok((block, next.map(|next| Cursor::AtMoment { next, moment })))
     };
-    let late = |_| ApiError::new(Code::NO_LEADER, "the shards did not answer before the request's deadline");
+    let late = |_| ApiError::new(Code::NoLeader, "the shards did not answer before the request's deadline");
     let (block, next) = tokio::time::timeout(options.timeout(), reading).await.map_err(late)??;
     let mut response = ([(header::CONTENT_TYPE, "application/octet-stream")], block.to_bytes()).into_response();
     if let Some(next) = next {
-        let internal = |error: &dyn std::fmt::Display| ApiError::new(Code::INTERNAL, error.to_string());
+        let internal = |error: &dyn std::fmt::Display| ApiError::new(Code::Internal, error.to_string());
         let text = serde_json::to_string(&next).map_err(|error| internal(&error))?;
         let next = HeaderValue::from_str(&cursor(&text)).map_err(|error| internal(&error))?;
         response.headers_mut().insert(NEXT_CURSOR, next);
@@ -170,11 +159,9 @@ async fn begin(serving: &Serving, without: &[String], options: &Options) -> Resu
     }
     let taken = serving.kv.take_checkpoint(without.to_vec(), CHECKPOINT_KEPT_FOR).timeout(options.timeout()).await?;
     let Some(Checkpoint { id, time, newest_keyspace }) = taken else {
-        let message = format!(
-            "{NOT_PAUSED}, because they are overloaded or moving: back up later, or add --no-pause to read each shard \
-             at a different moment"
-        );
-        return Err(ApiError::new(Code::WRONG_STATE, message));
+        let message = "the shards could not be paused at the same time, because they are overloaded or moving: back \
+                       up later, or add --no-pause to read each shard at a different moment";
+        return Err(ApiError { detail: Some(Detail::NotPaused), ..ApiError::new(Code::WrongState, message) });
     };
     let (time, next) = (time.as_millis(), NextBlock::Quotas { after: None });
     let moment = Moment { id, time, newest_keyspace, renewed: time };
@@ -201,7 +188,8 @@ async fn give_up(serving: &Serving, checkpoint: Option<Checkpoint>, reason: &str
     if let Some(checkpoint) = checkpoint {
         delete(serving, checkpoint).await;
     }
-    ApiError::new(Code::WRONG_STATE, format!("{reason}: {BACK_UP_AGAIN}"))
+    let error = ApiError::new(Code::WrongState, format!("{reason}: back up again"));
+    ApiError { detail: Some(Detail::BackUpAgain), ..error }
 }
 
 /// Reads a block, and returns the position of the next one.
@@ -324,13 +312,13 @@ fn first_block(keyspace: &str, type_name: &str) -> Result<NextBlock, ApiError> {
                 "the keyspace {keyspace:?} has the type {type_name:?}, and a backup can hold only agents and plain \
                  keys: to save all other data, run `ctl backup FILE --without {keyspace}`"
             );
-            Err(ApiError::new(Code::WRONG_STATE, message))
+            Err(ApiError::new(Code::WrongState, message))
         }
     }
 }
 
 fn to_json(settings: &impl Serialize) -> Result<Vec<u8>, ApiError> {
-    serde_json::to_vec(settings).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))
+    serde_json::to_vec(settings).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
 }
 
 async fn quotas(
@@ -345,14 +333,15 @@ async fn quotas(
         None => NextBlock::Keyspace { after: None },
     };
     let found = read_all(quotas, &names, options.timeout()).await?;
-    let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&Limits::of(&quota))?)));
+    let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&limits_of(&quota))?)));
     Ok((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), Some(next)))
 }
 
 #[cfg(test)]
 mod tests {
+    use dist_agent_core::agent::message::AgentCell;
+
     use super::*;
-    use crate::agent::message::AgentCell;
 
     #[test]
     fn positions_round_trip_through_cursors() {
@@ -375,6 +364,6 @@ mod tests {
         assert_eq!(first_block("k", Blob::NAME).unwrap(), NextBlock::Keys { keyspace: "k".into(), from: None });
         assert_eq!(first_block(AGENTS_KEYSPACE, AgentCell::NAME).unwrap(), NextBlock::Agents { from: None });
         let error = first_block("orders", "order").unwrap_err();
-        assert!(error.code == Code::WRONG_STATE && error.message.contains("\"orders\" has the type \"order\""));
+        assert!(error.code == Code::WrongState && error.message.contains("\"orders\" has the type \"order\""));
     }
 }

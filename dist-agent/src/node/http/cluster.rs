@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Json;
-use raft_fleet::{Fleet, NodeError, ReplicaProblem};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{Force, GroupList, MissingReplica, NodeList, Redundancy};
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::http_error::ApiError;
+use raft_fleet::{Fleet, ReplicaProblem};
 
 use super::Shared;
-use super::error::{ApiError, Code};
 use super::recovery::registered;
-use super::request::{ApiPath, ApiQuery, Options, Page, paged};
-use crate::error::AgentError;
-use crate::id::check_name;
+use super::request::{ApiPath, ApiQuery, Options, Page};
+use crate::node::http::answer::Answer;
 
 /// Before this node answers a request for a list, it tries for this long to catch up with the cluster group. If it does
 /// not catch up in time, the answer is marked as `stale`.
@@ -34,43 +33,53 @@ pub(super) async fn nodes(
     State(shared): State<Shared>,
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<NodeList>, ApiError> {
     let serving = shared.serving()?;
     let stale = !serving.fleet().catch_up(CATCH_UP_TIMEOUT.min(options.timeout())).await;
     let (nodes, next) = page.of(serving.nodes(), |node| &node.name)?;
-    Ok(paged(json!({"nodes": nodes, "stale": stale}), next))
+    Answer::json(&NodeList { nodes, stale, next })
 }
 
 pub(super) async fn groups(
     State(shared): State<Shared>,
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<GroupList>, ApiError> {
     let serving = shared.serving()?;
     let stale = !serving.fleet().catch_up(CATCH_UP_TIMEOUT.min(options.timeout())).await;
     let (groups, next) = page.of(serving.groups(), |group| &group.name)?;
-    Ok(paged(json!({"groups": groups, "stale": stale}), next))
+    Answer::json(&GroupList { groups, stale, next })
 }
 
 /// Returns whether one node can safely be stopped now, and how many nodes may fail.
-pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
+pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -> Result<Answer<Redundancy>, ApiError> {
     let serving = shared.serving()?;
     let Some(groups) = serving.fleet().group_replicas(REPLICAS_READ_TIMEOUT.min(options.timeout())).await else {
         let message = "the state of the replicas is not known: this node is cut off, or the cluster has no majority";
-        return Err(ApiError::new(Code::NOT_READY, message));
+        return Err(ApiError::new(Code::NotReady, message));
     };
     let lacking = groups.iter().filter(|group| group.lacking().next().is_some());
-    let row = |(group, node, lack): (&str, &str, ReplicaProblem)| json!({"group": group, "node": node, "reason": lack.to_string()});
+    let row = |(group, node, lack): (&str, &str, ReplicaProblem)| MissingReplica {
+        group: group.into(),
+        node: node.into(),
+        reason: lack.to_string(),
+    };
     let rows =
         groups.iter().flat_map(|group| group.lacking().map(move |(node, lack)| (group.name.as_str(), node, lack)));
     let (count, rows) = (lacking.count(), rows.take(MAX_NAMED).map(row).collect::<Vec<_>>());
     let fewest = groups.iter().map(|group| group.places.len()).min();
     let (may_fail, weakest) = groups.iter().map(|group| (group.tolerated_failures(), &group.name)).min().unzip();
-    let redundancy = json!({
-        "safe": count == 0, "groups": groups.len(), "lacking": count, "first": rows, "fewest": fewest,
-        "may_fail": may_fail, "weakest": weakest, "replicas": serving.fleet().min_replicas(),
-    });
-    Ok(Json(redundancy))
+    let redundancy = Redundancy {
+        safe: count == 0,
+        groups: groups.len(),
+        lacking: count,
+        first: rows,
+        fewest,
+        may_fail,
+        weakest: weakest.cloned(),
+        replicas: serving.fleet().min_replicas(),
+    };
+    Answer::json(&redundancy)
 }
 
 /// Starts to drain a node: its replicas move to other nodes, and it then leaves the cluster. The list of nodes shows
@@ -117,20 +126,13 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The query parameter `force`. It skips the check in `refuse_if_needed` when a node is drained or removed.
-#[derive(Deserialize)]
-pub(super) struct Force {
-    #[serde(default)]
-    force: bool,
-}
-
 /// Refuses to remove a node whose data may be needed to recover groups that have lost their majority.
 async fn refuse_if_needed(fleet: &Fleet, node: &str, options: &Options) -> Result<(), ApiError> {
     let Some(groups) = fleet.groups_that_need(node, options.timeout() / 2).await else {
         let message = format!("it is not known yet whether groups need the data of {node}; retry, or use --force");
-        return Err(ApiError::new(Code::NOT_READY, message));
+        return Err(ApiError::new(Code::NotReady, message));
     };
-    if groups.is_empty() { Ok(()) } else { Err(ApiError::new(Code::NOT_REMOVABLE, needed(node, &groups))) }
+    if groups.is_empty() { Ok(()) } else { Err(ApiError::new(Code::NotRemovable, needed(node, &groups))) }
 }
 
 fn needed(node: &str, groups: &[String]) -> String {
@@ -145,31 +147,13 @@ fn needed(node: &str, groups: &[String]) -> String {
 }
 
 fn late(_: tokio::time::error::Elapsed) -> ApiError {
-    ApiError::new(Code::UNKNOWN_OUTCOME, "the cluster did not answer in time: check the list of nodes for the outcome")
-}
-
-impl From<NodeError> for ApiError {
-    fn from(error: NodeError) -> Self {
-        let message = error.to_string();
-        let code = match error {
-            NodeError::NotFound { .. } => Code::NODE_NOT_FOUND,
-            NodeError::InUse { .. } | NodeError::LastNode { .. } | NodeError::StillDraining { .. } => {
-                Code::NOT_REMOVABLE
-            }
-            NodeError::AlreadyDraining { .. }
-            | NodeError::AlreadyActive { .. }
-            | NodeError::Dead { .. }
-            | NodeError::Cancelled { .. } => Code::WRONG_STATE,
-            NodeError::NotHappened(reason) => return AgentError::from(reason).into(),
-            NodeError::Unknown(_) => Code::UNKNOWN_OUTCOME,
-            NodeError::Failed(_) => Code::INTERNAL,
-        };
-        Self::new(code, message)
-    }
+    ApiError::new(Code::UnknownOutcome, "the cluster did not answer in time: check the list of nodes for the outcome")
 }
 
 #[cfg(test)]
 mod tests {
+    use raft_fleet::NodeError;
+    use serde_json::Value;
     use std::time::Duration;
 
     use axum::body::to_bytes;

@@ -10,15 +10,17 @@ use std::time::Instant;
 use axum::extract::Request;
 use axum::http::Method;
 use axum::response::{IntoResponse as _, Response};
+use dist_agent_api::bodies::Reply;
+use dist_agent_core::caller::Caller;
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::future::BoxFuture;
 
 use super::admission::{self, Admission, COMMAND};
 use super::connections::Shortcut;
-use super::error::ApiError;
 use super::request::Options;
 use super::{Shared, agents, around, sse};
-use crate::caller::Caller;
-use crate::id::AgentId;
+use crate::node::http::answer::Answer;
 
 pub(crate) struct CommandRoute {
     pub(crate) shared: Shared,
@@ -42,7 +44,7 @@ impl CommandRoute {
         }
     }
 
-    async fn run(&self, id: &AgentId, caller: Caller, request: Request) -> Result<Response, ApiError> {
+    async fn run(&self, id: &AgentId, caller: Caller, request: Request) -> Result<Answer<Reply>, ApiError> {
         let serving = self.shared.serving()?;
         let options = Options::read(request.headers(), Instant::now())?;
         agents::run_command(&self.shared, &serving, id, caller, options, request.into_body()).await

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse as _, Response};
-
-use super::error::{ApiError, Code};
-use crate::node::own_name::own_name;
+use dist_agent_api::Code;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::own_name::own_name;
 
 /// The Content Security Policy. The page may run only code from its own files, may not turn strings into HTML, and may
 /// not connect to other hosts. Other pages may not embed it in a frame, because they could trick the user into a click
@@ -51,7 +51,7 @@ pub(super) async fn file(uri: Uri) -> Result<Response, ApiError> {
     let name = uri.path().rsplit('/').next().unwrap_or_default();
     let file = FILES.iter().find(|(its_name, _, _)| *its_name == name);
     file.map(|(_, content_type, text)| respond(content_type, text))
-        .ok_or_else(|| ApiError::new(Code::NOT_FOUND, format!("the web page has no file {name:?}: reload the page")))
+        .ok_or_else(|| ApiError::new(Code::NotFound, format!("the web page has no file {name:?}: reload the page")))
 }
 
 fn respond(content_type: &'static str, text: &'static str) -> Response {

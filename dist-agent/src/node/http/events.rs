@@ -26,23 +26,24 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName};
-use axum::response::{IntoResponse as _, Json, Response, sse};
+use axum::response::sse;
+use dist_agent_api::bodies::{EventBody, EventsQuery, MAX_PAGE, RecentEvents};
+use dist_agent_api::headers::Header;
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::stream;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use self::backlog::{Backlog, BacklogEntry};
 use self::changes::ClusterEvent;
-pub(super) use self::changes::View;
 use super::Shared;
-use super::error::ApiError;
-use super::request::{ApiQuery, MAX_PAGE, Page};
+use super::request::{ApiQuery, Page};
 use super::sse::respond;
 use super::stream_limit::{StreamKind, StreamPermit};
+use crate::node::http::answer::Answer;
 use crate::node::http::state::Serving;
-use crate::node::timestamp::rfc3339;
+
+pub(super) use self::changes::View;
 
 /// The time between two checks of the node's view.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,7 +53,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_CHECKING_SHARE: u32 = 20;
 
 /// The header in which a reconnecting reader sends the id of its last event.
-pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static(Header::LastEventId.name());
 
 /// The events that this node has seen, shared by all streams.
 pub(super) struct Events {
@@ -71,14 +72,6 @@ struct EventLog {
     backlog: Backlog,
 }
 
-/// The body of an event.
-#[derive(Serialize)]
-struct EventBody<'a> {
-    time: String,
-    #[serde(flatten)]
-    change: &'a ClusterEvent,
-}
-
 /// One open stream.
 struct EventStream {
     shared: Shared,
@@ -91,26 +84,20 @@ struct EventStream {
     _permit: StreamPermit,
 }
 
-/// The query of `GET /v1/events`. Unknown parameters are ignored, because some clients add one to bypass caches.
-#[derive(Deserialize)]
-pub(super) struct EventsQuery {
-    last: Option<u32>,
-}
-
 pub(super) async fn listen(
     State(shared): State<Shared>,
     ApiQuery(EventsQuery { last }): ApiQuery<EventsQuery>,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<RecentEvents>, ApiError> {
     let (serving, events) = (shared.serving()?, &shared.events);
     if let Some(last) = last {
         let limit = Page::new(None, Some(last))
             .limit()
             .map_err(|_| ApiError::invalid(format!("last={last} is not a number from 1 to {MAX_PAGE}")))?;
         let (end, _) = events.join(None, || View::of(&serving));
-        let node = serving.fleet().name().as_str();
+        let node = serving.fleet().name().to_string();
         let rows = events.before(end, limit as usize);
-        return Ok(Json(json!({"node": node, "events": rows, "last_event_id": events.id(end)})).into_response());
+        return Answer::json(&RecentEvents { node, events: rows, last_event_id: events.id(end) });
     }
     let permit = shared.streams.enter(StreamKind::Events)?;
     let last = headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()).and_then(|id| events.number(id));
@@ -122,7 +109,7 @@ pub(super) async fn listen(
         let event = stream.next().await?;
         Some((event, stream))
     });
-    Ok(respond(sent))
+    Ok(Answer::stream(respond(sent)))
 }
 
 impl EventStream {
@@ -201,8 +188,8 @@ impl Events {
     /// Formats an event for sending, with the id from which a reader can resume. Never returns `None`, because every
     /// event can be serialized as JSON.
     fn to_send(&self, time: SystemTime, change: &ClusterEvent, position: u64) -> Option<sse::Event> {
-        let event = sse::Event::default().event(change.name()).id(self.id(position));
-        event.json_data(EventBody { time: rfc3339(time), change }).ok()
+        let body = change.body(time)?;
+        sse::Event::default().event(&body.event).id(self.id(position)).json_data(body).ok()
     }
 
     /// Returns the event id for `position`. A reader that reconnects with this id continues at that position.
@@ -211,13 +198,11 @@ impl Events {
     }
 
     /// Returns up to `count` events that directly precede position `end`, oldest first.
-    fn before(&self, end: u64, count: usize) -> Vec<Value> {
+    fn before(&self, end: u64, count: usize) -> Vec<EventBody> {
         let log = self.log.lock();
         let row = |number| match log.backlog.get(number) {
             BacklogEntry::Next { time, change } => {
-                let mut row = serde_json::to_value(EventBody { time: rfc3339(time), change: &change }).ok()?;
-                row["id"] = self.id(number + 1).into();
-                Some(row)
+                Some(EventBody { id: Some(self.id(number + 1)), ..change.body(time)? })
             }
             BacklogEntry::Gone { .. } | BacklogEntry::Nothing => None,
         };
@@ -284,9 +269,9 @@ mod tests {
         events.join(None, || view(&[]));
         assert!(events.before(0, 5).is_empty());
         let (end, _) = events.join(None, || view(&["n1", "n2", "n3"]));
-        let names = |count| events.before(end, count).iter().map(|row| row["node"].clone()).collect::<Vec<_>>();
-        assert_eq!((names(9), names(1)), (vec!["n1".into(), "n2".into(), "n3".into()], vec![Value::from("n3")]));
-        let id = events.before(end, 1)[0]["id"].as_str().and_then(|id| events.number(id));
+        let names = |count| events.before(end, count).iter().map(|row| row.fields["node"].clone()).collect::<Vec<_>>();
+        assert_eq!((names(9), names(1)), (vec!["n1".into(), "n2".into(), "n3".into()], vec![serde_json::json!("n3")]));
+        let id = events.before(end, 1)[0].id.as_deref().and_then(|id| events.number(id));
         assert_eq!((id, events.number(&events.id(end))), (Some(end), Some(end)));
     }
 

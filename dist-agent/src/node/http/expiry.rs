@@ -4,14 +4,15 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName};
+use dist_agent_api::headers::Header;
+use dist_agent_core::blob::LIFETIMES;
+use dist_agent_core::forms::EXPIRY_FORMS;
+use dist_agent_core::node_support::http_error::ApiError;
 
-use super::error::ApiError;
 use super::request::{Options, text};
 use super::state::Serving;
-use crate::blob::{EXPIRY_FORMS, LIFETIMES};
-use crate::node::key_headers::EXPIRES_HEADER;
 
-pub(super) const HEADER: HeaderName = HeaderName::from_static(EXPIRES_HEADER);
+pub(super) const HEADER: HeaderName = HeaderName::from_static(Header::ExpiresIn.name());
 
 /// Reads `X-Expires-In-Ms`, the time in ms after which a key expires.
 pub(super) fn lifetime_millis(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {

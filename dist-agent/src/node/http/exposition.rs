@@ -4,13 +4,13 @@
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
+use dist_agent_core::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
 use raft_fleet::DiskFault;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 
 use super::meanings;
 use super::state::{Serving, group_state, node_state};
 use super::stream_limit::OpenStreams;
-use crate::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
 use crate::node::measuring::Measurements;
 use crate::node::measuring::machine::process_metrics;
 
@@ -152,9 +152,10 @@ fn escape(text: &str) -> String {
 mod tests {
     use std::time::Duration;
 
+    use dist_agent_core::agents::request_counts::{RequestCounts, RequestKind};
+    use dist_agent_core::error::AgentError;
+
     use super::*;
-    use crate::agents::request_counts::{RequestCounts, RequestKind};
-    use crate::error::AgentError;
 
     #[test]
     fn requests_are_a_histogram_by_kind_and_a_counter_by_outcome() {

@@ -1,17 +1,17 @@
 //! The route that lists the problems of the cluster.
 
 use axum::extract::State;
-use axum::response::Json;
-use serde_json::{Value, json};
+use dist_agent_api::bodies::{Health, Problem};
+use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
-use super::error::ApiError;
 use super::peers::{ANSWER_TIMEOUT, NodeQuery, ask_all};
-use super::problems::{Problem, of_cluster, selected};
+use super::problems::{of_cluster, selected};
 use super::request::Options;
+use crate::node::http::answer::Answer;
 
 /// Returns the cluster-wide problems that this node knows of, plus the problems that each node reports about itself.
-pub(super) async fn health(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
+pub(super) async fn health(State(shared): State<Shared>, options: Options) -> Result<Answer<Health>, ApiError> {
     let serving = shared.serving()?;
     let fleet = serving.fleet();
     let (is_current, (answers, missing)) = tokio::join!(
@@ -20,7 +20,7 @@ pub(super) async fn health(State(shared): State<Shared>, options: Options) -> Re
     );
     let own = answers.into_iter().flat_map(|reply| reply.answer);
     let (problems, omitted) = selected(of_cluster(&serving, is_current).into_iter().chain(own).collect());
-    let status = problems.iter().map(|problem| problem.severity).max().map_or(json!("ok"), |worst| json!(worst));
-    let node = fleet.name().as_str();
-    Ok(Json(json!({"node": node, "status": status, "problems": problems, "omitted": omitted, "missing": missing})))
+    let status = problems.iter().map(|problem| problem.severity).max().unwrap_or_default();
+    let node = fleet.name().to_string();
+    Answer::json(&Health { node, status, problems, omitted, missing })
 }

@@ -3,39 +3,41 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Json;
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{KeyspaceList, KeyspaceRow, ShardList};
+use dist_agent_core::agent::message::{AGENTS_KEYSPACE, AgentCell};
+use dist_agent_core::blob::Blob;
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, Kv, KvError, Policy, PutOutcome};
 use serde_json::{Map, Value, json};
 
 use super::Shared;
-use super::error::{ApiError, Code};
-use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json, paged};
-use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
-use crate::blob::Blob;
-use crate::id::check_name;
+use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
+use crate::node::http::answer::Answer;
 
 /// Lists the keyspaces by name.
 pub(super) async fn list(
     State(shared): State<Shared>,
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<KeyspaceList>, ApiError> {
     let kv = &shared.serving()?.kv;
     // Read one extra keyspace, to find out whether there is another page.
     let (after, count) = (page.after()?, page.limit()? as usize + 1);
     let keyspaces = reading(&options, kv.keyspaces_after(after.as_deref(), count)).await?;
     let (keyspaces, next) = page.of(keyspaces, |keyspace| &keyspace.name)?;
-    Ok(paged(json!({"keyspaces": keyspaces.iter().map(row).collect::<Vec<_>>()}), next))
+    Answer::json(&KeyspaceList { keyspaces: keyspaces.into_iter().map(row).collect::<Result<_, _>>()?, next })
 }
 
 pub(super) async fn read(
     State(shared): State<Shared>,
     ApiPath(keyspace): ApiPath<String>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<KeyspaceRow>, ApiError> {
     check_name("keyspace", &keyspace)?;
     let kv = &shared.serving()?.kv;
-    Ok(Json(row(&reading(&options, kv.keyspace_info(&keyspace)).await?)))
+    Answer::json(&row(reading(&options, kv.keyspace_info(&keyspace)).await?)?)
 }
 
 /// Lists the shards in hash order. The cursor holds the last hash that the previous page covered, and the new page
@@ -46,14 +48,14 @@ pub(super) async fn shards(
     ApiPath(keyspace): ApiPath<String>,
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<ShardList>, ApiError> {
     check_name("keyspace", &keyspace)?;
     let (after, limit) = (page.after()?.map(|text| hash_of(&text)).transpose()?, page.limit()?);
     let serving = shared.serving()?;
     let shards = reading(&options, serving.shards(&keyspace, after, limit)).await?;
     let last = shards.last().filter(|last| last.upper < u32::MAX);
     let next = last.map(|last| cursor(&KeyHash(last.upper).to_string()));
-    Ok(paged(json!({"shards": shards}), next))
+    Answer::json(&ShardList { shards, next })
 }
 
 /// Parses the hash in a cursor.
@@ -103,14 +105,15 @@ pub(super) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn row(keyspace: &KeyspaceInfo) -> Value {
-    json!({
-        "name": keyspace.name,
-        "type": keyspace.type_name,
-        "shards": keyspace.shards,
-        "state": if keyspace.is_serving { "serving" } else { "creating" },
-        "moves": keyspace.moves,
-        "policy": keyspace.policy,
+fn row(keyspace: KeyspaceInfo) -> Result<KeyspaceRow, ApiError> {
+    let policy = serde_json::from_value(json!(keyspace.policy));
+    Ok(KeyspaceRow {
+        name: keyspace.name,
+        r#type: keyspace.type_name,
+        shards: keyspace.shards,
+        state: if keyspace.is_serving { "serving" } else { "creating" }.into(),
+        moves: keyspace.moves,
+        policy: policy.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?,
     })
 }
 
@@ -135,13 +138,19 @@ fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
 }
 
 async fn reading<T>(options: &Options, request: impl Future<Output = Result<T, KvError>>) -> Result<T, ApiError> {
-    let late = |_| ApiError::new(Code::NO_LEADER, "the keyspaces could not be read before the request's deadline");
+    let late = |_| ApiError::new(Code::NoLeader, "the keyspaces could not be read before the request's deadline");
     Ok(tokio::time::timeout(options.timeout(), request).await.map_err(late)??)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_interface_has_every_field_of_a_policy() {
+        let shown: dist_agent_api::bodies::Policy = serde_json::from_value(json!(Policy::default())).unwrap();
+        assert_eq!(json!(shown), json!(Policy::default()));
+    }
 
     fn read(text: &str) -> Result<Option<Policy>, Code> {
         read_policy(text.as_bytes()).map_err(|error| error.code)
@@ -153,7 +162,7 @@ mod tests {
             assert_eq!(hash_of(&KeyHash(hash).to_string()), Ok(KeyHash(hash)));
         }
         for wrong in ["", "a3", "+00000a3", "000000A3", "0000000g", "000000001"] {
-            assert_eq!(hash_of(wrong).unwrap_err().code, Code::INVALID_REQUEST, "{wrong:?}");
+            assert_eq!(hash_of(wrong).unwrap_err().code, Code::InvalidRequest, "{wrong:?}");
         }
     }
 
@@ -165,7 +174,7 @@ mod tests {
         assert_eq!(shards(r#"{"min_shards": 4}"#), 4..=64);
         assert_eq!(shards(r#"{"min_shards": 4, "max_shards": 4, "replicas": 1}"#), 4..=4);
         for wrong in ["{", "[]", r#"{"min_shards": 0}"#, r#"{"shards": 4}"#, r#"{"min_shards": 4, "max_shards": 3}"#] {
-            assert_eq!(read(wrong).unwrap_err(), Code::INVALID_REQUEST, "{wrong}");
+            assert_eq!(read(wrong).unwrap_err(), Code::InvalidRequest, "{wrong}");
         }
     }
 }

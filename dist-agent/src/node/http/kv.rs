@@ -6,29 +6,19 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use raft_kv::{KeyedValue as _, Keyspace, KvError, Precondition, fingerprint};
-use serde::Deserialize;
-use serde_json::json;
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{KeyList, KeyListQuery};
+use dist_agent_api::headers::{from_etag, to_etag};
+use dist_agent_core::agent::message::AGENTS_KEYSPACE;
+use dist_agent_core::agents::keys::check_key;
+use dist_agent_core::blob::{Blob, BlobCommand};
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::http_error::ApiError;
+use raft_kv::{Keyspace, KvError, Precondition, fingerprint};
 
-use super::error::{ApiError, Code};
-use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor, paged};
+use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::{Shared, expiry};
-use crate::agent::message::AGENTS_KEYSPACE;
-use crate::agents::keys::{KeysError, check_key};
-use crate::blob::{Blob, BlobCommand};
-use crate::id::check_name;
-use crate::node::key_headers::{from_etag, to_etag};
-use crate::node::own_name::own_name;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct KeyListQuery {
-    prefix: Option<String>,
-    cursor: Option<String>,
-    limit: Option<u32>,
-    #[serde(default)]
-    watch: bool,
-}
+use crate::node::http::answer::Answer;
 
 /// Lists keys in byte order, or watches them.
 pub(super) async fn list(
@@ -36,20 +26,20 @@ pub(super) async fn list(
     ApiPath(keyspace): ApiPath<String>,
     ApiQuery(listed): ApiQuery<KeyListQuery>,
     options: Options,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<KeyList>, ApiError> {
     let prefix = listed.prefix.unwrap_or_default();
     if listed.watch {
         if listed.cursor.is_some() || listed.limit.is_some() {
             return Err(ApiError::invalid("a watch has no pages: omit `cursor` and `limit`, or omit `watch`"));
         }
-        return watching::watch(&shared, &keyspace, &prefix, options.timeout()).await;
+        return watching::watch(&shared, &keyspace, &prefix, options.timeout()).await.map(Answer::stream);
     }
     let page = Page::new(listed.cursor, listed.limit);
     let (after, limit) = (page.after()?, page.limit()?);
     let keyspace = open(&shared, &keyspace)?;
     let found = keyspace.list(&prefix, after.as_deref(), limit).timeout(options.timeout()).await?;
     let next = found.keys.last().filter(|_| found.more).map(|last| cursor(last));
-    Ok(paged(json!({"keys": found.keys}), next).into_response())
+    Answer::json(&KeyList { keys: found.keys, next })
 }
 
 pub(super) async fn put(
@@ -157,7 +147,7 @@ pub(super) async fn read(
         tags(&headers, name).map(|mut tags| tags.any(is_it))
     };
     if listed(header::IF_MATCH, "") == Some(false) {
-        return Err(ApiError::new(Code::PRECONDITION_FAILED, "the value's ETag does not match If-Match"));
+        return Err(ApiError::new(Code::PreconditionFailed, "the value's ETag does not match If-Match"));
     }
     // Accept weak ETags here: a proxy that compresses a response marks its ETag as weak, but the value is the same.
     let mut response = match listed(header::IF_NONE_MATCH, "W/") {
@@ -197,7 +187,7 @@ fn refuse_partial_or_encoded_body(headers: &HeaderMap) -> Result<(), ApiError> {
                 "a value is stored exactly as it is sent, and a GET would not report its encoding: send it without \
                  Content-Encoding {encoding:?}"
             );
-            Err(ApiError::new(Code::UNSUPPORTED_ENCODING, message))
+            Err(ApiError::new(Code::UnsupportedEncoding, message))
         }
     }
 }
@@ -230,7 +220,7 @@ fn condition(headers: &HeaderMap) -> Result<Condition, ApiError> {
         (None, _) => {
             let tags = tags.join(", ");
             let message = format!("no value has the ETag {tags}: send it exactly as a GET returned it");
-            Err(ApiError::new(Code::PRECONDITION_FAILED, message))
+            Err(ApiError::new(Code::PreconditionFailed, message))
         }
     }
 }
@@ -267,57 +257,7 @@ fn fingerprint_input(command: &BlobCommand, condition: &Condition) -> Vec<u8> {
 }
 
 fn etag(version: u64) -> Result<HeaderValue, ApiError> {
-    HeaderValue::from_str(&to_etag(version)).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()))
-}
-
-impl From<KeysError> for ApiError {
-    fn from(error: KeysError) -> Self {
-        match error {
-            KeysError::Invalid(reason) => Self::invalid(reason),
-            KeysError::TooLarge { .. } | KeysError::TooManyKeys(_) => Self::new(Code::TOO_LARGE, error.to_string()),
-            KeysError::ConditionFailed { .. } => Self::new(Code::PRECONDITION_FAILED, error.to_string()),
-            KeysError::Refused(error) => error.into(),
-            KeysError::Keyspace(error) => error.into(),
-        }
-    }
-}
-
-impl From<KvError> for ApiError {
-    fn from(error: KvError) -> Self {
-        let message = error.to_string();
-        let code = match error {
-            KvError::NotHappened(reason) => return crate::error::AgentError::from(reason).into(),
-            KvError::Moving { .. } | KvError::NotServing { .. } => Code::NO_LEADER,
-            KvError::Unknown(reason) => return crate::error::AgentError::from(reason).into(),
-            KvError::Failed(_) => Code::AGENT_FAILED,
-            KvError::KeyNotFound { .. } => Code::KEY_NOT_FOUND,
-            KvError::KeyspaceNotFound { name } => {
-                let program = own_name();
-                let message = format!("there is no keyspace {name}: create it by `{program} ctl keyspace put {name}`");
-                return Self::new(Code::KEYSPACE_NOT_FOUND, message);
-            }
-            KvError::WrongType { keyspace, type_name, expected } if expected == Blob::NAME => {
-                return Self::invalid(format!(
-                    "the keyspace {keyspace} has values of the type {type_name}, not plain bytes: only Rust code that \
-                     knows this type can read and write its keys"
-                ));
-            }
-            KvError::AlreadyExists { .. } => Code::ALREADY_EXISTS,
-            KvError::FixedShards { .. } => Code::INVALID_REQUEST,
-            KvError::PreconditionFailed { .. } => Code::PRECONDITION_FAILED,
-            KvError::SerialTooOld { .. } => Code::SERIAL_TOO_OLD,
-            KvError::AlreadyDone { .. } => Code::ALREADY_DONE,
-            KvError::IdempotencyConflict { .. } => Code::IDEMPOTENCY_CONFLICT,
-            KvError::TooManyClients | KvError::TooManyKeyspaces => Code::OVERLOADED,
-            KvError::WrongType { .. }
-            | KvError::UnknownType { .. }
-            | KvError::Policy(_)
-            | KvError::InvalidName { .. }
-            | KvError::InvalidKey { .. }
-            | KvError::InvalidClient { .. } => Code::INVALID_REQUEST,
-        };
-        Self::new(code, message)
-    }
+    HeaderValue::from_str(&to_etag(version)).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
 }
 
 #[cfg(test)]
@@ -337,23 +277,23 @@ mod tests {
         assert_eq!(read(&[(if_match.clone(), "*")]), one(Precondition::Present));
         assert_eq!(read(&[(if_none.clone(), "*")]), one(Precondition::Absent));
         assert_eq!(read(&[(if_match.clone(), &to_etag(7))]), one(Precondition::VersionIs(7)));
-        assert_eq!(read(&[(if_match.clone(), "\"other\"")]), Err(Code::PRECONDITION_FAILED));
+        assert_eq!(read(&[(if_match.clone(), "\"other\"")]), Err(Code::PreconditionFailed));
         assert_eq!(read(&[(if_match.clone(), "\"1\", \"a\", \"3\"")]), Ok(Condition::AnyOf(1, vec![10, 3])));
         assert_eq!(read(&[(if_match.clone(), "\"other\", \"2\"")]), one(Precondition::VersionIs(2)));
         for wrong in ["", "\"1\", *", "*, *"] {
-            assert_eq!(read(&[(if_match.clone(), wrong)]), Err(Code::INVALID_REQUEST), "{wrong:?}");
+            assert_eq!(read(&[(if_match.clone(), wrong)]), Err(Code::InvalidRequest), "{wrong:?}");
         }
-        assert_eq!(read(&[(if_none.clone(), "\"1\"")]), Err(Code::INVALID_REQUEST));
-        assert_eq!(read(&[(if_match, "*"), (if_none, "*")]), Err(Code::INVALID_REQUEST));
+        assert_eq!(read(&[(if_none.clone(), "\"1\"")]), Err(Code::InvalidRequest));
+        assert_eq!(read(&[(if_match, "*"), (if_none, "*")]), Err(Code::InvalidRequest));
     }
 
     #[test]
     fn only_a_whole_value_as_it_is_can_be_written() {
         let table = [
-            (header::CONTENT_RANGE, "bytes 6-9/10", Err(Code::INVALID_REQUEST)),
-            (header::CONTENT_RANGE, "", Err(Code::INVALID_REQUEST)),
-            (header::CONTENT_ENCODING, "gzip", Err(Code::UNSUPPORTED_ENCODING)),
-            (header::CONTENT_ENCODING, "identity, br", Err(Code::UNSUPPORTED_ENCODING)),
+            (header::CONTENT_RANGE, "bytes 6-9/10", Err(Code::InvalidRequest)),
+            (header::CONTENT_RANGE, "", Err(Code::InvalidRequest)),
+            (header::CONTENT_ENCODING, "gzip", Err(Code::UnsupportedEncoding)),
+            (header::CONTENT_ENCODING, "identity, br", Err(Code::UnsupportedEncoding)),
             (header::CONTENT_ENCODING, "Identity", Ok(())),
             (header::CONTENT_ENCODING, "", Ok(())),
             (header::CONTENT_TYPE, "text/plain", Ok(())),

@@ -9,11 +9,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_api::bodies::WorkerRow;
 use futures_util::future::join_all;
 use raft_fleet::batched_comm::{Address, CallError, SendError};
 use raft_fleet::{Fleet, NodeInfo, NodeState};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -39,11 +39,11 @@ const MAX_ROWS_BYTES: usize = 1 << 20;
 pub(crate) trait LiveWorkers: Send + Sync {
     /// Returns one row for each worker group and for each registry (a set of named workers). The rows do not include
     /// the node's name.
-    fn rows(&self) -> Vec<Value>;
+    fn rows(&self) -> Vec<WorkerRow>;
 }
 
 /// A sort key and its row.
-pub(crate) type WorkerRow = (String, Value);
+pub(crate) type SortedRow = (String, WorkerRow);
 
 /// A request for rows. Requests and rows are sent as JSON, because other versions of the program may have more or fewer
 /// fields.
@@ -67,15 +67,15 @@ impl WorkerListQuery {
 #[serde(untagged)]
 enum WorkerRows {
     /// All rows that were asked for.
-    All(Vec<Value>),
+    All(Vec<WorkerRow>),
     /// Only the first rows, because the rest did not fit in one answer.
-    Part { rows: Vec<Value> },
+    Part { rows: Vec<WorkerRow> },
 }
 
 /// The rows of all nodes, ordered by sort key.
 #[derive(Default)]
 pub(crate) struct WorkerList {
-    pub(crate) rows: Vec<WorkerRow>,
+    pub(crate) rows: Vec<SortedRow>,
     /// Whether some node sent only part of its rows. In that case, there may be a next page, even if the current page
     /// is not full.
     pub(crate) is_cut: bool,
@@ -165,15 +165,15 @@ async fn ask(fleet: &Fleet, node: &NodeInfo, query: &[u8], timeout: Duration) ->
 }
 
 /// Selects the requested rows, as many as fit in `max_bytes`, and adds the node's name to each.
-fn select(node: &str, mut rows: Vec<Value>, wanted: &WorkerListQuery, max_bytes: usize) -> WorkerRows {
-    rows.iter_mut().for_each(|row| row["node"] = node.into());
-    let mut rows: Vec<WorkerRow> = rows.into_iter().map(|row| (sort_key(&row), row)).collect();
+fn select(node: &str, mut rows: Vec<WorkerRow>, wanted: &WorkerListQuery, max_bytes: usize) -> WorkerRows {
+    rows.iter_mut().for_each(|row| row.node = node.into());
+    let mut rows: Vec<SortedRow> = rows.into_iter().map(|row| (sort_key(&row), row)).collect();
     rows.retain(|(key, _)| wanted.after.as_ref().is_none_or(|after| key > after));
     rows.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let mut rows: Vec<Value> = rows.into_iter().take(wanted.limit).map(|(_, row)| row).collect();
+    let mut rows: Vec<WorkerRow> = rows.into_iter().take(wanted.limit).map(|(_, row)| row).collect();
     let mut bytes = 0;
-    let mut fits = |row: &Value| {
-        bytes += row.to_string().len();
+    let mut fits = |row: &WorkerRow| {
+        bytes += serde_json::to_vec(row).map_or(0, |json| json.len());
         bytes <= max_bytes
     };
     let count = rows.iter().take_while(|row| fits(row)).count().max(1);
@@ -185,20 +185,20 @@ fn select(node: &str, mut rows: Vec<Value>, wanted: &WorkerListQuery, max_bytes:
 }
 
 /// Returns the sort key of a row. Keys are unique, and rows with the same name sort next to each other.
-fn sort_key(row: &Value) -> String {
-    ["name", "type", "kind", "node"].map(|field| row[field].as_str().unwrap_or_default()).join("\0")
+fn sort_key(row: &WorkerRow) -> String {
+    [&row.name, &row.r#type, &row.kind, &row.node].map(String::as_str).join("\0")
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn pages_list_each_row_once_even_if_a_node_has_too_many_rows_for_one_answer() {
-        let rows = |kinds: &[&str]| -> Vec<Value> {
-            let row = |kind: &&str| [json!({"name": "b", "kind": kind}), json!({"name": "a", "kind": kind})];
+        let rows = |kinds: &[&str]| -> Vec<WorkerRow> {
+            let row = |kind: &&str| {
+                ["b", "a"].map(|name| WorkerRow { name: name.into(), kind: (*kind).into(), ..WorkerRow::default() })
+            };
             kinds.iter().flat_map(row).collect()
         };
         for (max_bytes, pages) in [(1_000, 3), (10, 5)] {

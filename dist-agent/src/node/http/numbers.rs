@@ -7,19 +7,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::extract::State;
-use axum::response::Json;
+use dist_agent_api::bodies::{AllShards, Hot, HotKey, NodeSamples, Sample, ShardOfAll, Stats, StatsQuery};
+use dist_agent_core::node_support::http_error::ApiError;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use super::Shared;
-use super::error::ApiError;
-use super::overview::RangeRow;
 use super::peers::{
     HotKeys, LedShard, MAX_HOT, MAX_SAMPLES_BYTES, MovingRange, NodeAnswer, NodeQuery, Samples, ask_all,
 };
-use super::request::{ApiQuery, Options, Page, paged};
-use crate::node::measuring::history::{STEP, Sample, TimeLine, step_at};
+use super::request::{ApiQuery, Options, Page};
+use crate::node::http::answer::Answer;
+use crate::node::measuring::history::{STEP, TimeLine, step_at};
 
 /// This long after the end of a step, every node is assumed to have taken its sample for that step.
 const SETTLED: Duration = Duration::from_millis(500);
@@ -27,12 +25,6 @@ const SETTLED: Duration = Duration::from_millis(500);
 /// The minimum space for one node's samples in a response. Each node gets an equal share of `MAX_SAMPLES_BYTES`, but at
 /// least this many bytes.
 const MIN_SAMPLES_BYTES: usize = 64 << 10;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct StatsQuery {
-    after: Option<u64>,
-}
 
 /// Returns the samples of all nodes, up to the last step that all nodes have sampled. Each response has that step in
 /// its field `next`. If a client passes this value as `after` in its following request, it gets each sample exactly
@@ -44,7 +36,7 @@ pub(super) async fn stats(
     State(shared): State<Shared>,
     ApiQuery(StatsQuery { after }): ApiQuery<StatsQuery>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<Stats>, ApiError> {
     let serving = shared.serving()?;
     let fleet = serving.fleet();
     let settled = step_at(since_1970(SystemTime::now()).saturating_sub(SETTLED)).saturating_sub(1);
@@ -59,23 +51,23 @@ pub(super) async fn stats(
     let mut line = shared.time_line.lock();
     line.retain(|node| nodes.get(node).is_some());
     let next = line.last_step_to_send(settled, after, &missing, Instant::now());
-    let rows: Vec<Value> = answers.into_iter().map(|reply| aligned_samples(&mut line, reply, after, next)).collect();
+    let rows = answers.into_iter().map(|reply| aligned_samples(&mut line, reply, after, next)).collect();
     drop(line);
     let bounds: Vec<f64> = TIME_BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1_000.0).collect();
     let step = u64::try_from(STEP.as_millis()).unwrap_or(u64::MAX);
-    Ok(Json(json!({"step_ms": step, "bounds_ms": bounds, "next": next, "nodes": rows, "missing": missing})))
+    Answer::json(&Stats { step_ms: step, bounds_ms: bounds, next, nodes: rows, missing })
 }
 
 /// Each node numbers its samples from its own start. This function converts the sample numbers in `reply` to steps
 /// since 1970, according to this node's clock. It returns the samples with `after < step <= last`.
-fn aligned_samples(line: &mut TimeLine, reply: NodeAnswer<Samples>, after: Option<u64>, last: u64) -> Value {
+fn aligned_samples(line: &mut TimeLine, reply: NodeAnswer<Samples>, after: Option<u64>, last: u64) -> NodeSamples {
     let NodeAnswer { node, at, answer } = reply;
     let taken = since_1970(at).saturating_sub(Duration::from_millis(answer.age_ms));
     let shift = line.align(&node, answer.run, answer.last, taken);
     let samples = answer.samples.into_iter().map(|sample| Sample { at: sample.at.saturating_add(shift), ..sample });
     let samples: Vec<Sample> =
         samples.filter(|sample| sample.at <= last && after.is_none_or(|after| sample.at > after)).collect();
-    json!({"node": node, "samples": samples})
+    NodeSamples { node, samples }
 }
 
 fn since_1970(time: SystemTime) -> Duration {
@@ -83,7 +75,7 @@ fn since_1970(time: SystemTime) -> Duration {
 }
 
 /// Returns the busiest keys of all keyspaces.
-pub(super) async fn hot(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
+pub(super) async fn hot(State(shared): State<Shared>, options: Options) -> Result<Answer<Hot>, ApiError> {
     let serving = shared.serving()?;
     let query = |_: &str| NodeQuery::Hot;
     let (answers, missing) = ask_all::<HotKeys>(&shared, serving.fleet(), options.timeout(), query).await;
@@ -100,13 +92,11 @@ pub(super) async fn hot(State(shared): State<Shared>, options: Options) -> Resul
         // The keyspace may have been deleted a moment ago.
         let keyspace = keyspaces.get(group.as_str())?;
         let share = share(*load, per_second);
-        let load = rounded(*load);
-        Some(
-            json!({"keyspace": keyspace, "key": key, "share": share, "per_second": load, "group": group, "leader": leader}),
-        )
+        let [keyspace, key, group, leader] = [*keyspace, key, group, leader].map(str::to_owned);
+        Some(HotKey { keyspace, key, share, per_second: rounded(*load), group, leader })
     };
-    let keys: Vec<Value> = keys.into_iter().filter_map(row).take(MAX_HOT).collect();
-    Ok(Json(json!({"keys": keys, "per_second": rounded(per_second), "missing": missing})))
+    let keys = keys.into_iter().filter_map(row).take(MAX_HOT).collect();
+    Answer::json(&Hot { keys, per_second: rounded(per_second), missing })
 }
 
 /// Returns `part / whole`, capped at 1 and rounded to three decimals.
@@ -118,35 +108,13 @@ fn rounded(load: f64) -> f64 {
     (load * 10.0).round() / 10.0
 }
 
-/// A row of `GET /v1/shards`.
-#[derive(Serialize)]
-struct ShardOfAll {
-    /// The sort key.
-    #[serde(skip)]
-    sort_key: String,
-    keyspace: String,
-    group: String,
-    lower: u32,
-    upper: u32,
-    /// This field and the following fields are unknown if the shard's leader did not answer.
-    leader: Option<String>,
-    phase: String,
-    keys: Option<u64>,
-    bytes: Option<u64>,
-    load_per_second: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    moving: Option<RangeRow>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    copied: Option<f64>,
-}
-
 /// Lists the shards of all keyspaces, sorted by keyspace and hash. This node knows which shards exist, and asks their
 /// leaders for the details.
 pub(super) async fn shards(
     State(shared): State<Shared>,
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<AllShards>, ApiError> {
     let serving = shared.serving()?;
     let query = |_: &str| NodeQuery::Shards;
     let (answers, missing) = ask_all::<Vec<LedShard>>(&shared, serving.fleet(), options.timeout(), query).await;
@@ -165,8 +133,7 @@ pub(super) async fn shards(
                 0 => 1.0,
                 keys => share(arrived.get(&moving.id).copied().unwrap_or(0) as f64, keys as f64),
             };
-            rows.push(ShardOfAll {
-                sort_key: format!("{}\0{lower:08x}", keyspace.keyspace),
+            let row = ShardOfAll {
                 keyspace: keyspace.keyspace.clone(),
                 group: group.to_string(),
                 lower,
@@ -178,12 +145,13 @@ pub(super) async fn shards(
                 load_per_second: found.map(|(_, shard)| rounded(shard.load_per_second)),
                 moving: moving.map(|moving| moving.range),
                 copied: moving.map(copied),
-            });
+            };
+            rows.push((format!("{}\0{lower:08x}", keyspace.keyspace), row));
         }
     }
-    rows.sort_by(|one, other| one.sort_key.cmp(&other.sort_key));
-    let (rows, next) = page.of(rows, |row| &row.sort_key)?;
-    Ok(paged(json!({"shards": rows, "missing": missing}), next))
+    rows.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let (rows, next) = page.of(rows, |(sort_key, _)| sort_key)?;
+    Answer::json(&AllShards { shards: rows.into_iter().map(|(_, row)| row).collect(), missing, next })
 }
 
 /// For each hash range that is moving between shards, returns the number of keys that the target shard has received.
@@ -213,7 +181,7 @@ mod tests {
             let answer = Samples { run: 1, last: 9, age_ms: 1_000, samples: (5..10).map(sample).collect() };
             let at = SystemTime::UNIX_EPOCH + Duration::from_secs(201);
             let row = super::aligned_samples(&mut line, NodeAnswer { node: "n1".into(), at, answer }, after, last);
-            let samples = row["samples"].as_array().unwrap().iter().map(|sample| sample["at"].as_u64().unwrap());
+            let samples = row.samples.iter().map(|sample| sample.at);
             samples.collect::<Vec<_>>()
         };
         // The last sample was taken 200 s after the Unix epoch, which is step 100.

@@ -14,20 +14,17 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{FromRequestParts, OptionalFromRequestParts, Request, State};
-use axum::http::request::Parts;
+use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use dist_agent_api::Code;
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
-use super::admission::{self, Admission, Authenticated};
-use super::error::{ApiError, Code};
+use super::admission::{self, Admission};
 use super::{Shared, around, sse};
-use crate::agents::keys::KeysError;
-use crate::caller::Caller;
-use crate::error::AgentError;
 
 /// The paths that the node reserves. A test compares these paths and [`NODE_PREFIXES`] with the node's routes.
 const NODE_PATHS: [&str; 5] = ["/", "/healthz", "/readyz", "/metrics", "/v1"];
@@ -107,7 +104,7 @@ fn paths(router: &Router) -> Vec<String> {
 /// Returns the error for a node that is starting or stopping. Unlike the same error from the `/v1` routes, it omits why
 /// the node is waiting, because the client may be unauthenticated.
 fn not_ready() -> ApiError {
-    ApiError::new(Code::NOT_READY, "this node is starting or stopping; retry, or ask another node")
+    ApiError::new(Code::NotReady, "this node is starting or stopping; retry, or ask another node")
 }
 
 /// The middleware for every request to the program's router.
@@ -124,7 +121,7 @@ async fn own_layer(
         let handled = AssertUnwindSafe(next.run(request.map(with_pause_timeout))).catch_unwind().await;
         // The panic's message may hold secrets, and the client may be anybody.
         let panicked = "the handler of this route panicked; the node's standard error has the message";
-        handled.unwrap_or_else(|_| ApiError::new(Code::INTERNAL, panicked).into_response())
+        handled.unwrap_or_else(|_| ApiError::new(Code::Internal, panicked).into_response())
     };
     let response = around(&shared, None, request, |request| admission::admit_public(&admission, request, answer)).await;
     if is_stream { sse::retry_on_temporary_error(response) } else { response }
@@ -141,51 +138,6 @@ fn with_pause_timeout(body: Body) -> Body {
         Ok::<_, axum::Error>(part.map(|part| (part, parts)))
     });
     Body::from_stream(parts.fuse())
-}
-
-/// In a route of [`NodeBuilder::router`](crate::NodeBuilder::router), a handler with a `Caller` argument accepts only
-/// the clients that are listed in the `--tokens` file. Without a valid token or certificate, the answer is 401, and the
-/// handler does not run.
-///
-/// `GET`, `HEAD` and `OPTIONS` need the role `read`, and methods that write need `write`. A client with a lower role
-/// gets 403. A client that is limited to certain quotas also gets 403, because the node cannot know which quotas the
-/// route uses. On a node without `--tokens`, every client is an admin without a name.
-impl<S: Send + Sync> FromRequestParts<S> for Caller {
-    type Rejection = Response;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
-        caller(parts).map_err(IntoResponse::into_response)
-    }
-}
-
-/// An `Option<Caller>` argument is `None` for each request that a `Caller` argument would refuse.
-impl<S: Send + Sync> OptionalFromRequestParts<S> for Caller {
-    type Rejection = std::convert::Infallible;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Option<Self>, Self::Rejection> {
-        Ok(caller(parts).ok())
-    }
-}
-
-fn caller(parts: &Parts) -> Result<Caller, ApiError> {
-    match parts.extensions.get() {
-        Some(Authenticated(caller)) => caller.clone(),
-        None => Err(ApiError::new(Code::INTERNAL, "a Caller is known only in the routes of NodeBuilder::router")),
-    }
-}
-
-/// Answers with the status and the JSON body that `/v1` has for this error. The body includes the error's message.
-impl IntoResponse for AgentError {
-    fn into_response(self) -> Response {
-        ApiError::from(self).into_response()
-    }
-}
-
-/// Answers with the status and the JSON body that `/v1/kv` has for this error. The body includes the error's message.
-impl IntoResponse for KeysError {
-    fn into_response(self) -> Response {
-        ApiError::from(self).into_response()
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,9 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dist_agent_api::bodies::{Problem, RangeRow, Sample};
+use dist_agent_core::agents::client_counts;
+use dist_agent_core::agents::request_counts::TypeTotals;
 use futures_util::future::join_all;
 use raft_fleet::batched_comm::{Address, Incoming};
 use raft_fleet::{Fleet, ListedNode, NodeState};
@@ -21,13 +24,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::Shared;
-use super::overview::RangeRow;
-use super::problems::{self, Problem};
 use super::state::phase;
-use crate::agents::client_counts;
-use crate::agents::request_counts::TypeTotals;
-use crate::node::measuring::history::Sample;
+use super::{Shared, problems};
 
 /// The mailbox for these requests.
 const MAILBOX: &str = "dist-agent.numbers";

@@ -4,14 +4,14 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
+use dist_agent_core::error::AgentError;
+use dist_agent_ctl::table;
 use raft_kv::{KvError, MAX_SHARDS};
 use serde_json::{Value, json};
 
 use super::dashboard::escape;
 use super::quotas;
 use super::state::Serving;
-use crate::error::AgentError;
-use crate::node::cli::table::Table;
 
 /// How often the page reloads itself.
 const REFRESH_SECONDS: u32 = 2;
@@ -68,7 +68,7 @@ async fn shards(serving: &Serving) -> Result<Vec<Value>, KvError> {
 async fn first_quotas(serving: &Serving) -> Result<Vec<Value>, AgentError> {
     let names = serving.agents.quotas().list(None, MAX_QUOTAS, TIMEOUT).await?;
     let found = quotas::read_all(serving.agents.quotas(), &names, TIMEOUT).await?;
-    Ok(found.iter().map(quotas::row).collect())
+    Ok(found.iter().map(|quota| json!(quotas::row(quota))).collect())
 }
 
 fn render(node: &str, lists: &Value, gaps: &[String]) -> String {
@@ -90,15 +90,16 @@ fn render(node: &str, lists: &Value, gaps: &[String]) -> String {
     for (title, list) in [("Nodes", "nodes"), ("Groups", "groups"), ("Shards", "shards"), ("Agents by quota", "quotas")]
     {
         let rows = rows(list);
-        let first = json!({ list: rows[..rows.len().min(MAX_ROWS)] });
-        let table = match list {
-            "nodes" => Table::of(&first, list, &["name", "state", "zone", "address", "http", "replicas", "leads"]),
-            "groups" => Table::groups(&first),
-            "shards" => Table::shards(&first),
-            _ => Table::quotas(&first),
+        let mut first = rows[..rows.len().min(MAX_ROWS)].to_vec();
+        first.iter_mut().filter(|row| row["limit"].is_null()).for_each(|row| row["limit"] = "unlimited".into());
+        let fields: &[&str] = match list {
+            "nodes" => &["name", "state", "zone", "address", "http", "replicas", "leads"],
+            "groups" => &["name", "state", "leader", "replicas", "term"],
+            "shards" => &["keyspace", "group", "lower", "upper", "keys", "bytes", "phase"],
+            _ => &["quota", "limit", "rate_limit", "count"],
         };
         // Writing to a string cannot fail.
-        let _ = write!(body, "<h2>{title}</h2><pre>{}</pre>", escape(&table.render()));
+        let _ = write!(body, "<h2>{title}</h2><pre>{}</pre>", escape(&table::of_json(&first.into(), fields)));
         if rows.is_empty() {
             paragraph(&mut body, "note", "none");
         } else if rows.len() > MAX_ROWS {

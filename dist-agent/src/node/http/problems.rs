@@ -9,26 +9,26 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use dist_agent_api::bodies::{Problem, Severity};
+use dist_agent_api::rfc3339;
+use dist_agent_core::agent::failed_timeouts::FailedTimeout;
+use dist_agent_core::agent::message::TIMEOUT_RETRY_AFTER;
+use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
+use dist_agent_core::agents::usage_reporter::FailingReports;
+use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_core::versions::nodes::modules_of;
 use raft_fleet::{
     DiskFault, DrainProgress, Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo,
 };
 use rafted_value::LogTime;
 use rafted_value::stats::TimeCounts;
-use serde::{Deserialize, Serialize};
 
 use super::state::Serving;
 use super::stream_limit::StreamLimit;
 use super::upgrade;
-use crate::agent::failed_timeouts::FailedTimeout;
-use crate::agent::message::TIMEOUT_RETRY_AFTER;
-use crate::agents::data_limit::{FullNode, Size, full_nodes};
-use crate::agents::node_versions::modules_of;
-use crate::agents::usage_reporter::FailingReports;
 use crate::node::measuring::Measurements;
 use crate::node::measuring::history::quantile_ms;
 use crate::node::measuring::machine::{CertificateExpiry, DiskSpace, Usage};
-use crate::node::own_name::own_name;
-use crate::node::timestamp::rfc3339;
 
 /// The maximum number of problems with the same code in a response.
 const MAX_OF_CODE: usize = 20;
@@ -60,29 +60,14 @@ const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 3_600);
 /// The maximum number of modules or groups that a message names.
 const MAX_NAMED: usize = 5;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Severity {
-    /// The cluster serves requests, but an operator should act.
-    Warning,
-    /// A part of the cluster is unavailable, or soon will be.
-    Critical,
+/// Builds a [`Problem`].
+trait BuildProblem {
+    fn new(severity: Severity, code: &str, subject: &str, message: String) -> Self;
+    fn since(self, since: SystemTime) -> Self;
+    fn command(self, command: String) -> Self;
 }
 
-/// A problem of the cluster or of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Problem {
-    pub(super) severity: Severity,
-    pub(super) code: String,
-    /// The node or group that has the problem.
-    subject: String,
-    since: Option<String>,
-    message: String,
-    /// A command that helps to solve the problem.
-    command: Option<String>,
-}
-
-impl Problem {
+impl BuildProblem for Problem {
     fn new(severity: Severity, code: &str, subject: &str, message: String) -> Self {
         let (code, subject) = (code.to_owned(), subject.to_owned());
         Self { severity, code, subject, since: None, message, command: None }

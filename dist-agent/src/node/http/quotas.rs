@@ -5,41 +5,26 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Json;
+use dist_agent_api::bodies::{Limits, ListedQuota, QuotaList, QuotaListQuery, QuotaRow};
+use dist_agent_core::error::AgentError;
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::rate;
+use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
 use futures_util::{StreamExt as _, stream};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use super::Shared;
-use super::error::ApiError;
-use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json, paged};
-use crate::error::AgentError;
-use crate::id::check_name;
-use crate::node::settings::rate;
-use crate::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
+use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
+use crate::node::http::answer::Answer;
 
-/// The limits of a quota, as in the body of a request.
-#[derive(Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Limits {
-    // The field is required, so that a forgotten limit is an error and does not mean "unlimited".
-    #[serde(deserialize_with = "Option::deserialize")]
-    limit: Option<u64>,
-    /// The rate limit, in the format of the header `X-Rate-Limit`. If it is absent or null, there is no rate limit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    rate_limit: Option<String>,
+pub(super) fn limits_of(quota: &Quota) -> Limits {
+    Limits { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show) }
 }
 
-impl Limits {
-    pub(super) fn of(quota: &Quota) -> Self {
-        Self { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show) }
-    }
-
-    pub(super) fn read(self) -> Result<QuotaLimits, ApiError> {
-        let rate = self.rate_limit.map(|given| rate::read(&given)).transpose();
-        let rate = rate.map_err(|error| ApiError::invalid(format!("rate_limit {error}")))?;
-        Ok(QuotaLimits { agents: self.limit, rate })
-    }
+pub(super) fn read_limits(given: Limits) -> Result<QuotaLimits, ApiError> {
+    let rate = given.rate_limit.map(|given| rate::read(&given)).transpose();
+    let rate = rate.map_err(|error| ApiError::invalid(format!("rate_limit {error}")))?;
+    Ok(QuotaLimits { agents: given.limit, rate })
 }
 
 pub(super) async fn put(
@@ -50,7 +35,7 @@ pub(super) async fn put(
 ) -> Result<StatusCode, ApiError> {
     let serving = shared.serving()?;
     check_name("quota", &quota)?;
-    let limits = from_json::<Limits>(&options.json(body).await?)?.read()?;
+    let limits = read_limits(from_json(&options.json(body).await?)?)?;
     serving.agents.quotas().put(&quota, limits, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -59,14 +44,14 @@ pub(super) async fn read(
     State(shared): State<Shared>,
     ApiPath(quota): ApiPath<String>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<QuotaRow>, ApiError> {
     let quota = shared.serving()?.agents.quotas().get(&quota, options.timeout()).await?;
-    Ok(Json(row(&quota)))
+    Answer::json(&row(&quota))
 }
 
-pub(super) fn row(quota: &Quota) -> Value {
-    let Limits { limit, rate_limit } = Limits::of(quota);
-    json!({"quota": quota.name, "limit": limit, "rate_limit": rate_limit, "count": quota.count})
+pub(super) fn row(quota: &Quota) -> QuotaRow {
+    let Limits { limit, rate_limit } = limits_of(quota);
+    QuotaRow { quota: quota.name.clone(), limit, rate_limit, count: quota.count }
 }
 
 pub(super) async fn delete(
@@ -82,20 +67,11 @@ pub(super) async fn delete(
 /// quotas.
 const MAX_DETAILS: u32 = 100;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct QuotaListQuery {
-    cursor: Option<String>,
-    limit: Option<u32>,
-    #[serde(default)]
-    details: bool,
-}
-
 pub(super) async fn list(
     State(shared): State<Shared>,
     ApiQuery(listed): ApiQuery<QuotaListQuery>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<QuotaList>, ApiError> {
     let page = Page::new(listed.cursor, listed.limit);
     let (after, limit) = (page.after()?, page.limit()?);
     let limit = if listed.details { limit.min(MAX_DETAILS) } else { limit };
@@ -111,11 +87,11 @@ pub(super) async fn list(
         None => None,
     };
     if !listed.details {
-        return Ok(paged(json!({"quotas": names}), next));
+        return Answer::json(&QuotaList { quotas: names.into_iter().map(ListedQuota::Name).collect(), next });
     }
     let found = read_all(&quotas, &names, options.timeout()).await?;
-    let rows: Vec<Value> = found.iter().map(row).collect();
-    Ok(paged(json!({"quotas": rows}), next))
+    let rows = found.iter().map(row).map(ListedQuota::Details).collect();
+    Answer::json(&QuotaList { quotas: rows, next })
 }
 
 /// Reads the named quotas. Quotas that were deleted in the meantime are left out.
@@ -132,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_limit_is_a_number_or_null_and_always_there() {
-        let read = |text: &str| from_json::<Limits>(text.as_bytes()).and_then(Limits::read);
+        let read = |text: &str| from_json::<Limits>(text.as_bytes()).and_then(read_limits);
         assert_eq!(read(r#"{"limit": 100}"#).unwrap(), Some(100).into());
         assert_eq!(read(r#"{"limit": null, "rate_limit": null}"#).unwrap(), None.into());
         let rate = Rate::new(std::time::Duration::from_millis(100), 30).ok();

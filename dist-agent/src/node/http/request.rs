@@ -8,24 +8,24 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
-use axum::response::Json;
 use bytes::{Bytes, BytesMut};
+use dist_agent_api::bodies::{MAX_BODY_BYTES, MAX_PAGE, PageQuery};
+use dist_agent_api::headers::{HIGHEST_MAX_AGE, Header};
+use dist_agent_api::{Code, Role};
+use dist_agent_core::caller::Caller;
+use dist_agent_core::config::DEFAULT_TIMEOUT;
+use dist_agent_core::error::IdempotencyKey;
+use dist_agent_core::id::{AgentId, IdError};
+use dist_agent_core::node_support::compressed::{self, Compressed};
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::rate;
 use futures_util::StreamExt as _;
 use quota::Rate;
 use raft_kv::limits::{MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
-use serde_json::Value;
 
 use super::auth::from_hex;
-use super::error::{ApiError, Code};
-use crate::caller::{Caller, Role};
-use crate::config::DEFAULT_TIMEOUT;
-use crate::error::IdempotencyKey;
-use crate::id::{AgentId, IdError};
-use crate::node::compressed::{self, Compressed};
 use crate::node::json::codec::Integers;
-use crate::node::key_headers::{HIGHEST_MAX_AGE, MAX_AGE_HEADER};
-use crate::node::settings::{MAX_BODY_BYTES, rate};
 
 /// The maximum number of bytes that are drained (read and discarded) from the body of a request. A body is drained if
 /// it is too large, or if the request is refused. Draining the body lets the client finish sending, so that it can read
@@ -35,15 +35,12 @@ pub(super) const MAX_DRAINED_BYTES: usize = 8 << 20;
 /// The maximum timeout that a request may ask for.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// The maximum number of rows in a page of a list.
-pub(crate) const MAX_PAGE: u32 = 1_000;
-
-const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("x-timeout-ms");
-const IDEMPOTENCY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
-const KEEP_HEADER: HeaderName = HeaderName::from_static("idempotency-keep-ms");
-const REFUSALS_HEADER: HeaderName = HeaderName::from_static("idempotency-refusals");
-const RATE_HEADER: HeaderName = HeaderName::from_static("x-rate-limit");
-const INTEGERS_HEADER: HeaderName = HeaderName::from_static("x-exact-integers");
+const TIMEOUT_HEADER: HeaderName = HeaderName::from_static(Header::Timeout.name());
+const IDEMPOTENCY_HEADER: HeaderName = HeaderName::from_static(Header::IdempotencyKey.name());
+const KEEP_HEADER: HeaderName = HeaderName::from_static(Header::Keep.name());
+const REFUSALS_HEADER: HeaderName = HeaderName::from_static(Header::Refusals.name());
+const RATE_HEADER: HeaderName = HeaderName::from_static(Header::RateLimit.name());
+const INTEGERS_HEADER: HeaderName = HeaderName::from_static(Header::ExactIntegers.name());
 
 /// axum's `Path`, with the errors of the HTTP interface.
 pub(crate) struct ApiPath<T>(pub(crate) T);
@@ -103,7 +100,7 @@ impl<S: Send + Sync> FromRequestParts<S> for MaxAge {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        const NAME: HeaderName = HeaderName::from_static(MAX_AGE_HEADER);
+        const NAME: HeaderName = HeaderName::from_static(Header::MaxAge.name());
         let Some(given) = text(&parts.headers, &NAME)? else { return Ok(Self(Duration::ZERO)) };
         let max_age = given.parse().ok().map(Duration::from_millis).filter(|max_age| *max_age <= HIGHEST_MAX_AGE);
         max_age.map(Self).ok_or_else(|| {
@@ -215,8 +212,7 @@ pub(super) fn idempotency(
     if let Some(given) = keep {
         key = read_keep(key, given)?;
     }
-    key.keeps_refusals = refusals.map(read_refusals).transpose()?.is_some();
-    Ok(Some(key))
+    Ok(Some(if refusals.map(read_refusals).transpose()?.is_some() { key.keep_refusals() } else { key }))
 }
 
 /// Parses an idempotency key. Some clients put it in quotes, as the IETF draft of the header specifies.
@@ -283,7 +279,7 @@ async fn read_body(body: Body) -> Result<Bytes, ApiError> {
 }
 
 fn too_large() -> ApiError {
-    ApiError::new(Code::TOO_LARGE, format!("the body is over the limit of {MAX_BODY_BYTES} bytes"))
+    ApiError::new(Code::TooLarge, format!("the body is over the limit of {MAX_BODY_BYTES} bytes"))
 }
 
 /// Reads a JSON body.
@@ -294,20 +290,17 @@ pub(crate) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError>
 
 /// The query parameters that select a page of a list.
 #[derive(Debug, Clone, Default, serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Page {
-    cursor: Option<String>,
-    limit: Option<u32>,
-}
+#[serde(transparent)]
+pub(crate) struct Page(PageQuery);
 
 impl Page {
     pub(crate) fn new(cursor: Option<String>, limit: Option<u32>) -> Self {
-        Self { cursor, limit }
+        Self(PageQuery { cursor, limit })
     }
 
     /// Returns the maximum number of rows in the page.
     pub(crate) fn limit(&self) -> Result<u32, ApiError> {
-        match self.limit {
+        match self.0.limit {
             None => Ok(MAX_PAGE),
             Some(limit) if (1..=MAX_PAGE).contains(&limit) => Ok(limit),
             Some(limit) => Err(ApiError::invalid(format!("limit={limit} is not a number from 1 to {MAX_PAGE}"))),
@@ -316,7 +309,7 @@ impl Page {
 
     /// Decodes the cursor: returns the name of the last row of the previous page.
     pub(crate) fn after(&self) -> Result<Option<String>, ApiError> {
-        let Some(cursor) = &self.cursor else { return Ok(None) };
+        let Some(cursor) = &self.0.cursor else { return Ok(None) };
         let name = from_hex(cursor).and_then(|bytes| String::from_utf8(bytes).ok());
         name.map(Some).ok_or_else(ApiError::wrong_cursor)
     }
@@ -339,14 +332,6 @@ impl Page {
 /// encoding.
 pub(crate) fn cursor(last: &str) -> String {
     last.bytes().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Adds the cursor of the next page, if there is one, to a response.
-pub(crate) fn paged(mut answer: Value, next: Option<String>) -> Json<Value> {
-    if let Some(next) = next {
-        answer["next"] = next.into();
-    }
-    Json(answer)
 }
 
 #[cfg(test)]
@@ -393,7 +378,7 @@ mod tests {
     async fn a_body_over_the_limit_is_refused_and_one_at_it_is_read() {
         assert_eq!(read_body(Body::from(vec![7; MAX_BODY_BYTES])).await.unwrap().len(), MAX_BODY_BYTES);
         let error = read_body(Body::from(vec![7; MAX_BODY_BYTES + 1])).await.unwrap_err();
-        assert_eq!(error.code, Code::TOO_LARGE);
+        assert_eq!(error.code, Code::TooLarge);
     }
 
     #[tokio::test]

@@ -4,69 +4,32 @@
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Json;
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery};
+use dist_agent_core::agent::message::{AGENTS_KEYSPACE, AgentCell, Restored};
+use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
+use dist_agent_core::blob::{Blob, BlobCommand};
+use dist_agent_core::error::AgentError;
+use dist_agent_core::forms::CHECKPOINT_FORMS;
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, SavedKey};
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
+use dist_agent_core::quotas::state::DEFAULT_QUOTA;
+#[cfg(feature = "workers")]
+use dist_agent_core::state_store::restoring;
 use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
-use serde::{Deserialize, Serialize};
 
-use super::error::{ApiError, Code};
-use super::quotas::Limits;
+use super::quotas::read_limits;
 use super::request::{ApiQuery, Options, from_json};
 use super::{Shared, expiry};
-use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, CHECKPOINT_FORMS, Restored};
-use crate::agents::{CELL_VERSIONS, other_cell_version};
-use crate::blob::{Blob, BlobCommand};
-use crate::error::AgentError;
-use crate::id::AgentId;
-use crate::node::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, MAX_RELEASED_AT_ONCE, SavedKey};
+use crate::node::http::answer::Answer;
 use crate::node::http::state::Serving;
-use crate::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
-use crate::quotas::state::DEFAULT_QUOTA;
-#[cfg(feature = "workers")]
-use crate::state_store::restoring;
 
 /// The maximum number of keys that a restore writes concurrently.
 const KEYS_AT_ONCE: usize = 256;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RestoreQuery {
-    /// Whether existing data is replaced. Otherwise, it stays as it is.
-    #[serde(default)]
-    replace: bool,
-    /// Whether this is a dry run, which writes nothing and only reports what would be restored.
-    #[serde(default)]
-    check: bool,
-    /// Whether the timeouts and effects (outgoing messages) of restored agents are paused until [`release`] is called.
-    #[serde(default)]
-    hold: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Release {
-    /// The ids from [`RestoreCounts::held`].
-    agents: Vec<String>,
-    /// Whether the agents' saved effects are sent. Otherwise they become *dead letters*, which are kept but not sent.
-    send_effects: bool,
-}
-
-/// The result of restoring one block.
-#[derive(Debug, Default, Clone, Serialize)]
-pub(super) struct RestoreCounts {
-    restored: u64,
-    /// The number of items that already existed, and were left unchanged.
-    kept: u64,
-    /// The number of keys that were left out, because they have expired since the backup.
-    expired: u64,
-    /// The items that can never be restored, each with the reason.
-    failed: Vec<String>,
-    /// The number of agents that already existed, and differed from the backup. Counted only with `hold`.
-    changed: u64,
-    /// The agents that wait for [`release`].
-    held: Vec<String>,
-}
 
 /// Restores one block. It is safe to send a block again, even if the outcome of the first attempt is unknown.
 pub(super) async fn restore(
@@ -74,7 +37,7 @@ pub(super) async fn restore(
     ApiQuery(RestoreQuery { replace, check, hold }): ApiQuery<RestoreQuery>,
     options: Options,
     body: Body,
-) -> Result<Json<RestoreCounts>, ApiError> {
+) -> Result<Answer<RestoreCounts>, ApiError> {
     let serving = shared.serving()?;
     let body = tokio::time::timeout(options.timeout(), to_bytes(body, BLOCK_HEAD_BYTES + MAX_BLOCK_BYTES)).await;
     let body = body.map_err(|_| ApiError::invalid("the block did not arrive before the request's deadline"))?;
@@ -88,7 +51,7 @@ pub(super) async fn restore(
         _ => Ok(()),
     };
     if check {
-        return Ok(Json(RestoreCounts { expired, ..checked(&serving, &block, has_forms) }));
+        return Answer::json(&RestoreCounts { expired, ..checked(&serving, &block, has_forms) });
     }
     has_forms?;
     serving.agents.nodes().published().check_room()?;
@@ -108,7 +71,7 @@ pub(super) async fn restore(
         }
         Block::Moment { .. } | Block::End => RestoreCounts::default(),
     };
-    Ok(Json(RestoreCounts { expired, ..restored }))
+    Answer::json(&RestoreCounts { expired, ..restored })
 }
 
 /// Lets the timeouts and effects of restored agents continue. It is safe to repeat this request.
@@ -129,7 +92,7 @@ pub(super) async fn release(
     let releases = ids.iter().map(|id| serving.agents.release(id, send_effects, options.timeout()));
     let released = futures_util::future::join_all(releases).await;
     let partly = |error| {
-        ApiError::new(Code::UNKNOWN_OUTCOME, format!("not all agents are released: send the request again: {error}"))
+        ApiError::new(Code::UnknownOutcome, format!("not all agents are released: send the request again: {error}"))
     };
     released.into_iter().try_for_each(|released| released.map_err(partly))?;
     Ok(StatusCode::NO_CONTENT)
@@ -196,7 +159,7 @@ async fn restore_quotas(
     options: &Options,
 ) -> Result<RestoreCounts, ApiError> {
     let (quotas, mut done) = (serving.agents.quotas(), RestoreCounts::default());
-    let given = given.into_iter().map(|(name, limits)| Ok((name, from_json::<Limits>(&limits)?.read()?)));
+    let given = given.into_iter().map(|(name, limits)| Ok((name, read_limits(from_json(&limits)?)?)));
     let given: Vec<_> = given.collect::<Result<_, ApiError>>()?;
     for some in given.chunks(QUOTAS_AT_ONCE) {
         let restoring = some.iter().map(|(name, limits)| restore_quota(quotas, name, *limits, replace, options));
@@ -362,7 +325,7 @@ async fn restore_each(
 }
 
 fn is_final(code: Code) -> bool {
-    matches!(code, Code::TOO_LARGE | Code::QUOTA_NOT_FOUND | Code::INVALID_REQUEST | Code::UNKNOWN_MODULE)
+    matches!(code, Code::TooLarge | Code::QuotaNotFound | Code::InvalidRequest | Code::UnknownModule)
 }
 
 /// Adjusts the error of a failed block. If part of the block is already written, the error becomes "unknown outcome",
@@ -372,7 +335,7 @@ fn after_partial_restore(done: &RestoreCounts, error: ApiError) -> ApiError {
         return error;
     }
     let message = format!("the block is only partly restored, and can safely be sent again: {}", error.message);
-    ApiError::new(Code::UNKNOWN_OUTCOME, message)
+    ApiError::new(Code::UnknownOutcome, message)
 }
 
 #[cfg(test)]
@@ -381,11 +344,11 @@ mod tests {
 
     #[test]
     fn a_restore_that_has_begun_never_fails_as_not_happened() {
-        let error = || ApiError::new(Code::NO_LEADER, "no leader");
-        assert_eq!(after_partial_restore(&RestoreCounts::default(), error()).code, Code::NO_LEADER);
+        let error = || ApiError::new(Code::NoLeader, "no leader");
+        assert_eq!(after_partial_restore(&RestoreCounts::default(), error()).code, Code::NoLeader);
         assert_eq!(
             after_partial_restore(&RestoreCounts { restored: 1, ..RestoreCounts::default() }, error()).code,
-            Code::UNKNOWN_OUTCOME
+            Code::UnknownOutcome
         );
     }
 }

@@ -3,13 +3,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use dist_agent_api::rfc3339;
+use dist_agent_core::agents::Agents;
+use dist_agent_core::versions::nodes::modules_of;
 use raft_fleet::{Fleet, GroupInfo, GroupState, NodeInfo, NodeState, ReplicaProblem};
 use raft_kv::{KeyHash, Kv, KvError, Phase, ShardInfo};
 
-use super::overview::{DrainRow, GroupRow, NodeRow, RangeRow, ShardRow};
-use crate::agents::Agents;
-use crate::agents::node_versions::modules_of;
-use crate::node::timestamp::rfc3339;
+use dist_agent_api::bodies::{DrainRow, GroupRow, NodeRow, RangeRow, ShardRow};
 
 /// The attribute in which a node publishes the address of its HTTP server.
 pub(crate) const HTTP_ATTRIBUTE: &str = "http";
@@ -52,7 +52,7 @@ impl Serving {
             let started: Option<u64> = node.attributes.get(STARTED_ATTRIBUTE).and_then(|millis| millis.parse().ok());
             NodeRow {
                 id: format!("{:016x}", node.node_id),
-                state: node_state(node.state),
+                state: node_state(node.state).into(),
                 http: node.attributes.get(HTTP_ATTRIBUTE).cloned().unwrap_or_default(),
                 left: node.drain.map(|drain| drain.replicas),
                 since: time(node.since.as_millis()),
@@ -84,7 +84,7 @@ impl Serving {
             replicas: group.members,
             unable: group.unable,
             term: group.term,
-            state: group_state(group.state),
+            state: group_state(group.state).into(),
         };
         self.fleet().groups().into_iter().map(row).collect()
     }
@@ -130,7 +130,7 @@ fn shard_row(shard: ShardInfo) -> ShardRow {
         keys: stats.map(|stats| stats.keys),
         bytes: stats.map(|stats| stats.bytes),
         load: stats.map(|stats| stats.load),
-        phase: stats.map_or("unknown", |stats| phase(&stats.phase)),
+        phase: stats.map_or("unknown", |stats| phase(&stats.phase)).into(),
         moving: stats.and_then(|stats| moving(&stats.phase)),
         group: shard.group,
     }

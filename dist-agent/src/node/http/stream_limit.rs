@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dist_agent_api::Code;
+use dist_agent_core::node_support::http_error::ApiError;
 use parking_lot::Mutex;
-
-use super::error::{ApiError, Code};
 
 /// Watches always have this many places, even if listeners have reached the limit.
 const RESERVED_FOR_WATCHES: usize = 1_088;
@@ -80,7 +80,7 @@ impl StreamLimit {
                  --max-listeners and the limit on open files",
                 self.max
             );
-            return Err(ApiError::new(Code::OVERLOADED, message));
+            return Err(ApiError::new(Code::Overloaded, message));
         }
         *count += 1;
         Ok(StreamPermit { kind, open: self.open.clone() })

@@ -115,6 +115,7 @@ mod tests {
     use axum::Router;
     use axum::response::IntoResponse as _;
     use axum::routing::post;
+    use dist_agent_api::bodies::MAX_BODY_BYTES;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;
@@ -122,7 +123,6 @@ mod tests {
     use super::super::connections::{self, Routes};
     use super::super::request::Options;
     use super::*;
-    use crate::node::settings::MAX_BODY_BYTES;
 
     /// Sends a request with the first four bytes of its body, and returns the head of the answer. `/read` reads the
     /// body, and `/ignore` does not.

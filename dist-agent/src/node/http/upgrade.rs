@@ -6,19 +6,18 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::response::Json;
-use raft_fleet::{NodeUpgrade, UpgradeInfo, UpgradeRefused};
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{Hold, Upgrade, UpgradedNode};
+use dist_agent_core::agent::message::AGENTS_KEYSPACE;
+use dist_agent_core::node_support::http_error::ApiError;
+use raft_fleet::{NodeUpgrade, UpgradeInfo};
 use rafted_value::{LogTime, deadline_in};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::Shared;
-use super::error::{ApiError, Code};
 use super::request::{Options, from_json};
 use super::state::Serving;
-use crate::agent::message::AGENTS_KEYSPACE;
-use crate::error::AgentError;
+use crate::node::http::answer::Answer;
 
 /// A hold that lasts this long is reported as a problem, because the operator may have forgotten it.
 const LONG_HOLD: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -27,28 +26,26 @@ const LONG_HOLD: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// long after it was last affected.
 const ON_REPLICAS_LISTED_MILLIS: u64 = 10 * 60 * 1_000;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Hold {
-    hold: bool,
-}
-
-pub(super) async fn read(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
+pub(super) async fn read(State(shared): State<Shared>, options: Options) -> Result<Answer<Upgrade>, ApiError> {
     let serving = shared.serving()?;
     let is_stale = !serving.fleet().catch_up(options.timeout()).await;
-    Ok(Json(describe(&serving, is_stale)))
+    Answer::json(&describe(&serving, is_stale))
 }
 
-pub(super) async fn hold(State(shared): State<Shared>, options: Options, body: Body) -> Result<Json<Value>, ApiError> {
+pub(super) async fn hold(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Body,
+) -> Result<Answer<Upgrade>, ApiError> {
     let serving = shared.serving()?;
     let Hold { hold } = from_json(&options.json(body).await?)?;
     serving.agents.hold_upgrade(hold, options.timeout()).await?;
-    Ok(Json(describe(&serving, false)))
+    Answer::json(&describe(&serving, false))
 }
 
 /// Answers only once the agents' shards use the new format. Until then, every replica may still run the handlers, so
 /// the operator must not rely on handlers that read the clock or draw random numbers.
-pub(super) async fn release(State(shared): State<Shared>, options: Options) -> Result<Json<Value>, ApiError> {
+pub(super) async fn release(State(shared): State<Shared>, options: Options) -> Result<Answer<Upgrade>, ApiError> {
     let (serving, deadline) = (shared.serving()?, deadline_in(options.timeout()));
     serving.fleet().release_upgrade(options.timeout()).await?;
     let left = deadline.saturating_duration_since(Instant::now());
@@ -58,32 +55,32 @@ pub(super) async fn release(State(shared): State<Shared>, options: Options) -> R
              any node that is down, end any hold, and repeat this request"
         );
         // A 503 would claim that the request had no effect.
-        ApiError::new(Code::UNKNOWN_OUTCOME, message)
+        ApiError::new(Code::UnknownOutcome, message)
     })?;
-    Ok(Json(describe(&serving, false)))
+    Answer::json(&describe(&serving, false))
 }
 
-fn describe(serving: &Serving, is_stale: bool) -> Value {
+fn describe(serving: &Serving, is_stale: bool) -> Upgrade {
     let fleet = serving.fleet();
     let upgrade = fleet.upgrade();
     let own = fleet.name().as_str();
     let recent =
         LogTime::from_millis(fleet.store().clock().wall().as_millis().saturating_sub(ON_REPLICAS_LISTED_MILLIS));
-    let nodes: Vec<Value> = upgrade.nodes.iter().map(|node| of_node(&upgrade, node, own)).collect();
-    json!({
-        "forms": upgrade.forms,
-        "newest_forms": upgrade.newest_forms,
-        "held": upgrade.is_held,
-        "releases_at_ms": upgrade.releases_at.map(|at| at.as_millis()),
-        "nodes": nodes,
-        "keeping_log": upgrade.keeping_log,
-        "modules_on_replicas": serving.agents.registry().on_replicas.modules_since(recent),
-        "problems": problems(&upgrade, Duration::from_millis(fleet.store().clock().wall().as_millis())),
-        "stale": is_stale,
-    })
+    let nodes = upgrade.nodes.iter().map(|node| of_node(&upgrade, node, own)).collect();
+    Upgrade {
+        forms: upgrade.forms,
+        newest_forms: upgrade.newest_forms,
+        held: upgrade.is_held,
+        releases_at_ms: upgrade.releases_at.map(|at| at.as_millis()),
+        nodes,
+        keeping_log: upgrade.keeping_log.clone(),
+        modules_on_replicas: serving.agents.registry().on_replicas.modules_since(recent),
+        problems: problems(&upgrade, Duration::from_millis(fleet.store().clock().wall().as_millis())),
+        stale: is_stale,
+    }
 }
 
-fn of_node(upgrade: &UpgradeInfo, node: &NodeUpgrade, own: &str) -> Value {
+fn of_node(upgrade: &UpgradeInfo, node: &NodeUpgrade, own: &str) -> UpgradedNode {
     let reason = if node.reads < upgrade.newest_forms {
         Some("it has not been upgraded".to_owned())
     } else if node.name == own && !upgrade.past_log.is_empty() {
@@ -94,7 +91,13 @@ fn of_node(upgrade: &UpgradeInfo, node: &NodeUpgrade, own: &str) -> Value {
     } else {
         None
     };
-    json!({"name": node.name, "reads": node.reads, "answers": node.answers, "can_go_back": reason.is_none(), "reason": reason})
+    UpgradedNode {
+        name: node.name.clone(),
+        reads: node.reads,
+        answers: node.answers,
+        can_go_back: reason.is_none(),
+        reason,
+    }
 }
 
 /// Problems that an operator should solve.
@@ -133,19 +136,6 @@ fn past_log(groups: &[String]) -> Option<String> {
     Some(format!(
         "this node can no longer be rolled back: the log grew too large to keep for {count} groups, such as {first}"
     ))
-}
-
-impl From<UpgradeRefused> for ApiError {
-    fn from(error: UpgradeRefused) -> Self {
-        let message = error.to_string();
-        let code = match error {
-            UpgradeRefused::NotHappened(reason) => return AgentError::from(reason).into(),
-            UpgradeRefused::Unknown(_) | UpgradeRefused::Undecided { .. } => Code::UNKNOWN_OUTCOME,
-            UpgradeRefused::Failed(_) => Code::INTERNAL,
-            _ => Code::WRONG_STATE,
-        };
-        Self::new(code, message)
-    }
 }
 
 #[cfg(test)]

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::response::Json;
-use serde_json::{Value, json};
+use dist_agent_api::bodies::Workers;
+use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
-use super::error::ApiError;
-use super::request::{ApiQuery, Options, Page, cursor, paged};
+use super::request::{ApiQuery, Options, Page, cursor};
+use crate::node::http::answer::Answer;
 use crate::node::http::live_workers::{WorkerList, WorkerListQuery, gather};
 
 /// The timeout for a node's answer. After that, the list is returned without that node's workers.
@@ -19,7 +19,7 @@ pub(super) async fn workers(
     State(shared): State<Shared>,
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<Workers>, ApiError> {
     let serving = shared.serving()?;
     // Ask for one extra row, to find out whether there is another page.
     let wanted = WorkerListQuery::new(page.after()?, page.limit()? as usize + 1);
@@ -27,6 +27,6 @@ pub(super) async fn workers(
         gather(serving.fleet(), &wanted, LIST_TIMEOUT.min(options.timeout())).await;
     let (rows, next) = page.of(rows, |(key, _)| key)?;
     let next = next.or_else(|| rows.last().filter(|_| is_cut).map(|(key, _)| cursor(key)));
-    let rows: Vec<Value> = rows.into_iter().map(|(_, row)| row).collect();
-    Ok(paged(json!({"workers": rows, "unheard": unheard}), next))
+    let rows = rows.into_iter().map(|(_, row)| row).collect();
+    Answer::json(&Workers { workers: rows, unheard, next })
 }

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use dist_agent_client::https;
+use dist_agent_core::node_support::text_file::{self, FileError};
 use futures_util::StreamExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -25,9 +27,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::node::https_client;
 use crate::node::settings::SinkUrl;
-use crate::node::settings::toml_file::{self, FileError};
 
 /// The time limit for opening a connection, including the DNS lookup and the TLS handshake. It is independent of the
 /// time limit for a whole call, so that an unreachable host is retried soon, even if calls may take an hour.
@@ -93,13 +93,13 @@ pub(super) struct Connections {
 pub(super) fn tls(private: Option<&Path>) -> Result<TlsConnector, Box<dyn Error>> {
     let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
     if let Some(path) = private {
-        let text = toml_file::read(path)?;
+        let text = text_file::read(path)?;
         let (added, _) = roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
         if added == 0 {
             return Err(FileError::new(path, "the file has no certificate: give a PEM file, such as ca.pem").into());
         }
     }
-    let config = ClientConfig::builder_with_provider(https_client::provider()).with_safe_default_protocol_versions()?;
+    let config = ClientConfig::builder_with_provider(https::provider()).with_safe_default_protocol_versions()?;
     Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use dist_agent_core::node_support::text_file::{self, FileError};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, StatusCode};
 use ring::hmac;
@@ -16,7 +17,7 @@ use toml::de::{DeString, DeTable, DeValue};
 
 use super::signature;
 use crate::node::followed_file;
-use crate::node::settings::toml_file::{self, FileError};
+use crate::node::settings::toml_file::wrong_toml;
 
 /// The statuses with which a sink rejects an effect permanently. Statuses such as 401 and 404 are not listed, because
 /// they usually mean that the sink is misconfigured. A retry can succeed once the configuration is corrected.
@@ -57,14 +58,14 @@ pub(super) fn follow(path: Option<&Path>, sinks: Vec<String>) -> Result<watch::R
 }
 
 fn read(path: &Path, sinks: &[String]) -> Result<OptionsByName, FileError> {
-    let text = toml_file::read(path)?;
-    let file = DeTable::parse(&text).map_err(|error| FileError::wrong_toml(path, &text, &error))?;
+    let text = text_file::read(path)?;
+    let file = DeTable::parse(&text).map_err(|error| wrong_toml(path, &text, &error))?;
     let all = sections(file.get_ref(), sinks).map_err(|(at, reason)| FileError::at(path, &text, at, reason))?;
     // A script that fails to fetch the secrets often leaves an empty file. Such a file must not reset the options.
     if all.is_empty() {
         return Err(FileError::new(path, "it is empty: add a line [NAME] for at least one sink"));
     }
-    if all.values().any(|options| !options.secrets.is_empty()) && !toml_file::is_private(path)? {
+    if all.values().any(|options| !options.secrets.is_empty()) && !text_file::is_private(path)? {
         return Err(FileError::new(path, "other users can read the headers or secrets in it: chmod 600"));
     }
     Ok(all)

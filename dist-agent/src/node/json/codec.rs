@@ -6,19 +6,21 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use dist_agent_api::bodies::RawJson;
+use dist_agent_core::agent::Agent;
+use dist_agent_core::budget::{Budget, WideBudget};
+use dist_agent_core::listeners::feed::Told;
+use dist_agent_core::listeners::{self, Tells};
+use dist_agent_core::versions::conversions::{read, read_command};
+use dist_agent_core::versions::stored_state::StoredState;
 use rafted_value::{Wire, decode, encode_to_vec};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::losses;
+
 pub(crate) use super::losses::Integers;
-use crate::agent::Agent;
-use crate::agent::conversions::{read, read_command};
-use crate::agent::feed::Told;
-use crate::agent::stored_state::StoredState;
-use crate::agent::telling::{self, Tells};
-use crate::budget::{Budget, WideBudget};
 
 /// An agent whose commands, replies, queries and answers can be converted to JSON. A node's HTTP interface requires
 /// this trait. It is implemented for every [`Agent`] whose types implement serde's traits.
@@ -67,10 +69,10 @@ pub(crate) trait Codec: Send + Sync {
     /// A stored command of this version as JSON text, or `None` if this program cannot read it.
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String>;
     /// The reply as JSON text.
-    fn reply(&self, bytes: &[u8]) -> Result<String, CodecError>;
+    fn reply(&self, bytes: &[u8]) -> Result<RawJson, CodecError>;
     fn query(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// The answer as JSON text.
-    fn answer(&self, bytes: &[u8]) -> Result<String, CodecError>;
+    fn answer(&self, bytes: &[u8]) -> Result<RawJson, CodecError>;
 }
 
 impl Codecs {
@@ -94,7 +96,7 @@ impl Codecs {
 
     /// Lets clients listen to the agents of the module `A`.
     pub(crate) fn show_messages<A: Tells<Message: Serialize>>(&mut self) {
-        self.messages.insert(A::MODULE, |told| serde_json::to_string(&telling::read::<A::Message>(told)?).ok());
+        self.messages.insert(A::MODULE, |told| serde_json::to_string(&listeners::read::<A::Message>(told)?).ok());
     }
 
     /// Returns the function that writes the module's messages, or `None` if clients may not listen to the module.
@@ -141,7 +143,7 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
         serde_json::to_string(&read_command::<A>(version, bytes).ok()?).ok()
     }
 
-    fn reply(&self, bytes: &[u8]) -> Result<String, CodecError> {
+    fn reply(&self, bytes: &[u8]) -> Result<RawJson, CodecError> {
         to_json::<A::Reply>(bytes)
     }
 
@@ -149,7 +151,7 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
         from_json::<A::Query>(json, integers)
     }
 
-    fn answer(&self, bytes: &[u8]) -> Result<String, CodecError> {
+    fn answer(&self, bytes: &[u8]) -> Result<RawJson, CodecError> {
         to_json::<A::Answer>(bytes)
     }
 }
@@ -204,9 +206,9 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
 }
 
 /// Converts stored bytes to JSON text. It does not return a [`Value`], because a `Value` holds only 64-bit numbers.
-pub(crate) fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<String, CodecError> {
+pub(crate) fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<RawJson, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
-    serde_json::to_string(&value).map_err(error)
+    serde_json::value::to_raw_value(&value).map_err(error)
 }
 
 fn error(error: impl std::fmt::Display) -> CodecError {

@@ -6,6 +6,7 @@ mod generator;
 mod types;
 mod values;
 
+use dist_agent_core::versions::{Part, Versioned};
 use rafted_value::{decode, encode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -14,7 +15,6 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::values::Values;
-use crate::agent::versions::{Part, Versioned};
 
 /// The number of random values that are tested per type and pair of versions.
 const VALUES: u64 = 40;

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use dist_agent_api::bodies::{Sample, TypeSample};
+use dist_agent_core::agents::client_counts::counts_since;
+use dist_agent_core::agents::request_counts::{FAILURES, TypeTotals, difference};
 use rafted_value::stats::{TIME_BOUNDS_MICROS, TimeCounts};
-use serde::{Deserialize, Serialize};
 
 use super::machine::Usage;
-use crate::agents::client_counts::counts_since;
-use crate::agents::request_counts::{FAILURES, TypeTotals, difference};
 
 /// The time between two samples.
 pub(crate) const STEP: Duration = Duration::from_secs(2);
@@ -25,33 +25,6 @@ pub(crate) struct Totals {
     /// The bytes written to the log. `None` until the node has loaded its log at startup.
     pub(crate) log_bytes: Option<u64>,
     pub(crate) sync_times: TimeCounts,
-}
-
-/// A node's activity since the previous sample, and its current resource usage.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Sample {
-    /// When the sample was taken, in steps since the node started. Before a node sends samples to a client, it converts
-    /// this field to steps since 1970, using its own clock (see [`TimeLine`]).
-    pub(crate) at: u64,
-    /// The requests by module (agent type). Modules without requests are left out.
-    pub(crate) types: BTreeMap<String, TypeSample>,
-    /// The CPU usage, in cores.
-    pub(crate) cpu: Option<f64>,
-    pub(crate) memory: Option<u64>,
-    pub(crate) disk_free: Option<u64>,
-    pub(crate) disk_size: Option<u64>,
-    pub(crate) log_bytes: Option<u64>,
-    pub(crate) sync_p99_ms: Option<f64>,
-}
-
-/// The requests to agents of one type.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct TypeSample {
-    pub(crate) commands: u64,
-    pub(crate) queries: u64,
-    pub(crate) effects: u64,
-    pub(crate) errors: BTreeMap<String, u64>,
-    pub(crate) buckets: Vec<u64>,
 }
 
 /// The samples of a node.
@@ -222,9 +195,10 @@ pub(crate) fn step_at(time: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use dist_agent_core::agents::request_counts::{RequestCounts, RequestKind};
+    use dist_agent_core::error::AgentError;
+
     use super::*;
-    use crate::agents::request_counts::{RequestCounts, RequestKind};
-    use crate::error::AgentError;
     use crate::node::measuring::machine::DiskSpace;
 
     #[test]

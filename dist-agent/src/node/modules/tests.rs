@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use dist_agent_core::agent::module_registry::Registry;
+use dist_agent_core::agent::timers::Schedule;
+use dist_agent_core::agent::{Moment, StateChange};
+use dist_agent_core::versions::stored_state::StoredState;
 use rafted_value::LogTime;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::agent::module_registry::Registry;
-use crate::agent::stored_state::StoredState;
-use crate::agent::timers::Schedule;
-use crate::agent::{Moment, StateChange};
 use crate::node::json::codec::{Codecs, HttpAgent, Integers};
 
 /// A test harness for one agent, which gets its commands as JSON. A tick is one second.
@@ -44,7 +44,7 @@ impl Harness {
         let handled = module.command(self.moment(), &self.id, state, (1, &bytes), &crate::Caller::Program).unwrap();
         self.schedule = self.schedule.after_command(handled.on_tick, self.moment().tick());
         self.put(handled.next);
-        serde_json::from_str(&codec.reply(&handled.reply).unwrap()).unwrap()
+        serde_json::from_str(codec.reply(&handled.reply).unwrap().get()).unwrap()
     }
 
     fn put(&mut self, next: StateChange<Vec<u8>>) {
@@ -64,7 +64,7 @@ impl Harness {
         let answer = module
             .query(Moment::ZERO, &self.id, StoredState { version: 1, form: 0, bytes }, (module.query_version(), &query))
             .unwrap();
-        serde_json::from_str(&codec.answer(&answer).unwrap()).unwrap()
+        serde_json::from_str(codec.answer(&answer).unwrap().get()).unwrap()
     }
 
     fn pass_seconds(&mut self, seconds: u64) {

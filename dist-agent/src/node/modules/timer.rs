@@ -7,15 +7,16 @@
 //! Never change how this code handles notes without a sink. During an upgrade, replicas with earlier releases of
 //! dist-agent run the same commands, and must get the same results.
 
+use dist_agent_core::agent::timers::OnTick;
+use dist_agent_core::agent::{Agent, Moment, Outcome};
+use dist_agent_core::effects::Effect;
+use dist_agent_core::effects::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
+use dist_agent_core::forms::OUTGOING_FORMS;
+use dist_agent_core::id::{AgentId, check_name};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
 
 use super::{After, Pending, Timer, TimerCommand};
-use crate::agent::effect::Effect;
-use crate::agent::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
-use crate::agent::timers::OnTick;
-use crate::agent::{Agent, Moment, Outcome};
-use crate::id::{AgentId, check_name};
 use crate::node::json::Json;
 
 /// The maximum size of a note for a sink, as JSON. It is below the 100 kB that common web frameworks accept by default.
@@ -91,7 +92,7 @@ impl Agent for SinkTimer {
     /// The cluster's data formats have their own version number. While that number is below 3, commands are encoded for
     /// the old `Timer`. The reason is that the cluster may still be rolled back to a release of dist-agent that knows
     /// only `Timer`.
-    const NEWEST_VERSION_FORMS: u32 = 3;
+    const NEWEST_VERSION_FORMS: u32 = OUTGOING_FORMS;
     type Command = SinkTimerCommand;
     type Reply = ();
     type Query = super::TimerQuery;

@@ -1,10 +1,11 @@
 //! The module (agent type) `topic`. A topic passes each published value to its listeners.
 
-use crate::agent::message::OUTGOING_FORMS;
-use crate::agent::telling::Tells;
-use crate::agent::timers::OnTick;
-use crate::agent::{Agent, Outcome};
-use crate::id::AgentId;
+use dist_agent_core::agent::timers::OnTick;
+use dist_agent_core::agent::{Agent, Outcome};
+use dist_agent_core::forms::OUTGOING_FORMS;
+use dist_agent_core::id::AgentId;
+use dist_agent_core::listeners::Tells;
+
 use crate::node::json::Json;
 
 /// A topic is removed if it gets no command for this many ticks. With ticks of one second, this is one day.

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Id};
+use dist_agent_core::node_support::text_file::{self, FileError, line_of};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::CommandLine;
-use crate::node::settings::toml_file::{self, FileError, line_of};
+use crate::node::settings::toml_file::wrong_toml;
 
 /// The command whose flags may be in a file.
 const NODE: &str = "node";
@@ -92,8 +93,8 @@ struct Setting {
 }
 
 fn settings(path: &Path, flags: &[&Arg]) -> Result<Vec<Setting>, FileError> {
-    let text = toml_file::read(path)?;
-    let table = DeTable::parse(&text).map_err(|error| FileError::wrong_toml(path, &text, &error))?;
+    let text = text_file::read(path)?;
+    let table = DeTable::parse(&text).map_err(|error| wrong_toml(path, &text, &error))?;
     let read = |(name, value): (&Spanned<DeString<'_>>, &Spanned<DeValue<'_>>)| {
         let at = name.span().start;
         let name: &str = name.get_ref();

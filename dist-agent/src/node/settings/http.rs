@@ -73,20 +73,6 @@ fn reachable(given: &str) -> Result<String, String> {
     }
 }
 
-/// The credentials of `ctl`, and the certificate authority that it trusts.
-#[derive(Debug, Clone, Default, Args)]
-pub(crate) struct CredentialArgs {
-    /// A file with the client's token. Without this flag, the token is taken from the variable DIST_AGENT_CTL_TOKEN
-    #[arg(long, env = "DIST_AGENT_CTL_TOKEN_FILE", value_name = "FILE", global = true)]
-    pub(crate) token_file: Option<PathBuf>,
-    /// The certificate of the authority that issued the nodes' HTTPS certificates, such as ca.pem from `tls init-ca`
-    #[arg(long, env = "DIST_AGENT_CTL_CA", value_name = "FILE", global = true)]
-    pub(crate) ca: Option<PathBuf>,
-    /// A client certificate to authenticate with: NAME.pem from `tls issue`, with NAME.key in the same directory
-    #[arg(long, env = "DIST_AGENT_CTL_CERTIFICATE", value_name = "FILE", global = true)]
-    pub(crate) certificate: Option<PathBuf>,
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;

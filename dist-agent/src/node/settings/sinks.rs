@@ -8,11 +8,11 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, Command};
+use dist_agent_core::config::{AgentsConfig, ConfigError};
+use dist_agent_core::id::check_name;
+use dist_agent_core::node_support::duration::duration;
 
 use super::sink_url::{HIDDEN, SinkUrl};
-use super::times::duration;
-use crate::config::{AgentsConfig, ConfigError};
-use crate::id::check_name;
 
 /// The flags for sinks. Each flag may be repeated, and each of its values is a comma-separated list.
 #[derive(Debug, Clone, Args)]

@@ -1,6 +1,6 @@
 //! Parses sizes on the command line, such as `512MiB` or `10GiB`.
 
-use crate::config::AgentsConfig;
+use dist_agent_core::config::AgentsConfig;
 
 pub(super) fn max_data(given: &str) -> Result<u64, String> {
     let bytes = size(given)?;

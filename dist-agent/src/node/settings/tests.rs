@@ -84,34 +84,6 @@ fn wrong_flags_are_usage_errors() {
 }
 
 #[test]
-fn ctl_takes_its_flags_on_either_side_of_the_command() {
-    for line in ["ctl --http http://h:1 --output json nodes", "ctl nodes --http http://h:1 --output json"] {
-        let Command::Ctl(args) = parse(&format!("dist-agent {line}")).unwrap().command else { panic!() };
-        assert_eq!(args.command, CtlCommand::Nodes);
-        assert_eq!((args.http, args.output), (vec!["http://h:1".to_owned()], Output::Json));
-    }
-}
-
-#[test]
-fn json_may_begin_like_a_flag_and_have_several_words() {
-    let command = |line: &str| match parse(&format!("dist-agent ctl {line}")).unwrap().command {
-        Command::Ctl(args) => (args.command, args.output),
-        other => panic!("{other:?}"),
-    };
-    let (CtlCommand::Query { agent, .. }, output) = command("query q m k -1 --output json") else { panic!() };
-    assert_eq!((agent.json.words, output), (vec!["-1".to_owned()], Output::Json));
-    let (CtlCommand::Command { agent, once }, _) = command("command --idempotency-key a:1 q m k {add: 1}") else {
-        panic!()
-    };
-    assert_eq!((agent.json.words.len(), once.idempotency_key.unwrap().serial()), (2, 1));
-    let (CtlCommand::Put { value, .. }, _) = command("put demo k -7.5") else { panic!() };
-    assert_eq!(value.value, Some("-7.5".into()));
-    for wrong in ["put demo k v w", "put demo k v --file f", "query q m", "delete demo k --idempotency-key ä"] {
-        assert_eq!(parse(&format!("dist-agent ctl {wrong}")).unwrap_err().exit_code(), 2, "{wrong}");
-    }
-}
-
-#[test]
 fn the_manual_names_every_command_of_ctl() {
     use clap::CommandFactory as _;
     let page = include_str!("../../../../docs/commands.md");

@@ -1,12 +1,10 @@
-//! Parses durations on the command line, such as `250ms` or `5s`.
+//! Checks the durations in the flags of a node.
 
 use std::time::Duration;
 
+use dist_agent_core::config::AgentsConfig;
+use dist_agent_core::node_support::duration::duration;
 use raft_fleet::FleetConfig;
-
-use crate::blob::LIFETIMES;
-use crate::config::AgentsConfig;
-use crate::node::key_headers::HIGHEST_MAX_AGE;
 
 /// How long a Raft group must be without commands before it hibernates (stops sending messages). `None` means never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,33 +26,6 @@ const MAX_STOP_DELAY: Duration = Duration::from_secs(3_600);
 pub(super) fn stop_delay(given: &str) -> Result<Duration, String> {
     let delay = duration(given)?;
     if delay > MAX_STOP_DELAY { Err(format!("{given:?} is too long: at most 1h is allowed")) } else { Ok(delay) }
-}
-
-/// Reads the time after which a key expires.
-pub(super) fn lifetime(given: &str) -> Result<Duration, String> {
-    let lifetime = Some(duration(given)?).filter(|lifetime| LIFETIMES.contains(lifetime));
-    lifetime.ok_or_else(|| format!("{given:?} is not allowed: give a time from 1s to 3650d (10 years)"))
-}
-
-/// Reads how old the answer to a read may be.
-pub(super) fn max_age(given: &str) -> Result<Duration, String> {
-    let max_age = if given == "0" { Duration::ZERO } else { duration(given)? };
-    if max_age > HIGHEST_MAX_AGE { Err(format!("{given:?} is too long: at most 24h is allowed")) } else { Ok(max_age) }
-}
-
-pub(super) fn duration(given: &str) -> Result<Duration, String> {
-    let digits = given.find(|character: char| !character.is_ascii_digit()).unwrap_or(given.len());
-    let (number, unit) = given.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| format!("{given:?} is not a whole number with ms, s, m, h or d"))?;
-    let millis = match unit {
-        "ms" => Some(number),
-        "s" => number.checked_mul(1_000),
-        "m" => number.checked_mul(60_000),
-        "h" => number.checked_mul(3_600_000),
-        "d" => number.checked_mul(86_400_000),
-        _ => return Err(format!("{given:?} is not a whole number with ms, s, m, h or d")),
-    };
-    millis.map(Duration::from_millis).ok_or_else(|| format!("{given:?} is too long"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::http::HeaderMap;
+use dist_agent_client::https;
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::TracerProvider as _;
@@ -21,8 +22,6 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::registry::LookupSpan;
-
-use crate::node::https_client;
 
 /// The environment variables for the collector's address. If neither is set, no traces are sent.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
@@ -160,7 +159,7 @@ impl Sender {
         // succeeded, the exporter would wrongly assume that the spans were delivered. Do not use a proxy either,
         // because the collector's address is configured explicitly, and may be on this machine.
         let config = config.max_redirects(0);
-        Self(config.proxy(None).tls_config(https_client::tls().build()).build().into())
+        Self(config.proxy(None).tls_config(https::tls().build()).build().into())
     }
 }
 

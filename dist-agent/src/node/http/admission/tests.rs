@@ -141,9 +141,9 @@ fn listed(router: &Router) -> BTreeSet<(String, String)> {
 #[tokio::test]
 async fn every_route_is_in_the_table_and_nothing_else() {
     let (fleet, router) = routes(None).await;
-    let table: BTreeSet<_> = ROUTES.iter().map(|(method, path, _)| (method.to_string(), (*path).to_owned())).collect();
+    let table: BTreeSet<_> = routes::ALL.iter().map(|route| (route.method.to_owned(), route.path.to_owned())).collect();
     assert_eq!(listed(&router), table);
-    assert_eq!(table.len(), ROUTES.len(), "a route is in the table twice");
+    assert_eq!(table.len(), routes::ALL.len(), "a route is in the table twice");
     fleet.shutdown().await;
 }
 
@@ -430,34 +430,5 @@ fn a_flooded_node_admits_few_late_requests_but_all_monitoring() {
         let mut request = request("GET", path, &[("x-timeout-ms", "800")]);
         request.extensions_mut().insert(Delayed(std::time::Duration::from_millis(delay_ms)));
         assert_eq!((0..80).filter(|_| admission.permit(&request).is_ok()).count(), expected, "{path}, {delay_ms}");
-    }
-}
-
-#[test]
-fn the_description_of_the_interface_names_these_routes_and_no_others() {
-    let described: serde_json::Value = serde_json::from_str(include_str!("../openapi.json")).unwrap();
-    let mut paths = BTreeSet::new();
-    for (path, operations) in described["paths"].as_object().unwrap() {
-        let methods = operations.as_object().unwrap().keys().filter(|name| *name != "parameters");
-        paths.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
-    }
-    let routes: BTreeSet<String> = ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
-    assert_eq!(paths, routes);
-    // API gateways reject an `X-Rate-Limit` header that does not match its pattern in `openapi.json`. The header's
-    // first number is the time to refill one token of the rate limit. The pattern must allow every valid time,
-    // including fractions of a millisecond and times of an hour or more.
-    let by_header = &described["components"]["parameters"]["rate"]["schema"]["pattern"];
-    assert_eq!(by_header, r"^ *[0-9]+(\.[0-9]+)? *, *[0-9]+ *$");
-}
-
-#[test]
-fn the_manual_names_these_routes_with_their_roles() {
-    let (users, operators) =
-        (include_str!("../../../../../docs/http.md"), include_str!("../../../../../docs/http-admin.md"));
-    for (method, path, role) in ROUTES {
-        let role = role.map_or_else(|| "| everybody |".to_owned(), |role| format!("| {role} |"));
-        let requests = ["`", "?"].map(|end| format!("`{method} {path}{end}"));
-        let is_it = |line: &str| line.contains(&role) && requests.iter().any(|request| line.contains(request));
-        assert!(users.lines().chain(operators.lines()).any(is_it), "{method} {path} {role}");
     }
 }

@@ -8,27 +8,26 @@
 //! With `"ordered": false`, the commands are independent, like concurrent single requests. Commands for one agent can
 //! then share a log entry. The client libraries send concurrent calls in this way.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::http::HeaderMap;
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{CommandItem, CommandResult, Commands, ErrorBody, MAX_BATCH_COMMANDS, RawJson, Results};
+use dist_agent_core::agents::{Agents, Cost};
+use dist_agent_core::caller::Caller;
+use dist_agent_core::error::IdempotencyKey;
+use dist_agent_core::id::{AgentId, check_name};
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{answer, codec};
-use crate::agents::{Agents, Cost};
-use crate::caller::Caller;
-use crate::error::IdempotencyKey;
-use crate::id::{AgentId, check_name};
+use super::codec;
 use crate::node::http::Shared;
-use crate::node::http::error::{ApiError, Code};
+use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
-use crate::node::settings::MAX_BATCH_COMMANDS;
 
 /// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
 /// a leader cannot hold up the commands for other shards.
@@ -43,37 +42,11 @@ const MAX_LARGE_REPLIES_BYTES: usize = 16 << 20;
 /// The length at which the message of a command's error is cut off.
 const MAX_MESSAGE_CHARS: usize = 1_000;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Commands<'a> {
-    /// Each item is parsed separately, so that a malformed item fails alone.
-    #[serde(borrow)]
-    commands: Vec<&'a RawValue>,
-    /// Whether the commands for one agent run in the given order. The default is `true`.
-    ordered: Option<bool>,
-}
-
-/// One command of a request. The fields `idempotency_…` replace the `Idempotency-…` headers, which a client uses when
-/// it sends a command on its own.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Item<'a> {
-    #[serde(borrow)]
-    module: Cow<'a, str>,
-    #[serde(borrow)]
-    key: Cow<'a, str>,
-    #[serde(borrow)]
-    command: &'a RawValue,
-    idempotency_key: Option<String>,
-    idempotency_keep_ms: Option<u64>,
-    idempotency_refusals: Option<String>,
-}
-
 /// A command that waits for its turn.
-struct Waiting<'a> {
+struct Waiting {
     /// The position in the request.
     index: usize,
-    command: &'a RawValue,
+    command: RawJson,
     key: Option<IdempotencyKey>,
 }
 
@@ -95,7 +68,7 @@ pub(in crate::node::http) async fn commands(
     options: Options,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<Results>, ApiError> {
     let serving = shared.serving()?;
     check_name("quota", &quota)?;
     refuse_idempotency_headers(&headers)?;
@@ -108,11 +81,11 @@ pub(in crate::node::http) async fn commands(
         let message = format!(
             "the request has {count} commands, and at most {MAX_BATCH_COMMANDS} are allowed: send several requests"
         );
-        return Err(ApiError::new(Code::TOO_LARGE, message));
+        return Err(ApiError::new(Code::TooLarge, message));
     }
     let (is_ordered, large_replies_bytes) = (ordered.unwrap_or(true), AtomicUsize::new(0));
     let batch = Batch { shared: &shared, agents: &serving.agents, caller, options, is_ordered, large_replies_bytes };
-    Ok(answer("results", &format!("[{}]", batch.run(&quota, &commands).await.join(","))))
+    Answer::json(&Results { results: batch.run(&quota, &commands).await })
 }
 
 /// Refuses a request that has `Idempotency-…` headers. These headers have no effect on a batch. A client that relied on
@@ -124,10 +97,10 @@ fn refuse_idempotency_headers(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 impl Batch<'_> {
-    /// Runs all commands. Returns their results as JSON, in the order of the request.
-    async fn run(&self, quota: &str, items: &[&RawValue]) -> Vec<String> {
-        let mut results = vec![String::new(); items.len()];
-        let mut by_agent: HashMap<AgentId, Vec<Waiting<'_>>> = HashMap::new();
+    /// Runs all commands. Returns their results, in the order of the request.
+    async fn run(&self, quota: &str, items: &[RawJson]) -> Vec<CommandResult> {
+        let mut results = vec![CommandResult::default(); items.len()];
+        let mut by_agent: HashMap<AgentId, Vec<Waiting>> = HashMap::new();
         let mut independent = Vec::new();
         for (index, item) in items.iter().enumerate() {
             match read(quota, index, item) {
@@ -153,7 +126,7 @@ impl Batch<'_> {
     }
 
     /// Runs the commands of one agent. Returns the position and the result of each.
-    async fn run_in_order(&self, id: AgentId, commands: Vec<Waiting<'_>>) -> Vec<(usize, String)> {
+    async fn run_in_order(&self, id: AgentId, commands: Vec<Waiting>) -> Vec<(usize, CommandResult)> {
         let (mut results, mut is_held_back) = (Vec::with_capacity(commands.len()), false);
         // If a command fails because its quota (tenant) is missing, give all later commands the same error. Do not try
         // to run them: if the quota were created meanwhile, they would succeed, and so overtake the failed command.
@@ -161,12 +134,15 @@ impl Batch<'_> {
         for Waiting { index, command, key } in commands {
             let reply = match (no_quota, self.reason_not_to_run(is_held_back)) {
                 (Some(error), _) => Err(error),
-                (None, Some(reason)) => Err(ApiError::new(Code::NOT_RUN, format!("{reason}: send this command again"))),
-                (None, None) => self.run_one(&id, command, key).await,
+                (None, Some(reason)) => Err(ApiError::new(Code::NotRun, format!("{reason}: send this command again"))),
+                (None, None) => self.run_one(&id, &command, key).await,
             };
-            no_quota = reply.as_ref().err().filter(|error| error.code == Code::QUOTA_NOT_FOUND).cloned();
+            no_quota = reply.as_ref().err().filter(|error| error.code == Code::QuotaNotFound).cloned();
             is_held_back = reply.as_ref().is_err_and(asks_for_retry);
-            results.push((index, reply.map_or_else(failure, |reply| format!("{{\"reply\":{reply}}}"))));
+            results.push((
+                index,
+                reply.map_or_else(failure, |reply| CommandResult { reply: Some(reply), ..CommandResult::default() }),
+            ));
         }
         results
     }
@@ -184,7 +160,12 @@ impl Batch<'_> {
     }
 
     /// Runs a command, and returns its reply as JSON.
-    async fn run_one(&self, id: &AgentId, command: &RawValue, key: Option<IdempotencyKey>) -> Result<String, ApiError> {
+    async fn run_one(
+        &self,
+        id: &AgentId,
+        command: &RawValue,
+        key: Option<IdempotencyKey>,
+    ) -> Result<RawJson, ApiError> {
         let Self { shared, agents, caller, options, .. } = self;
         let codec = codec(shared, id.module())?;
         let command = codec.command(command.get().as_bytes(), options.integers).map_err(|error| {
@@ -193,9 +174,9 @@ impl Batch<'_> {
         agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await?;
         let reply = codec.reply(&reply).map_err(|error| {
-            ApiError::new(Code::ALREADY_DONE, format!("the command has run, but its reply is not valid JSON: {error}"))
+            ApiError::new(Code::AlreadyDone, format!("the command has run, but its reply is not valid JSON: {error}"))
         })?;
-        let bytes = reply.len();
+        let bytes = reply.get().len();
         let is_beyond_limit = bytes > MAX_SMALL_REPLY_BYTES
             && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES;
         // An independent command keeps its reply, because its caller has not chosen the other commands of the request.
@@ -205,14 +186,14 @@ impl Batch<'_> {
                 "the command has run, but its reply of {bytes} bytes is lost, because an answer has room for only \
                  {MAX_LARGE_REPLIES_BYTES} bytes of large replies: send fewer such commands in one request"
             );
-            return Err(ApiError::new(Code::ALREADY_DONE, message));
+            return Err(ApiError::new(Code::AlreadyDone, message));
         }
         Ok(reply)
     }
 }
 
-fn read<'a>(quota: &str, index: usize, item: &'a RawValue) -> Result<(AgentId, Waiting<'a>), ApiError> {
-    let item: Item<'a> = serde_json::from_str(item.get()).map_err(|error| {
+fn read(quota: &str, index: usize, item: &RawValue) -> Result<(AgentId, Waiting), ApiError> {
+    let item: CommandItem = serde_json::from_str(item.get()).map_err(|error| {
         ApiError::invalid(format!("the item is not an object with \"module\", \"key\" and \"command\": {error}"))
     })?;
     let keep = item.idempotency_keep_ms.map(|millis| millis.to_string());
@@ -224,16 +205,14 @@ fn read<'a>(quota: &str, index: usize, item: &'a RawValue) -> Result<(AgentId, W
 /// Whether a command may still run after this error, either because it is still in progress or because the client will
 /// repeat it.
 fn asks_for_retry(error: &ApiError) -> bool {
-    let Code(status, _) = error.code;
-    status == StatusCode::TOO_MANY_REQUESTS || (status.is_server_error() && error.code != Code::AGENT_FAILED)
+    matches!(error.code.status(), 429 | 500..) && error.code != Code::AgentFailed
 }
 
 /// The result of a failed command: the body of the error, and the status that a single command would have got.
-fn failure(mut error: ApiError) -> String {
+fn failure(mut error: ApiError) -> CommandResult {
     if let Some((end, _)) = error.message.char_indices().nth(MAX_MESSAGE_CHARS) {
         error.message.replace_range(end.., "…");
     }
-    let mut result = error.body();
-    result["status"] = error.code.0.as_u16().into();
-    result.to_string()
+    let (status, ErrorBody { error, message, retry_after_ms, .. }) = (Some(error.code.status()), error.body());
+    CommandResult { reply: None, error: Some(error), message: Some(message), retry_after_ms, status }
 }

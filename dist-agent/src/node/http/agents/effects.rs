@@ -4,20 +4,22 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use axum::response::Json;
 use base64::Engine as _;
+use dist_agent_api::bodies::{AgentRow, DeadLetters, Dropped, EffectRow, Effects, GivenUp, Sent};
+use dist_agent_api::{Code, Role};
+use dist_agent_core::agent::message::{AgentCommand, AgentReply, Repair};
+use dist_agent_core::caller::Caller;
+use dist_agent_core::effects::EffectKind;
+use dist_agent_core::effects::dead_letter::NO_ROOM;
+use dist_agent_core::effects::outbox::{EffectId, Outbox, PendingEffect};
+use dist_agent_core::error::AgentError;
+use dist_agent_core::forms::LOSSLESS_FORMS;
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::http_error::ApiError;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
-use crate::agent::dead_letter::NO_ROOM;
-use crate::agent::effect::EffectKind;
-use crate::agent::message::{AgentCommand, AgentReply, LOSSLESS_FORMS, Repair};
-use crate::agent::outbox::{EffectId, Outbox, PendingEffect};
-use crate::caller::{Caller, Role};
-use crate::error::AgentError;
-use crate::id::AgentId;
 use crate::node::http::Shared;
-use crate::node::http::error::{ApiError, Code};
+use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Options};
 
 /// The quota, module and key of an agent, and the id of one of its effects or letters.
@@ -46,12 +48,12 @@ pub(in crate::node::http) async fn list(
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     ApiCaller(caller): ApiCaller,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<Effects>, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     let agents = &serving.agents;
     let (outbox, failures) =
         tokio::join!(agents.outbox(&id, options.timeout()), agents.effect_failures(&id, options.timeout()));
-    let Some(outbox) = outbox? else { return Ok(Json(json!({"waiting": [], "dead_letters": []}))) };
+    let Some(outbox) = outbox? else { return Answer::json(&Effects::default()) };
     let mut reasons = BTreeMap::from_iter(failures);
     let waiting = |PendingEffect { serial, kind, .. }: &PendingEffect| {
         let first = reasons.insert(kind.target(), "an earlier effect to this target goes first".to_owned());
@@ -61,8 +63,8 @@ pub(in crate::node::http) async fn list(
         };
         row(&shared, &caller, &EffectId { epoch: outbox.epoch, serial: *serial }.name(id.as_stored()), kind, reason)
     };
-    let waiting: Vec<Value> = outbox.waiting.iter().map(waiting).collect();
-    Ok(Json(json!({"waiting": waiting, "dead_letters": letters(&shared, &caller, &outbox)})))
+    let waiting = outbox.waiting.iter().map(waiting).collect();
+    Answer::json(&Effects { waiting, dead_letters: letters(&shared, &caller, &outbox) })
 }
 
 pub(in crate::node::http) async fn list_letters(
@@ -70,19 +72,20 @@ pub(in crate::node::http) async fn list_letters(
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     ApiCaller(caller): ApiCaller,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<DeadLetters>, ApiError> {
     let id = id?;
     let outbox = shared.serving()?.agents.outbox(&id, options.timeout()).await?;
-    Ok(Json(json!({"dead_letters": outbox.map(|outbox| letters(&shared, &caller, &outbox)).unwrap_or_default()})))
+    let dead_letters = outbox.map(|outbox| letters(&shared, &caller, &outbox)).unwrap_or_default();
+    Answer::json(&DeadLetters { dead_letters })
 }
 
-fn letters(shared: &Shared, caller: &Caller, outbox: &Outbox) -> Vec<Value> {
+fn letters(shared: &Shared, caller: &Caller, outbox: &Outbox) -> Vec<EffectRow> {
     outbox.dead.iter().map(|letter| row(shared, caller, &letter.id(), &letter.kind, &letter.reason)).collect()
 }
 
 /// Describes an effect. Only an admin gets its payload, which may contain secrets that no query reveals.
-fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &str) -> Value {
-    let mut row = json!({"id": id, "effect": kind.to_string(), "reason": reason});
+fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &str) -> EffectRow {
+    let mut row = EffectRow { id: id.into(), effect: kind.to_string(), reason: reason.into(), ..EffectRow::default() };
     if !matches!(caller, Caller::Client { role: Role::Admin, .. }) {
         return row;
     }
@@ -93,49 +96,52 @@ fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &s
         EffectKind::Deliver { payload, .. } => (str::from_utf8(payload).ok().map(str::to_owned), payload),
     };
     match text {
-        Some(text) => row["payload"] = text.into(),
-        None => row["payload_base64"] = base64::engine::general_purpose::STANDARD.encode(bytes).into(),
+        Some(text) => row.payload = text.into(),
+        None => row.payload_base64 = base64::engine::general_purpose::STANDARD.encode(bytes).into(),
     }
     row
 }
 
 /// The row of an agent in the list of agents with waiting effects.
-pub(super) fn waiting_summary(id: AgentId, outbox: Outbox) -> Option<Value> {
+pub(super) fn waiting_summary(id: AgentId, outbox: Outbox) -> Option<AgentRow> {
     let oldest = outbox.waiting.first()?.kind.to_string();
-    Some(json!({"module": id.module(), "key": id.key(), "waiting": outbox.waiting.len(), "oldest": oldest}))
+    Some(AgentRow { waiting: Some(outbox.waiting.len()), oldest: Some(oldest), ..super::row(&id) })
 }
 
 pub(in crate::node::http) async fn give_up(
     State(shared): State<Shared>,
     ApiPath(path): ApiPath<EffectPath>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
-    repair(&shared, path, (Repair::GiveUp, "given_up"), options).await
+) -> Result<Answer<GivenUp>, ApiError> {
+    repair(&shared, path, (Repair::GiveUp, "given_up"), options).await?;
+    Answer::json(&GivenUp { given_up: 1 })
 }
 
 pub(in crate::node::http) async fn send_one(
     State(shared): State<Shared>,
     ApiPath(path): ApiPath<EffectPath>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
-    repair(&shared, path, (Repair::Send, "sent"), options).await
+) -> Result<Answer<Sent>, ApiError> {
+    repair(&shared, path, (Repair::Send, "sent"), options).await?;
+    Answer::json(&Sent { sent: 1, left: None })
 }
 
 pub(in crate::node::http) async fn delete_one(
     State(shared): State<Shared>,
     ApiPath(path): ApiPath<EffectPath>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
-    repair(&shared, path, (Repair::Drop, "dropped"), options).await
+) -> Result<Answer<Dropped>, ApiError> {
+    repair(&shared, path, (Repair::Drop, "dropped"), options).await?;
+    Answer::json(&Dropped { dropped: 1 })
 }
 
-/// Changes one effect or letter. `done` is the field of the answer.
+/// Changes one effect or letter. `done` is part of the request's fingerprint.
 async fn repair(
     shared: &Shared,
     (quota, module, key, id): EffectPath,
     (repair, done): (Repair, &str),
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<(), ApiError> {
     let (serving, agent) = (shared.serving()?, AgentId::new(quota, module, key).map_err(AgentError::from)?);
     super::codec(shared, agent.module())?;
     if id.len() > MAX_ID_BYTES {
@@ -147,17 +153,17 @@ async fn repair(
     let command = |incarnation| AgentCommand::Repair { incarnation, repair, id: id.clone() };
     match agents.change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline).await? {
         AgentReply::Buried { buried, .. } if buried.letters == 0 => {
-            return Err(ApiError::new(Code::WRONG_STATE, NO_ROOM));
+            return Err(ApiError::new(Code::WrongState, NO_ROOM));
         }
         AgentReply::Buried { buried, .. } => agents.count_letters(&agent, &buried),
         AgentReply::DeadLetters { removed: 1, .. } => {}
         _ => {
             let kind = if repair == Repair::GiveUp { "effect that is being sent" } else { "dead letter" };
             let message = format!("the agent {agent} has no {kind} with the id {id:?}: `ctl effects` lists the ids");
-            return Err(ApiError::new(Code::NOT_FOUND, message));
+            return Err(ApiError::new(Code::NotFound, message));
         }
     }
-    Ok(Json(json!({done: 1})))
+    Ok(())
 }
 
 pub(in crate::node::http) async fn send(
@@ -165,10 +171,10 @@ pub(in crate::node::http) async fn send(
     ApiPath(path): ApiPath<AgentPath>,
     ApiQuery(all): ApiQuery<AllLetters>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<Sent>, ApiError> {
     all.check()?;
     let (sent, left) = remove(&shared, path, true, options).await?;
-    Ok(Json(json!({"sent": sent, "left": left})))
+    Answer::json(&Sent { sent, left: Some(left) })
 }
 
 pub(in crate::node::http) async fn delete(
@@ -176,10 +182,10 @@ pub(in crate::node::http) async fn delete(
     ApiPath(path): ApiPath<AgentPath>,
     ApiQuery(all): ApiQuery<AllLetters>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<Dropped>, ApiError> {
     all.check()?;
     let (dropped, _) = remove(&shared, path, false, options).await?;
-    Ok(Json(json!({"dropped": dropped})))
+    Answer::json(&Dropped { dropped })
 }
 
 async fn remove(

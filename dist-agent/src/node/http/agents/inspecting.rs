@@ -3,17 +3,18 @@
 use std::time::SystemTime;
 
 use axum::extract::State;
-use axum::response::Json;
+use dist_agent_api::bodies::StoredAgent;
+use dist_agent_api::rfc3339;
+use dist_agent_core::agent::message::AGENTS_KEYSPACE;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::versions::stored_state::StoredState;
 use raft_kv::time_of_version;
 use rafted_value::LogTime;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{Shared, codec};
-use crate::agent::message::AGENTS_KEYSPACE;
-use crate::agent::stored_state::StoredState;
-use crate::node::http::error::ApiError;
+use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiPath, Options};
-use crate::node::timestamp::rfc3339;
 
 /// The maximum size of a stored state that this route shows.
 const MAX_SHOWN_BYTES: usize = 1 << 20;
@@ -24,7 +25,7 @@ pub(in crate::node::http) async fn inspect(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     options: Options,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Answer<StoredAgent>, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
     codec(&shared, id.module())?;
@@ -33,25 +34,26 @@ pub(in crate::node::http) async fn inspect(
     let groups = serving.fleet().groups();
     let found_in = groups.iter().find(|info| group.as_deref() == Some(info.name.as_str()));
     let time = |time: LogTime| rfc3339(SystemTime::UNIX_EPOCH + std::time::Duration::from_millis(time.as_millis()));
-    let mut agent = json!({
-        "active": found.state.is_some(),
-        "bytes": found.state.as_ref().map_or(0, |(_, state)| state.len()),
-        "version": found.version,
-        "changed_at": found.version.map(|version| time(time_of_version(version))),
-        "next_timeout": found.due.map(time),
-        "effects_waiting": found.effects_waiting,
-        "dead_letters": found.dead_letters,
-        "group": group.as_deref(),
-        "leader": found_in.and_then(|info| info.leader.as_ref()).map(|leader| leader.as_str()),
-        "replicas": found_in.map(|info| info.members.as_slice()).unwrap_or_default(),
-    });
+    let mut agent = StoredAgent {
+        active: found.state.is_some(),
+        bytes: found.state.as_ref().map_or(0, |(_, state)| state.len()),
+        version: found.version,
+        changed_at: found.version.map(|version| time(time_of_version(version))),
+        next_timeout: found.due.map(time),
+        effects_waiting: found.effects_waiting,
+        dead_letters: found.dead_letters,
+        group: group.as_deref().map(str::to_owned),
+        leader: found_in.and_then(|info| info.leader.as_ref()).map(|leader| leader.to_string()),
+        replicas: found_in.map(|info| info.members.clone()).unwrap_or_default(),
+        ..StoredAgent::default()
+    };
     if let Some((version, bytes)) = &found.state {
         match state(&shared, id.module(), StoredState { version: *version, form: 0, bytes }) {
-            Ok(state) => agent["state"] = state,
-            Err(reason) => agent["state_missing"] = reason.into(),
+            Ok(state) => agent.state = Some(state),
+            Err(reason) => agent.state_missing = Some(reason),
         }
     }
-    Ok(Json(agent))
+    Answer::json(&agent)
 }
 
 /// The state as JSON, or the reason why it is not shown.

@@ -9,15 +9,16 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
+use dist_agent_api::bodies::ListenQuery;
+use dist_agent_core::listeners::feed::Position;
+use dist_agent_core::listeners::listening::EncodedListener;
+use dist_agent_core::listeners::listening::feed_copy::CopiedMessage;
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::{StreamExt as _, stream};
-use serde::Deserialize;
 use tokio::sync::watch;
 
 use super::codec;
-use crate::agent::feed::Position;
-use crate::agents::{CopiedMessage, EncodedListener};
 use crate::node::http::Shared;
-use crate::node::http::error::ApiError;
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
 use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
@@ -31,12 +32,6 @@ const MAX_WRITE_BYTES: usize = 16 << 10;
 
 /// How long a browser waits before it reconnects. Its default is several seconds.
 const RECONNECT_AFTER: Duration = Duration::from_millis(500);
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(in crate::node::http) struct ListenQuery {
-    after: Option<String>,
-}
 
 struct MessageStream {
     listener: EncodedListener,

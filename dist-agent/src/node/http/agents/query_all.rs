@@ -1,19 +1,18 @@
 //! The route that sends one query to all agents of a module (agent type) in a quota (tenant).
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header;
-use axum::response::{IntoResponse as _, Response};
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{Answers, KeyAnswer};
+use dist_agent_core::agents::{AnswerPage, AnswerRow, PageRequest};
+use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{run_blocking, with_pauses};
-use serde_json::json;
 
 use super::codec;
-use crate::agents::{AnswerPage, AnswerRow, PageRequest};
 use crate::node::http::Shared;
-use crate::node::http::error::{ApiError, Code};
+use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor};
 use crate::node::json::codec::Codec;
 
@@ -28,7 +27,7 @@ pub(in crate::node::http) async fn query_all(
     ApiQuery(page): ApiQuery<Page>,
     options: Options,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Answer<Answers>, ApiError> {
     let agents = &shared.serving()?.agents;
     let codec = codec(&shared, &module)?;
     let (after, limit) = (page.after()?, page.limit()?);
@@ -37,33 +36,28 @@ pub(in crate::node::http) async fn query_all(
         .map_err(|error| ApiError::invalid(format!("the body is not a query of the module {module:?}: {error}")))?;
     let registered = agents.registry().module(&module);
     let registered =
-        registered.ok_or_else(|| ApiError::new(Code::UNKNOWN_MODULE, format!("the module {module:?} is not known")))?;
+        registered.ok_or_else(|| ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known")))?;
     let timeout = options.timeout();
     let request =
         PageRequest { quota: &quota, module: &module, query: &query, cursor: after.as_deref(), limit, timeout };
     let found = agents.answer_page(registered, request).await?;
     let rest = found.next.is_some().then(|| REST_PER_ROW * u32::try_from(found.rows.len()).unwrap_or_default());
-    let text = run_blocking(move || page_as_json(&*codec, found)).await;
+    let answer = run_blocking(move || Answer::json(&page_as_json(&*codec, found))).await;
     if let Some(rest) = rest {
         tokio::time::sleep(rest).await;
     }
-    Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
+    answer
 }
 
-/// Writes a page as JSON. The answers stay text, so that their numbers keep all their digits.
-fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next }: AnswerPage<Vec<u8>>) -> String {
+fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
     let as_json =
-        |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::INTERNAL, error.to_string()));
-    let mut text = String::from("{\"agents\":[");
-    for (index, AnswerRow { id, answer }) in with_pauses(rows).enumerate() {
-        let (comma, key) = (if index == 0 { "" } else { "," }, json!(id.key()));
-        // Writing to a string cannot fail.
-        _ = match answer.map_err(ApiError::from).and_then(as_json) {
-            Ok(answer) => write!(text, "{comma}{{\"key\":{key},\"answer\":{answer}}}"),
-            Err(error) => {
-                write!(text, "{comma}{}", json!({"key": key, "error": error.code.1, "message": error.message}))
-            }
-        };
-    }
-    text + &next.map_or_else(|| "]}".to_owned(), |next| format!("],\"next\":\"{}\"}}", cursor(&next)))
+        |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()));
+    let rows = with_pauses(rows).map(|AnswerRow { id, answer, .. }| {
+        let row = KeyAnswer { key: id.key().to_owned(), ..KeyAnswer::default() };
+        match answer.map_err(ApiError::from).and_then(as_json) {
+            Ok(answer) => KeyAnswer { answer: Some(answer), ..row },
+            Err(error) => KeyAnswer { error: Some(error.code.name().into()), message: Some(error.message), ..row },
+        }
+    });
+    Answers { agents: rows.collect(), next: next.as_deref().map(cursor) }
 }

@@ -3,22 +3,21 @@
 //! The id of an event depends only on the event's content. When a client reconnects, it can send the id of its last
 //! event, as browsers do. It then does not get that event again.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{Response, sse};
+use dist_agent_api::bodies::{AgentEvent, WatchQuery};
+use dist_agent_core::agents::{AgentUpdate, AgentWatch};
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::stream;
 use raft_kv::fingerprint;
-use serde::Deserialize;
-use serde_json::json;
-use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{codec, malformed};
-use crate::agents::{AgentUpdate, AgentWatch};
 use crate::node::http::Shared;
-use crate::node::http::error::ApiError;
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, integers};
 use crate::node::http::sse::respond;
@@ -28,14 +27,6 @@ use crate::node::json::codec::Codec;
 
 /// The pause before a retry when the agent could not be reached.
 const RETRY: Duration = Duration::from_secs(1);
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(in crate::node::http) struct WatchQuery {
-    /// The query in JSON. Without a query, the events contain only the agent's version, a number that changes with each
-    /// write.
-    query: Option<String>,
-}
 
 struct WatchStream {
     watch: AgentWatch,
@@ -111,17 +102,15 @@ impl WatchStream {
     fn event(&self, seen: AgentUpdate) -> Option<(String, sse::Event)> {
         let event = sse::Event::default().event("agent");
         let Some((answer, version)) = seen.answer else {
-            return Some(("inactive".to_owned(), event.json_data(json!({"active": false})).ok()?));
+            return Some(("inactive".to_owned(), event.json_data(AgentEvent::default()).ok()?));
         };
         let (id, answer) = match &self.codec {
             Some(codec) => {
                 let answer = codec.answer(&answer).ok()?;
-                (format!("{:016x}", fingerprint(answer.as_bytes())), format!(",\"answer\":{answer}"))
+                (format!("{:016x}", fingerprint(answer.get().as_bytes())), Some(answer))
             }
-            None => (version.to_string(), String::new()),
+            None => (version.to_string(), None),
         };
-        // The codec's JSON contains no line breaks, so it fits into a single `data` line of the event.
-        let data = format!("{{\"active\":true,\"version\":{version}{answer}}}");
-        Some((id, event.data(data)))
+        Some((id, event.json_data(AgentEvent { active: true, version: Some(version), answer }).ok()?))
     }
 }

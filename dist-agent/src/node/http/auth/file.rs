@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dist_agent_core::node_support::text_file::{self, FileError};
 use tokio::sync::watch;
 
 use super::Clients;
 use crate::node::followed_file;
-use crate::node::settings::toml_file::{self, FileError};
 
 /// Reads the clients, and reads them again whenever the file changes.
 pub(crate) fn follow(path: PathBuf) -> Result<watch::Receiver<Arc<Clients>>, FileError> {
@@ -15,8 +15,8 @@ pub(crate) fn follow(path: PathBuf) -> Result<watch::Receiver<Arc<Clients>>, Fil
 }
 
 fn clients(path: &Path) -> Result<Clients, FileError> {
-    let clients = Clients::read(path, &toml_file::read(path)?)?;
-    if clients.has_secrets && !toml_file::is_private(path)? {
+    let clients = Clients::read(path, &text_file::read(path)?)?;
+    if clients.has_secrets && !text_file::is_private(path)? {
         let reason = "other users can read the tokens in it: chmod 600, or replace each `token` with `sha256`";
         return Err(FileError::new(path, reason));
     }

@@ -1,7 +1,10 @@
 //! Derives events by comparing two views. A view is the state of the cluster as this node knows it at one moment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
+use dist_agent_api::bodies::EventBody;
+use dist_agent_api::rfc3339;
 use raft_fleet::{GroupInfo, NodeInfo, NodeState};
 use raft_kv::{KeyHash, KnownShards};
 use serde::Serialize;
@@ -73,10 +76,8 @@ struct GroupLeader {
 }
 
 impl ClusterEvent {
-    /// Returns the event's name, as in the JSON field `event`.
-    pub(super) fn name(&self) -> String {
-        let json = serde_json::to_value(self).unwrap_or_default();
-        json["event"].as_str().unwrap_or_default().to_owned()
+    pub(super) fn body(&self, time: SystemTime) -> Option<EventBody> {
+        Some(EventBody { time: rfc3339(time), ..serde_json::from_value(serde_json::json!(self)).ok()? })
     }
 }
 
@@ -240,6 +241,10 @@ mod tests {
 
     use super::*;
 
+    fn name_of(event: &ClusterEvent) -> String {
+        event.body(SystemTime::UNIX_EPOCH).unwrap().event
+    }
+
     impl View {
         /// A view that contains only the given nodes, all active.
         pub(in super::super) fn of_nodes(names: &[&str]) -> Self {
@@ -267,10 +272,10 @@ mod tests {
     fn as_json(changes: &[ClusterEvent]) -> Vec<String> {
         let text = |change: &ClusterEvent| {
             let json = serde_json::to_value(change).unwrap();
-            assert_eq!(json["event"], change.name());
+            assert_eq!(json["event"], name_of(change));
             let mut fields: Vec<_> = json.as_object().unwrap().iter().filter(|(name, _)| *name != "event").collect();
             fields.sort_unstable_by_key(|(name, _)| name.as_str());
-            fields.iter().fold(change.name(), |text, (name, value)| format!("{text} {name}={value}"))
+            fields.iter().fold(name_of(change), |text, (name, value)| format!("{text} {name}={value}"))
         };
         changes.iter().map(text).collect()
     }
@@ -316,7 +321,7 @@ mod tests {
                 let group = GroupLeader { incarnation: 1, term: 5, leader, is_missing: false };
                 let mut view = View { groups: BTreeMap::from([("g".to_owned(), group)]), ..View::default() };
                 view.keep_leaders(&seen);
-                events.extend(seen.changes_to(&view).into_iter().filter(|_| at > 0).map(|event| event.name()));
+                events.extend(seen.changes_to(&view).into_iter().filter(|_| at > 0).map(|event| name_of(&event)));
                 seen = view;
             }
             events

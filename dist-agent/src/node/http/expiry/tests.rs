@@ -8,6 +8,10 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use batched_comm::Identity;
 use batched_comm::test_net::{Link, TestNet};
+use dist_agent_core::agents::Agents;
+use dist_agent_core::agents::keys::KeysError;
+use dist_agent_core::blob::Blob;
+use dist_agent_core::node_support::backup::Block;
 use futures_util::future::join_all;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
@@ -17,10 +21,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
-use crate::agents::Agents;
-use crate::agents::keys::KeysError;
-use crate::blob::Blob;
-use crate::node::backup::Block;
 use crate::node::http::{Admission, SharedState, router};
 use crate::node::json::codec::Codecs;
 

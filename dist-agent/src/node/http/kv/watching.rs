@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use axum::response::{Response, sse::Event};
+use dist_agent_api::bodies::KeyEvent;
+use dist_agent_api::headers::to_etag;
+use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::{StreamExt as _, stream};
 use raft_kv::request::KeyChange;
 use serde_json::json;
 
 use crate::node::http::Shared;
-use crate::node::http::error::ApiError;
 use crate::node::http::sse::respond;
 use crate::node::http::stream_limit::StreamKind;
-use crate::node::key_headers::to_etag;
 
 /// Answers with the stream. It ends if the node stops, or after an error. The client then reconnects, perhaps to
 /// another node. If the error persists, the client gets it as the status of the new request.
@@ -42,11 +43,11 @@ pub(super) async fn watch(
 
 fn event(change: KeyChange) -> Event {
     let (name, data) = match change {
-        KeyChange::Put { key, version } => ("put", json!({"key": key, "etag": to_etag(version)})),
-        KeyChange::Removed { key } => ("removed", json!({"key": key})),
-        KeyChange::Ready => ("ready", json!({})),
+        KeyChange::Put { key, version } => ("put", KeyEvent { key: Some(key), etag: Some(to_etag(version)) }),
+        KeyChange::Removed { key } => ("removed", KeyEvent { key: Some(key), etag: None }),
+        KeyChange::Ready => ("ready", KeyEvent::default()),
         _ => return Event::default().comment(""),
     };
     // JSON escapes line breaks, so a key cannot end the `data` line.
-    Event::default().event(name).data(data.to_string())
+    Event::default().event(name).data(json!(data).to_string())
 }

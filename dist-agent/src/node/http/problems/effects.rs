@@ -2,9 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::{Problem, Serving, Severity, time};
-use crate::agent::effect_health::{KeptLetters, Refusals};
-use crate::agents::StuckEffects;
+use dist_agent_core::effects::delivery::schedule::StuckEffects;
+use dist_agent_core::effects::health::{KeptLetters, Refusals};
+
+use super::{BuildProblem as _, Problem, Serving, Severity, time};
 
 pub(super) fn of_this_node(serving: &Serving, now: SystemTime) -> impl Iterator<Item = Problem> {
     let (node, health) = (serving.fleet().name().as_str(), &serving.agents.registry().effect_health);

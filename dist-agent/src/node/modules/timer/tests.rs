@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use dist_agent_core::testing::TestAgents;
+use dist_agent_core::versions::{decode_version, encode_version};
 use rafted_value::{decode, encode_to_vec};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::agent::versions::{decode_version, encode_version};
 use crate::node::modules::TimerQuery;
-use crate::testing::TestAgents;
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -40,8 +40,8 @@ fn many_or_large_notes_all_get_out_in_order_and_the_timer_then_ends() {
         let mut sent = Vec::new();
         while let Some(before) = state {
             let outcome: Outcome<SinkTimer, ()> = before.fire(Moment::ZERO);
-            let bytes: usize = outcome.effects.iter().flat_map(|effect| &effect.0).map(|kind| kind.bytes()).sum();
-            assert!((1..=MAX_NOTES_PER_TICK).contains(&outcome.effects.len()) && bytes <= MAX_EFFECT_BYTES);
+            let bytes: usize = outcome.effects().iter().map(dist_agent_core::effects::bytes_of).sum();
+            assert!((1..=MAX_NOTES_PER_TICK).contains(&outcome.effects().len()) && bytes <= MAX_EFFECT_BYTES);
             sent.extend_from_slice(outcome.effects());
             let timer = outcome.timer();
             state = outcome.after(None);

@@ -1,0 +1,131 @@
+//! The bodies for agents, their effects, and quotas.
+
+use super::RawJson;
+
+/// The maximum number of commands in one request.
+pub const MAX_BATCH_COMMANDS: usize = 1_000;
+
+pub(crate) const RATE_PATTERN: &str = r"^ *[0-9]+(\.[0-9]+)? *, *[0-9]+ *$";
+
+requests! {
+    Commands {
+        // Each item is parsed separately, so that a malformed item fails alone.
+        #[schemars(with = "Vec<CommandItem>", length(max = MAX_BATCH_COMMANDS))]
+        commands: Vec<RawJson>,
+        /// With `false`, even the commands for one agent run concurrently, and in any order. The default is `true`.
+        ordered?: bool,
+    }
+    /// One of many commands. The fields `idempotency_…` replace the `Idempotency-…` headers of a single command.
+    CommandItem {
+        module: String, key: String, command: RawJson,
+        idempotency_key?: String, idempotency_keep_ms?: u64, idempotency_refusals?: String,
+    }
+    WatchQuery {
+        /// A query for the agent, in JSON. Without a query, events have no `answer`.
+        query?: String,
+    }
+    ListenQuery {
+        /// The id of the event after which the stream begins. With 0, it begins at the oldest message that the agent
+        /// keeps. By default, it begins now. `Last-Event-ID` overrides this parameter.
+        after?: String,
+    }
+    AllAgentsQuery { module?: String, cursor?: String, limit?: u32 }
+    AgentListQuery {
+        module?: String, cursor?: String, limit?: u32,
+        /// Lists only agents with dead letters. `limit` then counts the examined agents, so a page may be empty.
+        #[serde(default)] dead_letters: bool,
+        /// Lists only agents with pending effects.
+        #[serde(default)] effects_waiting: bool,
+    }
+    AgentDeleteQuery {
+        module?: String,
+        /// Ends the agents of all modules. Either `module` or `all` is required, so that no agent ends by mistake.
+        #[serde(default)] all: bool,
+    }
+    QuotaListQuery {
+        cursor?: String, limit?: u32,
+        /// Returns objects instead of names. Pages then have at most 100 rows.
+        #[serde(default)] details: bool,
+    }
+    #[schemars(extend("required" = ["limit"]))]
+    Limits {
+        /// The maximum number of agents; null means unlimited. The field is required, so that it is not forgotten.
+        #[serde(deserialize_with = "<Option<u64> as serde::Deserialize>::deserialize")]
+        limit: Option<u64>,
+        /// The default for the header `X-Rate-Limit`, such as `100,30`.
+        #[schemars(pattern(RATE_PATTERN))]
+        rate_limit?: String,
+    }
+}
+
+answers! {
+    Reply { reply: RawJson }
+    QueryAnswer { answer: RawJson }
+    /// One result for each command, in the given order.
+    Results { results: Vec<CommandResult> }
+    /// Either `reply`, or the error and the status that a single command would have got.
+    CommandResult { reply?: RawJson, error?: String, message?: String, retry_after_ms?: u64, status?: u16 }
+    Answers { agents: Vec<KeyAnswer>, next?: String }
+    /// Either `answer`, or `error` and `message`.
+    KeyAnswer {
+        key: String,
+        #[serde(deserialize_with = "even_null")] answer?: RawJson,
+        error?: String, message?: String,
+    }
+    /// The data of the event `agent`.
+    AgentEvent { active: bool, version?: u64, #[serde(deserialize_with = "even_null")] answer?: RawJson }
+    StoredAgent {
+        active: bool,
+        state?: serde_json::Value,
+        /// Why the state of an active agent is not shown.
+        state_missing?: String,
+        /// The size of the stored state.
+        bytes: usize,
+        /// A number that changes with each write.
+        version: Option<u64>,
+        changed_at: Option<String>, next_timeout: Option<String>, effects_waiting: usize, dead_letters: usize,
+        /// The Raft group of the agent's shard.
+        group: Option<String>,
+        leader: Option<String>, replicas: Vec<String>,
+    }
+    AgentList { agents: Vec<AgentRow>, next?: String }
+    /// `letters` and `last_reason` need the parameter `dead_letters`. `waiting` and `oldest` need `effects_waiting`.
+    AgentRow {
+        quota?: String, module: String, key: String,
+        letters?: u64, last_reason?: String, waiting?: usize, oldest?: String,
+    }
+    Effects { waiting: Vec<EffectRow>, dead_letters: Vec<EffectRow> }
+    DeadLetters { dead_letters: Vec<EffectRow> }
+    #[schemars(rename = "Effect")]
+    EffectRow {
+        /// Equal dead letters have the same id.
+        id: String,
+        /// The kind of the effect, and its target.
+        effect: String,
+        /// Why the effect waits, or has failed.
+        reason: String,
+        /// The command as JSON text, or the sink's text. Only admins get it.
+        payload?: String,
+        /// Replaces `payload` if the payload is not text.
+        payload_base64?: String,
+    }
+    /// `left` counts the letters that found no room among the pending effects.
+    Sent { sent: u64, left?: u64 }
+    Dropped { dropped: u64 }
+    GivenUp { given_up: u64 }
+    QuotaList { quotas: Vec<ListedQuota>, next?: String }
+    #[schemars(rename = "Quota")]
+    QuotaRow { limit: Option<u64>, quota: String, rate_limit: Option<String>, count: u64 }
+}
+
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(untagged)]
+pub enum ListedQuota {
+    Name(String),
+    Details(QuotaRow),
+}
+
+/// Distinguishes the value `null` from a missing field.
+fn even_null<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<RawJson>, D::Error> {
+    serde::Deserialize::deserialize(field).map(Some)
+}

@@ -1,0 +1,91 @@
+//! The bodies for nodes, Raft groups, modules and live workers.
+
+use std::collections::BTreeMap;
+
+answers! {
+    Force {
+        /// Proceeds even if the node's data may be needed by groups that have lost their majority.
+        #[schemars(default)] force: bool,
+    }
+    /// With `stale`, the list may be outdated: the answering node is cut off, or the cluster has no majority.
+    NodeList { nodes: Vec<NodeRow>, stale: bool, next?: String }
+    NodeRow {
+        name: String,
+        /// A hexadecimal number, because many JSON parsers cannot represent 64-bit integers.
+        id: String,
+        zone: String, address: String, http: String,
+        #[schemars(extend("enum" = ["active", "unreachable", "draining", "dead"]))]
+        state: String,
+        /// When the node entered its state.
+        since: String,
+        /// The version of dist-agent in the node's program.
+        version: Option<String>,
+        started_at: Option<String>,
+        /// The version of each module on the node.
+        modules: BTreeMap<String, u32>,
+        replicas: usize,
+        /// The number of groups that the node leads.
+        leads: usize,
+        /// The number of replicas that remain on a draining node.
+        left?: u64,
+        drain?: DrainRow,
+    }
+    /// The progress of a draining node. `since` is when these numbers last changed.
+    DrainRow { replicas: u64, leaderships: u64, since: String }
+    /// With `stale`, the list may be outdated.
+    GroupList { groups: Vec<GroupRow>, stale: bool, next?: String }
+    GroupRow {
+        name: String, leader: Option<String>, term: u64, replicas: Vec<String>,
+        /// The assigned nodes, with the intended leader first. The replicas may still be moving to these nodes.
+        places: Vec<String>,
+        /// The assigned nodes whose program is too old to host a replica.
+        unable: Vec<String>,
+        /// `active`, `hibernating` or `leaderless`.
+        state: String,
+    }
+    Redundancy {
+        safe: bool, groups: usize,
+        /// The number of groups that lack a replica.
+        lacking: usize,
+        /// The first few missing replicas.
+        first: Vec<MissingReplica>,
+        /// The lowest replication factor of a group.
+        fewest: Option<usize>,
+        /// How many more nodes may fail now.
+        may_fail: Option<usize>,
+        /// A group that tolerates only `may_fail` failures.
+        weakest: Option<String>,
+        /// The value of `--replicas` that is in effect.
+        replicas: u32,
+    }
+    MissingReplica { group: String, node: String, reason: String }
+    ModuleList { modules: Vec<ModuleRow> }
+    ModuleRow {
+        name: String,
+        /// The newest version whose commands all nodes can run; 0 if a node does not know the module.
+        version: u32,
+        /// The newest version that any node has.
+        newest: u32,
+        /// The nodes that do not know the module.
+        lacking: Vec<String>,
+        /// Whether a GET request for an agent returns its state.
+        shows_state: bool,
+    }
+    WhoAmI {
+        role: String,
+        /// The client's name; null if the node has no list of clients.
+        name: Option<String>,
+        /// The quotas to which the client is limited; null if it is not limited.
+        quotas: Option<Vec<String>>,
+        /// The node that answers.
+        node: String,
+    }
+    /// `unheard` names the nodes that did not answer. Their workers are not listed.
+    Workers { workers: Vec<WorkerRow>, unheard: Vec<String>, next?: String }
+    /// `type` is `group` or `registry`. A registry has `mode` and `nodes`, and a group has the other optional fields.
+    WorkerRow {
+        name: String, r#type: String, kind: String, node: String, workers: usize, mode?: String, nodes?: Vec<String>,
+        balance: Option<String>, busy?: usize, waiting?: usize, restarts?: u64,
+        failed_at: Option<String>, failure: Option<String>,
+    }
+}

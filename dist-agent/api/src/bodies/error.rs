@@ -1,0 +1,64 @@
+//! The body of an error.
+
+answers! {
+    #[schemars(rename = "Error")]
+    ErrorBody {
+        /// The code of the error, such as `no_leader`.
+        error: String,
+        message: String,
+        retry_after_ms?: u64,
+        detail?: Detail,
+    }
+}
+
+/// Distinguishes errors that have the same code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Detail {
+    /// The shards could not be paused for a backup. The same request may succeed later.
+    NotPaused,
+    /// The backup cannot continue, but a new backup may succeed.
+    BackUpAgain,
+    #[serde(other)]
+    #[schemars(skip)]
+    Unknown,
+}
+
+impl ErrorBody {
+    /// Parses the error of a node. Returns `None` for the answer of any other server.
+    pub fn read(body: &[u8]) -> Option<Self> {
+        let json: serde_json::Value = serde_json::from_slice(body).ok()?;
+        json.get("error").and(json.get("message"))?;
+        let body: Self = serde_json::from_value(json).ok()?;
+        Some(Self { detail: body.detail.or_else(|| body.detail_of_older_node()), ..body })
+    }
+
+    /// Nodes with data formats up to 3 send no `detail`. Their `ctl` looks for these words, too, so messages keep them.
+    fn detail_of_older_node(&self) -> Option<Detail> {
+        let is_not_paused = self.message.starts_with("the shards could not be paused at the same time");
+        let is_lost = self.message.ends_with("back up again");
+        is_not_paused.then_some(Detail::NotPaused).or(is_lost.then_some(Detail::BackUpAgain))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_detail_is_read_from_older_and_newer_nodes() {
+        let rows = [
+            (r#""x", "detail": "not_paused""#, Some(Detail::NotPaused)),
+            (r#""x", "detail": "new""#, Some(Detail::Unknown)),
+            (r#""the shards could not be paused at the same time, because""#, Some(Detail::NotPaused)),
+            (r#""x: back up again""#, Some(Detail::BackUpAgain)),
+            (r#""x""#, None),
+        ];
+        for (rest, detail) in rows {
+            let body = format!(r#"{{"error": "wrong_state", "message": {rest}}}"#);
+            assert_eq!(ErrorBody::read(body.as_bytes()).map(|body| body.detail), Some(detail), "{body}");
+        }
+        assert!(ErrorBody::read(br#"{"error": "Bad Gateway"}"#).is_none());
+    }
+}

@@ -1,0 +1,56 @@
+//! The bodies for keys, keyspaces and shards.
+
+requests! {
+    KeyListQuery {
+        prefix?: String, cursor?: String, limit?: u32,
+        /// Answers with server-sent events: `put` with `key` and `etag` for each key, then `ready`, and then `put` or
+        /// `removed` for each change. A watch has no `cursor` or `limit`.
+        #[serde(default)] watch: bool,
+    }
+}
+
+answers! {
+    /// The rules by which a keyspace's shards are split and merged. Omitted fields get their defaults. A keyspace that
+    /// is created without any field begins with one shard, and adapts to the load.
+    #[schemars(deny_unknown_fields)]
+    Policy {
+        min_shards?: u32, max_shards?: u32, replicas?: u32, max_keys_per_shard?: u64, max_bytes_per_shard?: u64,
+        /// A shard that gets more commands and queries per second is split. With the special value 700000, a shard is
+        /// split if it uses 70 % of a core.
+        max_load_per_shard?: u64,
+        missing_query_load?: u32, merge_ratio?: f64,
+        /// The minimum time before a shard is split or merged again, unless it exceeds twice a limit.
+        cool_down_ms?: u64,
+    }
+    KeyList { keys: Vec<String>, next?: String }
+    /// The data of the events `put`, `removed` and `ready`.
+    KeyEvent { key?: String, etag?: String }
+    KeyspaceList { keyspaces: Vec<KeyspaceRow>, next?: String }
+    /// `state` is `creating` or `serving`.
+    KeyspaceRow { policy: Policy, name: String, r#type: String, state: String, shards: u32, moves: u32 }
+    ShardList { shards: Vec<ShardRow>, next?: String }
+    /// A shard with the hashes from `lower` to `upper`. Its numbers are null while it has no leader.
+    ShardRow {
+        group: String, lower: u32, upper: u32, keys: Option<u64>, bytes: Option<u64>,
+        /// The cumulative load. An ordinary command or query adds 1. The total drops when the leader changes.
+        load: Option<u64>,
+        /// `fresh`, `serving`, `receiving`, `sending`, `frozen`, `dropped` or `unknown`.
+        phase: String,
+        /// The hashes that are moving to or from the shard.
+        moving?: RangeRow,
+    }
+    /// `missing` names the nodes that did not answer within a second.
+    AllShards { shards: Vec<ShardOfAll>, missing: Vec<String>, next?: String }
+    /// A shard with the hashes from `lower` to `upper`. Its numbers are null if its leader did not answer.
+    ShardOfAll {
+        keyspace: String, group: String, lower: u32, upper: u32, leader: Option<String>, phase: String,
+        keys: Option<u64>, bytes: Option<u64>, load_per_second: Option<f64>,
+        /// The hashes that are moving to another shard.
+        moving?: RangeRow,
+        /// The fraction of the moving keys that has been copied.
+        copied?: f64,
+    }
+    /// A range of hashes, both ends included.
+    #[derive(Copy)]
+    RangeRow { lower: u32, upper: u32 }
+}

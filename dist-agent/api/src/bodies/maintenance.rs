@@ -1,0 +1,85 @@
+//! The bodies for upgrades, recovery and backups.
+
+/// The maximum number of agents in a [`Release`].
+pub const MAX_RELEASED_AT_ONCE: usize = 500;
+
+requests! {
+    Hold { hold: bool }
+    Apply { plan: String }
+    BackupQuery {
+        /// The header `Next-Cursor` of the previous block. Any node accepts it. Omit it to get the first block.
+        cursor?: String,
+        /// The keyspaces to leave out, separated by commas. Send the same value for each block.
+        without?: String,
+        /// Begins a backup of one moment, which pauses all shards briefly, and which older programs cannot read.
+        /// Otherwise, and before the upgrade to data format 3 is released, each block is read at a different time.
+        #[serde(default)] moment: bool,
+    }
+    RestoreQuery {
+        /// Overwrites existing data. By default, existing data is kept.
+        #[serde(default)] replace: bool,
+        /// Writes nothing, and only reports which items can be restored.
+        #[serde(default)] check: bool,
+        /// Makes the timers and effects of restored agents wait for `POST /v1/restore/release`, for a day at most. By
+        /// default, timers run immediately, and pending effects become dead letters.
+        #[serde(default)] hold: bool,
+    }
+    Release {
+        /// Agents from the field `held` in the answers of `POST /v1/restore`.
+        #[schemars(length(max = MAX_RELEASED_AT_ONCE))]
+        agents: Vec<String>,
+        /// Whether the agents' saved effects are sent. Otherwise they become dead letters.
+        send_effects: bool,
+    }
+}
+
+answers! {
+    Upgrade {
+        /// The newest data format that the cluster writes.
+        forms: u32,
+        /// The newest data format that this node's program can write.
+        newest_forms: u32,
+        held: bool,
+        /// When the upgrade will be released, in ms since 1970. A hold or a lagging node delays the release. The value
+        /// is null until all nodes are upgraded, and again after the release.
+        releases_at_ms: Option<u64>,
+        nodes: Vec<UpgradedNode>,
+        /// The Raft groups on this node that keep their whole log, because the older format cannot hold their state.
+        keeping_log: Vec<String>,
+        /// The modules whose handlers ran on every replica in the last 10 minutes. They must be deterministic.
+        modules_on_replicas: Vec<String>,
+        problems: Vec<String>, stale: bool,
+    }
+    /// `reads` is the newest data format that the node can read. `reason` says why the node cannot be downgraded.
+    UpgradedNode { name: String, reads: u32, answers: bool, can_go_back: bool, reason: Option<String> }
+    /// `text` explains the plan to a person. To carry it out, send `plan` with POST.
+    Recovery {
+        groups: Vec<PlannedGroup>, leaderless: Vec<Leaderless>, hopeless: Vec<Hopeless>, left_out: u64,
+        text: String, plan: String,
+    }
+    PlannedGroup {
+        group: String, chosen: String, survivors: Vec<String>, fenced: Vec<Member>,
+        entries: u64, uncertain_entries: u64, may_lose_acknowledged: bool,
+    }
+    Leaderless { name: String, since_ms: u64, members: Vec<Member>, majority_lost: bool }
+    /// `absence` is `unreachable`, `dead`, `missing` or `gone`; null if the member answers.
+    Member { node: String, absence: Option<String> }
+    Hopeless { group: String, reason: String }
+    Recovered { groups: Vec<GroupOutcome> }
+    /// `outcome` is `recovered`, `already_recovered`, `begun`, `outdated`, `not_happened` or `unknown`.
+    GroupOutcome { group: String, outcome: String, message: String }
+    /// The result for the items of one block: quotas, agents, keyspaces or keys.
+    RestoreCounts {
+        restored: u64,
+        /// The number of items that already existed, and were left unchanged.
+        kept: u64,
+        /// The number of keys that were left out, because they have expired since the backup.
+        expired: u64,
+        /// The items that can never be restored, each with the reason.
+        failed: Vec<String>,
+        /// With `hold`: the number of agents that already existed, and differed from the backup.
+        changed: u64,
+        /// With `hold`: the agents that wait for `POST /v1/restore/release`.
+        held: Vec<String>,
+    }
+}

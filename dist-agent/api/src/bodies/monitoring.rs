@@ -1,0 +1,103 @@
+//! The bodies for health, statistics and events.
+
+use std::collections::BTreeMap;
+
+requests! {
+    StatsQuery {
+        /// To get only new samples, pass the value of `next` from the previous answer.
+        after?: u64,
+    }
+}
+
+answers! {
+    Health {
+        /// The problems, the worst first; at most 20 for each `code`.
+        problems: Vec<Problem>,
+        /// The node that answers.
+        node: String,
+        /// The worst severity of all problems.
+        status: Severity,
+        /// The number of problems that are not listed.
+        omitted: usize,
+        /// The nodes that did not answer within a second.
+        missing: Vec<String>,
+    }
+    #[derive(PartialEq, Eq)]
+    Problem {
+        severity: Severity,
+        /// The kind of the problem, such as `node_unreachable`.
+        code: String,
+        /// The node or group that has the problem.
+        subject: String,
+        since: Option<String>, message: String,
+        /// A command that helps to solve the problem.
+        command: Option<String>,
+    }
+    Stats { nodes: Vec<NodeSamples>, step_ms: u64, bounds_ms: Vec<f64>, next: u64, missing: Vec<String> }
+    NodeSamples { node: String, samples: Vec<Sample> }
+    /// A node's activity since the previous sample, and its current resource usage. Sizes are in bytes.
+    #[derive(PartialEq)]
+    Sample {
+        /// When the sample was taken, in units of `step_ms` since 1970. Between nodes, it counts from the node's start.
+        at: u64,
+        /// The requests by module. Modules without requests are left out.
+        types: BTreeMap<String, TypeSample>,
+        /// The CPU usage, in cores.
+        cpu: Option<f64>,
+        memory: Option<u64>, disk_free: Option<u64>, disk_size: Option<u64>,
+        log_bytes: Option<u64>, sync_p99_ms: Option<f64>,
+    }
+    #[derive(PartialEq)]
+    TypeSample {
+        commands: u64, queries: u64,
+        /// The number of commands that other agents sent.
+        effects: u64,
+        /// The number of failed requests for each error code.
+        errors: BTreeMap<String, u64>,
+        /// `buckets[i]` counts the requests with `bounds_ms[i-1] < latency <= bounds_ms[i]`. The last has no bound.
+        buckets: Vec<u64>,
+    }
+    /// `per_second` counts the requests to all keys.
+    Hot { keys: Vec<HotKey>, per_second: f64, missing: Vec<String> }
+    /// The `key` of an agent is `QUOTA/MODULE/KEY`. `share` is this key's fraction of all requests.
+    HotKey { keyspace: String, key: String, share: f64, per_second: f64, group: String, leader: String }
+    // Unknown parameters are ignored, because some clients add one to bypass caches.
+    EventsQuery {
+        /// The number of recent events to return as JSON, instead of a stream.
+        last?: u32,
+    }
+    /// To stream the events that follow this list, send `last_event_id` in the header `Last-Event-ID`.
+    RecentEvents { events: Vec<EventBody>, node: String, last_event_id: String }
+    EventBody {
+        /// When this node noticed the change.
+        time: String,
+        /// The name of the event, such as `node_joined`. The other fields depend on it.
+        event: String,
+        id?: String,
+        #[serde(flatten)] fields: BTreeMap<String, serde_json::Value>,
+    }
+}
+
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// There is no problem.
+    #[default]
+    Ok,
+    /// The cluster serves requests, but an operator should act.
+    Warning,
+    /// A part of the cluster is unavailable, or soon will be.
+    Critical,
+}

@@ -1,0 +1,21 @@
+#![doc = include_str!("../README.md")]
+
+#[cfg(feature = "json")]
+mod openapi;
+#[cfg(feature = "json")]
+pub mod routes;
+#[cfg(feature = "json")]
+mod route;
+#[cfg(feature = "json")]
+pub mod bodies;
+pub mod headers;
+mod timestamp;
+mod code;
+mod role;
+
+pub use crate::{code::Code, role::Role, timestamp::rfc3339};
+#[cfg(feature = "json")]
+pub use crate::{
+    openapi::openapi,
+    route::{Call, Endpoint, Route, escaped},
+};

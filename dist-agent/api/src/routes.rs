@@ -1,0 +1,229 @@
+//! The table of routes.
+//!
+//! A *quota* is a tenant, and a *module* is an agent type. A client that is limited to certain quotas may use only
+//! [`WHO_AM_I`] and the routes with `{quota}`.
+
+use serde_json::Value;
+
+use crate::bodies::*;
+use crate::headers::Header::*;
+use crate::role::Role;
+use crate::route::{BYTES, EVENTS, Endpoint, Route};
+
+const ANYONE: Option<Role> = None;
+const READ: Option<Role> = Some(Role::Read);
+const WRITE: Option<Role> = Some(Role::Write);
+const ADMIN: Option<Role> = Some(Role::Admin);
+
+/// A row is `NAME = METHOD PATH, ROLE, handler(Query, Body) -> Answer`, and then any other fields of [`Route`]. The
+/// handler is a function in the node's module `http`. The row's comment becomes the route's OpenAPI description.
+macro_rules! routes {
+    ($(
+        $(#[doc = $doc:literal])+
+        $name:ident = $method:ident $path:literal, $role:ident,
+        $($handler:ident)::+($query:ty, $body:ty) -> $answer:ty $(, $field:ident: $value:expr)*;
+    )*) => {
+        $(
+            #[doc = concat!("`", stringify!($method), " ", $path, "`:")]
+            $(#[doc = $doc])+
+            pub const $name: Endpoint<$query, $body, $answer> = Endpoint {
+                route: &Route {
+                    $($field: $value,)*
+                    ..Route::new::<$query, $body, $answer>((stringify!($method), $path), $role, concat!($($doc),+))
+                },
+                types: std::marker::PhantomData,
+            };
+        )*
+
+        /// All routes.
+        pub const ALL: &[&Route] = &[$($name.route),*];
+
+        /// Calls `$router.add(endpoint, handler)` for each route. So a node without a route's handler does not compile.
+        #[macro_export]
+        macro_rules! add_routes {
+            ($router:ident) => { $($router.add($crate::routes::$name, $($handler)::+);)* };
+        }
+    };
+}
+
+routes! {
+    /// Runs a command once. The command may create the agent.
+    COMMAND = POST "/v1/agents/{quota}/{module}/{key}/command", WRITE, agents::command((), Value) -> Reply,
+        headers: &[IdempotencyKey, Keep, Refusals, RateLimit, ExactIntegers], errors: &[500];
+    /// Runs many commands. By default, the commands for one agent run in the given order.
+    COMMANDS = POST "/v1/agents/{quota}", WRITE, agents::commands((), Commands) -> Results,
+        headers: &[RateLimit, ExactIntegers];
+    /// Runs a query, which is linearizable by default. A query never creates an agent.
+    QUERY = POST "/v1/agents/{quota}/{module}/{key}/query", READ, agents::query((), Value) -> QueryAnswer,
+        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[500];
+    /// Sends a query to all agents of one module in a quota. Each page is read at a different moment. A page may be
+    /// empty although more pages follow.
+    QUERY_ALL = POST "/v1/query_all/{quota}/{module}", READ, agents::query_all(PageQuery, Value) -> Answers,
+        headers: &[ExactIntegers], errors: &[409];
+    /// Streams the changes of an agent. The node sends the event `agent` immediately, and again after each change. Its
+    /// data is `{"active": true, "version": V, "answer": A}`, or `{"active": false}`. Of several rapid changes, you may
+    /// get only the last.
+    WATCH = GET "/v1/agents/{quota}/{module}/{key}/watch", READ, agents::watch(WatchQuery, ()) -> (),
+        headers: &[ExactIntegers, LastEventId], media: Some(EVENTS);
+    /// Streams the messages that an agent sends to its listeners. The first event is `ready`. Each message follows once
+    /// and in order, as an event without a name. After the event `missed`, query the agent, and keep reading. A new
+    /// stream can continue at the id of any event, on any node.
+    LISTEN = GET "/v1/agents/{quota}/{module}/{key}/listen", READ, agents::listen(ListenQuery, ()) -> (),
+        headers: &[LastEventId], media: Some(EVENTS), errors: &[409];
+    /// Reads the state of an agent linearizably, without running the agent's code. A missing agent is not an error.
+    AGENT = GET "/v1/agents/{quota}/{module}/{key}", READ, agents::inspect((), ()) -> StoredAgent;
+    /// Ends an agent: deletes its state, timeout, pending effects and dead letters. A missing agent gives 404.
+    END_AGENT = DELETE "/v1/agents/{quota}/{module}/{key}", WRITE, agents::end((), ()) -> (),
+        headers: &[IdempotencyKey, Keep], statuses: &[204];
+    /// Lists the agents of all quotas. A page may be empty although more pages follow.
+    ALL_AGENTS = GET "/v1/agents", READ, agents::list_all(AllAgentsQuery, ()) -> AgentList;
+    /// Lists the agents of a quota.
+    AGENTS = GET "/v1/agents/{quota}", READ, agents::list(AgentListQuery, ()) -> AgentList;
+    /// Ends all of a quota's agents of one module, or of all modules.
+    END_AGENTS = DELETE "/v1/agents/{quota}", WRITE, agents::delete(AgentDeleteQuery, ()) -> (), statuses: &[204];
+
+    /// Lists an agent's pending effects and dead letters, the oldest first.
+    EFFECTS = GET "/v1/agents/{quota}/{module}/{key}/effects", READ, agents::effects::list((), ()) -> Effects;
+    /// Turns one pending effect into a dead letter.
+    GIVE_UP = POST "/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", WRITE,
+        agents::effects::give_up((), ()) -> GivenUp, headers: &[IdempotencyKey, Keep];
+    /// Lists an agent's permanently failed effects, the oldest first.
+    LETTERS = GET "/v1/agents/{quota}/{module}/{key}/dead_letters", READ,
+        agents::effects::list_letters((), ()) -> DeadLetters;
+    /// Turns an agent's dead letters into pending effects again, under new ids.
+    SEND_LETTERS = POST "/v1/agents/{quota}/{module}/{key}/dead_letters", WRITE,
+        agents::effects::send((), ()) -> Sent, headers: &[IdempotencyKey, Keep];
+    /// Drops an agent's dead letters.
+    DROP_LETTERS = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters", WRITE,
+        agents::effects::delete((), ()) -> Dropped, headers: &[IdempotencyKey, Keep];
+    /// Turns one dead letter into a pending effect again.
+    SEND_LETTER = POST "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", WRITE,
+        agents::effects::send_one((), ()) -> Sent, headers: &[IdempotencyKey, Keep];
+    /// Drops one dead letter.
+    DROP_LETTER = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", WRITE,
+        agents::effects::delete_one((), ()) -> Dropped, headers: &[IdempotencyKey, Keep];
+
+    /// Lists the quotas, sorted by name.
+    QUOTAS = GET "/v1/quotas", READ, quotas::list(QuotaListQuery, ()) -> QuotaList;
+    /// Returns a quota. Its count of agents may be a few seconds old.
+    QUOTA = GET "/v1/quotas/{quota}", READ, quotas::read((), ()) -> QuotaRow;
+    /// Creates a quota, or changes its limits.
+    PUT_QUOTA = PUT "/v1/quotas/{quota}", ADMIN, quotas::put((), Limits) -> (), statuses: &[204];
+    /// Deletes a quota. Its agents end within a minute.
+    DELETE_QUOTA = DELETE "/v1/quotas/{quota}", ADMIN, quotas::delete((), ()) -> (), statuses: &[204];
+
+    /// Lists the keys of a keyspace, sorted bytewise, or watches them.
+    KEYS = GET "/v1/kv/{keyspace}", READ, kv::list(KeyListQuery, ()) -> KeyList,
+        media: Some(EVENTS), errors: &[409, 413];
+    /// Returns the value of a key, with an ETag. If the ETag matches `If-None-Match`, the status is 304.
+    KEY = GET "/v1/kv/{keyspace}/{key}", READ, kv::read((), ()) -> (),
+        headers: &[IfMatch, IfNoneMatch, MaxAge], media: Some(BYTES), statuses: &[200, 304], errors: &[412];
+    /// Writes the value of a key, and returns its ETag. Send the whole value, unencoded.
+    PUT_KEY = PUT "/v1/kv/{keyspace}/{key}", WRITE, kv::put((), ()) -> (), takes_bytes: true,
+        headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep, ExpiresIn], statuses: &[204], errors: &[412, 415];
+    /// Removes a key.
+    DELETE_KEY = DELETE "/v1/kv/{keyspace}/{key}", WRITE, kv::delete((), ()) -> (),
+        headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep], statuses: &[204], errors: &[412];
+    /// Lists the keyspaces, sorted by name.
+    KEYSPACES = GET "/v1/keyspaces", READ, keyspaces::list(PageQuery, ()) -> KeyspaceList;
+    /// Returns a keyspace with its sharding policy.
+    KEYSPACE = GET "/v1/keyspaces/{keyspace}", READ, keyspaces::read((), ()) -> KeyspaceRow;
+    /// Creates a keyspace (201), or changes its sharding policy (204). The node answers when the shards are ready.
+    PUT_KEYSPACE = PUT "/v1/keyspaces/{keyspace}", ADMIN, keyspaces::put((), Policy) -> (), statuses: &[201, 204];
+    /// Deletes a keyspace with all its keys.
+    DELETE_KEYSPACE = DELETE "/v1/keyspaces/{keyspace}", ADMIN, keyspaces::delete((), ()) -> (), statuses: &[204];
+    /// Lists the shards of a keyspace, sorted by hash range.
+    SHARDS = GET "/v1/keyspaces/{keyspace}/shards", READ, keyspaces::shards(PageQuery, ()) -> ShardList;
+    /// Lists the shards of all keyspaces, sorted by keyspace and hash range.
+    ALL_SHARDS = GET "/v1/shards", READ, numbers::shards(PageQuery, ()) -> AllShards;
+
+    /// Lists the nodes, sorted by name.
+    NODES = GET "/v1/nodes", READ, cluster::nodes(PageQuery, ()) -> NodeList;
+    /// Removes a stopped or lost node.
+    REMOVE_NODE = DELETE "/v1/nodes/{node}", ADMIN, cluster::remove(Force, ()) -> (), statuses: &[204], is_early: true;
+    /// Drains a node: its replicas move to other nodes, and then it leaves. `GET /v1/nodes` shows the progress.
+    DRAIN = POST "/v1/nodes/{node}/drain", ADMIN, cluster::drain(Force, ()) -> (), statuses: &[202];
+    /// Cancels the drain of a node, so that the node gets replicas again.
+    CANCEL_DRAIN = DELETE "/v1/nodes/{node}/drain", ADMIN, cluster::activate((), ()) -> (), statuses: &[204];
+    /// Lists the Raft groups, sorted by name.
+    GROUPS = GET "/v1/groups", READ, cluster::groups(PageQuery, ()) -> GroupList;
+    /// Returns whether you can safely stop any one node now. That is safe if every Raft group has all its replicas, and
+    /// all replicas are voters and have caught up.
+    REDUNDANCY = GET "/v1/redundancy", READ, cluster::redundancy((), ()) -> Redundancy;
+    /// Lists the groups and registries of live workers (supervised async tasks), with one row per node.
+    WORKERS = GET "/v1/workers", READ, workers::workers(PageQuery, ()) -> Workers;
+    /// Lists the modules, sorted by name.
+    MODULES = GET "/v1/modules", READ, about::modules((), ()) -> ModuleList;
+    /// Returns the name and rights of the calling client.
+    WHO_AM_I = GET "/v1/whoami", READ, about::whoami((), ()) -> WhoAmI;
+
+    /// Lists the problems of the cluster, with commands to fix them. The status is 200 even if there are problems.
+    HEALTH = GET "/v1/health", READ, health::health((), ()) -> Health;
+    /// Returns each node's statistics for the last ten minutes, as a series of samples.
+    STATS = GET "/v1/stats", READ, numbers::stats(StatsQuery, ()) -> Stats;
+    /// Lists the keys with the most requests.
+    HOT = GET "/v1/hot", READ, numbers::hot((), ()) -> Hot;
+    /// Streams the events of the cluster, as soon as this node notices them. The first event is `listening`. If you
+    /// fetch lists such as `/v1/nodes` after it, you miss no change. A slow client gets the event `missed`.
+    CLUSTER_EVENTS = GET "/v1/events", READ, events::listen(EventsQuery, ()) -> RecentEvents,
+        headers: &[LastEventId], media: Some(EVENTS);
+
+    /// Returns whether the nodes can be downgraded, and until when.
+    UPGRADE = GET "/v1/upgrade", ADMIN, upgrade::read((), ()) -> Upgrade;
+    /// Puts upgrades on hold, or ends the hold. A hold keeps an upgrade reversible, unless it is already released.
+    HOLD_UPGRADE = PUT "/v1/upgrade", ADMIN, upgrade::hold((), Hold) -> Upgrade;
+    /// Releases the upgrade, so that no node can be downgraded. Waits until the agents' shards use the new format.
+    RELEASE_UPGRADE = POST "/v1/upgrade/release", ADMIN, upgrade::release((), ()) -> Upgrade;
+    /// Returns a plan to recover the Raft groups that lost their majority. It contacts every node, and changes nothing.
+    RECOVERY_PLAN = GET "/v1/recovery", ADMIN, recovery::plan((), ()) -> Recovery, is_early: true, errors: &[504];
+    /// Carries out a plan from `GET /v1/recovery`. Any data that was stored only on the lost nodes is lost.
+    RECOVER = POST "/v1/recovery", ADMIN, recovery::apply((), Apply) -> Recovered, is_early: true;
+    /// Returns one block of a backup, in the format of `ctl backup`. Unless the block is the last, the header
+    /// `Next-Cursor` has the cursor of the next block.
+    BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409];
+    /// Restores one block of a backup. It is safe to retry after any error.
+    RESTORE = POST "/v1/restore", ADMIN, restore::restore(RestoreQuery, ()) -> RestoreCounts,
+        takes_bytes: true, errors: &[404];
+    /// Lets the timers and effects of restored agents continue. Send it after all blocks. It is safe to retry.
+    RELEASE_AGENTS = POST "/v1/restore/release", ADMIN, restore::release((), Release) -> (), statuses: &[204];
+
+    /// Returns the OpenAPI description of all routes.
+    OPENAPI = GET "/v1/openapi.json", READ, openapi((), ()) -> (), media: Some("application/json");
+    /// Returns 200 if the process is alive.
+    ALIVE = GET "/healthz", ANYONE, healthz((), ()) -> (), is_early: true;
+    /// Returns 200 if this node serves requests, and it is safe to restart another node. The node's replicas must be
+    /// voters and have caught up, or have made no progress for 60 s. Until then, the error names the missing replicas.
+    READY = GET "/readyz", ANYONE, readyz((), ()) -> (), is_early: true, errors: &[503];
+    /// Returns the metrics, in Prometheus's text format.
+    METRICS = GET "/metrics", READ, metrics_page((), ()) -> (), is_early: true;
+    /// Returns the state of the cluster as plain HTML. Clients that explicitly accept `text/html`, such as browsers,
+    /// get the interactive web page instead, even without a token.
+    PAGE = GET "/", READ, page((), ()) -> (), is_early: true, media: Some("text/html"), errors: &[503];
+    /// Returns a file of the web page. The files contain no data.
+    PAGE_FILE = GET "/dashboard/{file}", ANYONE, dashboard::file((), ()) -> (), is_early: true;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_names_these_routes_with_their_roles() {
+        let pages = [include_str!("../../../docs/http.md"), include_str!("../../../docs/http-admin.md")].concat();
+        for Route { method, path, role, .. } in ALL {
+            let role = role.map_or_else(|| "| everybody |".to_owned(), |role| format!("| {role} |"));
+            let requests = ["`", "?"].map(|end| format!("`{method} {path}{end}"));
+            let is_it = |line: &str| line.contains(&role) && requests.iter().any(|request| line.contains(request));
+            assert!(pages.lines().any(is_it), "add a row to the manual: {method} {path} {role}");
+        }
+    }
+
+    #[test]
+    fn a_call_encodes_its_parts_and_omits_unset_parameters() {
+        let query = KeyListQuery { prefix: Some("a&b ü".into()), limit: Some(5), ..KeyListQuery::default() };
+        let call = KEYS.at(&["x/{y}?"]).query(&query);
+        assert_eq!(call.target, "/v1/kv/x%2F%7By%7D%3F?limit=5&prefix=a%26b%20%C3%BC");
+        let matching = ALL.iter().filter(|route| route.matches("GET", &call.target));
+        assert_eq!(matching.map(|route| route.path).collect::<Vec<_>>(), [KEYS.route.path]);
+    }
+}

@@ -1,0 +1,463 @@
+//! The [`Agent`] trait, which users implement to define the state and the behavior of an agent type.
+
+pub(crate) mod hook_adapter;
+pub(crate) mod replicated_state;
+pub(crate) mod saved_cell;
+mod decision;
+mod due_timeout;
+mod restoring;
+pub(crate) mod sender;
+pub(crate) mod results;
+mod patch;
+pub mod message;
+pub mod module_registry;
+pub(crate) mod module_events;
+pub(crate) mod running_handlers;
+pub mod failed_timeouts;
+pub mod hook;
+pub mod timers;
+
+use std::time::Duration;
+
+use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
+
+use crate::agent::module_registry::{RegisterError, Registry};
+use crate::agent::timers::{OnTick, tick_at, tick_begins};
+use crate::caller::Caller;
+use crate::effects::{Effect, EffectKind, EncodedCommand, SinkAnswer};
+use crate::id::AgentId;
+use crate::listeners::feed::Told;
+use crate::versions::Versions;
+
+/// An agent type. A value of the implementing type is the state of one agent.
+///
+/// A *handler* is a method that runs a command or a timeout. It runs only on the leader of the agent's shard, and all
+/// replicas store its result. So a handler may read the clock and draw random numbers. But a handler may run more than
+/// once for the same command, and at most one of the results is committed. So a handler must not act outside the agent
+/// directly. Instead, it uses [`Outcome::effect`]. If a handler panics, the caller gets an error, and the state stays
+/// as it was.
+///
+/// In two cases, every replica runs the handlers. A handler must then be deterministic:
+/// - The cluster was upgraded from an earlier release of the dist-agent library, and can still be rolled back to that
+///   release.
+/// - The cluster is being upgraded to a new [`Agent::VERSION`], and [`Agent::downgrade`] returns `None`. This case
+///   applies only to agent types that do not use the macro `versions!()`.
+///
+/// The first command that sets a state creates the agent. The agent *ends*, which means that it is deleted, when a
+/// handler removes its state. A handler can also set an idle timeout, which ends the agent if no command arrives in
+/// time ([`OnTick::Deactivate`]).
+pub trait Agent: Wire {
+    /// The name of this agent type, as it appears in an agent's address: 1 to 128 characters of `[A-Za-z0-9_.-]`. Never
+    /// reuse the name for a different agent type.
+    const MODULE: &'static str;
+    /// The version of the state type and the command type. [`versions!`](crate::versions!) sets it. Without that macro,
+    /// raise the version whenever one of these types changes, for instance when it gets a new variant. Commands of an
+    /// older version are converted by [`Agent::upgrade_command`].
+    ///
+    /// There is one more reason to raise the version. A cluster that was upgraded from an earlier release of dist-agent
+    /// can be rolled back for some time. During that time, every replica runs the handlers, and all replicas must get
+    /// the same result. So until that time ends, raise the version whenever you change what a handler does.
+    const VERSION: u32 = 1;
+    /// The version of the query type and the answer type. Raise it when one of these types changes. During an upgrade,
+    /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
+    /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
+    const QUERY_VERSION: u32 = 1;
+    /// Whether this agent must never lose an effect that its target [refuses](Outcome::refuse). Set this if effects
+    /// carry money. A refused effect always becomes a dead letter of its sender, and an agent has room for 256 letters.
+    /// By default, the oldest refused effects make room for new letters. If this is `true`, they stay until you send or
+    /// drop them. Further effects then wait, and finally the agent's commands are refused.
+    const KEEPS_REFUSED_EFFECTS: bool = false;
+    /// The minimum version of the cluster's data formats that this agent type needs. The agent type's commands are
+    /// refused until an upgrade allows the cluster to write these formats. Only built-in agent types set this.
+    #[doc(hidden)]
+    const FORMS: u32 = Forms::FIRST;
+    /// Like `FORMS`, but only the newest version of the agent type needs these data formats. Until the cluster may
+    /// write them, commands are encoded for the agent type's previous version. A command is refused if that version
+    /// cannot express it. Only built-in agent types set this.
+    #[doc(hidden)]
+    const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
+    /// The type of commands, which can change an agent.
+    type Command: Wire;
+    /// The reply to a command.
+    type Reply: Wire;
+    /// The type of queries, which only read an agent.
+    type Query: Wire;
+    /// The answer to a query.
+    type Answer: Wire;
+
+    /// Runs a command. `state` is `None` if the agent does not exist yet.
+    ///
+    /// Every agent type must implement one of three methods: this one, [`Agent::handle_command_at`] if it needs the
+    /// time, or [`Agent::handle_command_from`] if it needs the caller. Otherwise, all its commands fail.
+    #[allow(clippy::panic, reason = "the panic becomes the error of the command")]
+    fn handle_command(id: &AgentId, state: Option<&Self>, command: Self::Command) -> Outcome<Self, Self::Reply> {
+        let _ = (id, state, command);
+        panic!("the module {:?} has no handler for commands: implement Agent::handle_command", Self::MODULE)
+    }
+
+    /// Answers a query. It is called only for agents that exist.
+    fn handle_query(&self, id: &AgentId, query: Self::Query) -> Self::Answer;
+
+    /// Runs when an [`OnTick::Timeout`] is due. The timeout fires only once. To repeat it, set a new timeout in the
+    /// outcome. The default, [`OnTick::Keep`], does not repeat it.
+    fn handle_timeout(&self, id: &AgentId) -> Outcome<Self, ()> {
+        let _ = id;
+        Outcome::keep(())
+    }
+
+    /// Like [`Agent::handle_command`], but also receives the current time. The default implementation calls
+    /// `handle_command`.
+    fn handle_command_at(
+        moment: Moment,
+        id: &AgentId,
+        state: Option<&Self>,
+        command: Self::Command,
+    ) -> Outcome<Self, Self::Reply> {
+        let _ = moment;
+        Self::handle_command(id, state, command)
+    }
+
+    /// Like [`Agent::handle_command_at`], but also receives the sender of the command. The runtime calls this method,
+    /// and its default implementation calls `handle_command_at`.
+    fn handle_command_from(
+        caller: &Caller,
+        moment: Moment,
+        id: &AgentId,
+        state: Option<&Self>,
+        command: Self::Command,
+    ) -> Outcome<Self, Self::Reply> {
+        let _ = caller;
+        Self::handle_command_at(moment, id, state, command)
+    }
+
+    /// Whether `caller` may send this command. By default, every caller may send every command. A command that is not
+    /// allowed does not run, and its caller gets an error for which
+    /// [`AgentError::is_forbidden`](crate::AgentError::is_forbidden) is `true`. Over HTTP, the error is 403
+    /// `forbidden`.
+    ///
+    /// This method runs in the process that receives the command from its caller, and must return quickly.
+    ///
+    /// ```
+    /// # use dist_agent::Caller;
+    /// # enum TicketCommand { Assign { to: String }, Comment(String) }
+    /// fn allows(caller: &Caller, command: &TicketCommand) -> bool {
+    ///     match command {
+    ///         TicketCommand::Assign { .. } => matches!(caller, Caller::Agent(_)),
+    ///         TicketCommand::Comment(_) => true,
+    ///     }
+    /// }
+    /// ```
+    fn allows(caller: &Caller, command: &Self::Command) -> bool {
+        let _ = (caller, command);
+        true
+    }
+
+    /// Like [`Agent::handle_timeout`], but also receives the current time. The runtime calls this method, and its
+    /// default implementation calls `handle_timeout`.
+    fn handle_timeout_at(&self, moment: Moment, id: &AgentId) -> Outcome<Self, ()> {
+        let _ = moment;
+        self.handle_timeout(id)
+    }
+
+    /// Like [`Agent::handle_query`], but also receives the current time. The runtime calls this method, and its default
+    /// implementation calls `handle_query`.
+    fn handle_query_at(&self, moment: Moment, id: &AgentId, query: Self::Query) -> Self::Answer {
+        let _ = moment;
+        self.handle_query(id, query)
+    }
+
+    /// If `reply` means that the command was invalid, returns the reason. The command then changes nothing, and its
+    /// caller gets [`AgentError::Malformed`](crate::AgentError::Malformed) instead of the reply.
+    #[doc(hidden)]
+    fn invalid_command(reply: &Self::Reply) -> Option<&str> {
+        let _ = reply;
+        None
+    }
+
+    /// Whether `command` may run even while a node has reached its data limit. The cluster refuses most commands during
+    /// that time. Return `true` only for commands that add little data.
+    #[doc(hidden)]
+    fn runs_when_full(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// Returns the names of the sinks that `command` delivers to. A sink is a connection to an external system. The
+    /// node checks these names, because an HTTP client may use only sinks that the operator has configured. Only
+    /// built-in agent types implement this method.
+    #[doc(hidden)]
+    fn named_sinks(command: &Self::Command) -> Vec<&str> {
+        let _ = command;
+        Vec::new()
+    }
+
+    /// Decodes a command that was encoded for a different [`Agent::VERSION`]. Commands of earlier versions stay in the
+    /// log, and an upgraded program may replay them. A replayed command must have the same outcome as it had in the
+    /// older program.
+    ///
+    /// The default implementation returns an error. If you keep that default and the log contains commands of another
+    /// version, the program refuses to start. Starting anyway would lose these commands.
+    fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
+        let _ = bytes;
+        Err(UpgradeError::UnknownVersion { found: version, known: Self::VERSION })
+    }
+
+    /// Encodes a command in the format of an earlier version. The runtime calls this method while any node still runs a
+    /// program with that version. Return `None` if the earlier version has no such command. The command is then refused
+    /// until all nodes are upgraded.
+    fn downgrade_command(version: u32, command: &Self::Command) -> Option<Vec<u8>> {
+        let _ = (version, command);
+        None
+    }
+
+    /// Encodes a state in the format of an earlier version, so that you can roll back to the older program. The runtime
+    /// calls this method while any node still runs the older program. It also calls the method while the upgrade is on
+    /// *hold*. An operator sets a hold to keep a rollback possible even after all nodes are upgraded.
+    ///
+    /// If the method returns `None`, which is the default, the state is written in the current format. The older
+    /// program cannot read that format, so after a rollback it must rebuild the state by replaying the commands in the
+    /// log. To keep these commands, the agent's shard takes no snapshots as long as a rollback is possible.
+    ///
+    /// The commands of a module that uses `versions!()` are never replayed. After a rollback, the older program cannot
+    /// serve an agent whose state has the new format. To prevent such states, set a hold.
+    fn downgrade(&self, version: u32) -> Option<Vec<u8>> {
+        let _ = version;
+        None
+    }
+
+    /// Registers the type that runs in place of this one, if there is such a type. A built-in module keeps its public
+    /// types unchanged, so its later versions have their own types. Only built-in agent types implement this method.
+    #[doc(hidden)]
+    fn register_successor(registry: &mut Registry) -> Option<Result<(), RegisterError>> {
+        let _ = registry;
+        None
+    }
+
+    /// The module that `register_successor` registers. Clients need it, too, although they register nothing.
+    #[doc(hidden)]
+    fn successor() -> Option<module_registry::Successor> {
+        None
+    }
+
+    /// Returns the conversions for earlier versions of the agent's types. [`versions!`](crate::versions!) generates
+    /// this method. If these conversions cover a version, the runtime uses them instead of [`Agent::upgrade`] and the
+    /// other `upgrade` and `downgrade` methods.
+    #[doc(hidden)]
+    fn versions() -> Option<Versions<Self>> {
+        None
+    }
+
+    /// Decodes a state that was encoded for a different [`Agent::VERSION`]. The default implementation returns an
+    /// error. To implement this method, keep the old type under another name, decode the bytes as that type, and
+    /// convert the result: `Ok(decode::<CartV1>(bytes)?.into())`.
+    fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
+        let _ = bytes;
+        Err(UpgradeError::UnknownVersion { found: version, known: Self::VERSION })
+    }
+}
+
+impl Effect {
+    /// Creates an effect that sends a command to another agent, which runs the command once. If that agent does not
+    /// exist, the command can create it. Commands with the same sender and target arrive in order. `quota` is the
+    /// target's tenant. If `quota` or `key` is not a valid name, the sending agent's own command fails, and changes
+    /// nothing.
+    pub fn command<A: Agent>(quota: &str, key: &str, command: &A::Command) -> Self {
+        let effect = || {
+            let id = AgentId::new(quota, A::MODULE, key).map_err(|error| error.to_string())?;
+            let (quota, module, key) = (id.quota().to_owned(), id.module().to_owned(), id.key().to_owned());
+            let command = encode(command).map_err(|error| error.to_string())?.to_vec();
+            Ok(EffectKind::Command { quota, module, key, version: A::VERSION, command })
+        };
+        Self(effect())
+    }
+}
+
+impl SinkAnswer {
+    /// Creates a sink's answer to a delivery. A sink is your code that passes deliveries to an external system. This
+    /// answer marks the delivery as done, and sends `command` to the agent that caused the delivery. `A` must be that
+    /// agent's type.
+    ///
+    /// The command runs once, even if the sink was called several times. Its caller is [`Caller::Sink`]. If the command
+    /// fails or is not allowed, the delivery becomes a *dead letter*: it is kept with the agent as permanently failed.
+    pub fn command<A: Agent>(command: &A::Command) -> Self {
+        let bytes = encode(command).map(|bytes| bytes.to_vec()).map_err(|error| error.to_string());
+        Self(Some(bytes.map(|bytes| EncodedCommand { module: A::MODULE.to_owned(), version: A::VERSION, bytes })))
+    }
+}
+
+/// The time at which a handler runs. It is measured in log time, the cluster's own clock, which is the same on every
+/// replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Moment {
+    pub(crate) log_time: LogTime,
+    pub(crate) tick_interval: Duration,
+}
+
+impl Moment {
+    /// The start of log time.
+    pub const ZERO: Self = Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1) };
+
+    /// Creates a `Moment` for tests. In a running node, the runtime passes one to the handler. Log time is in
+    /// milliseconds since 1970.
+    pub fn new(log_time: LogTime, tick_interval: Duration) -> Self {
+        Self { log_time, tick_interval }
+    }
+
+    /// The log time.
+    pub fn log_time(&self) -> LogTime {
+        self.log_time
+    }
+
+    /// Returns the log time at which a timer of `ticks` ticks would be due if it were set now. A tick is the unit of
+    /// timers, by default one second (see [`OnTick`]).
+    pub fn after(&self, ticks: u64) -> LogTime {
+        tick_begins(self.tick().saturating_add(ticks), self.tick_interval)
+    }
+
+    /// Returns the number of ticks for a timer that should be due at `time`. The number is rounded up, so that the
+    /// timer is never early, and is at least 1.
+    pub fn ticks_until(&self, time: LogTime) -> u64 {
+        let due = tick_at(time, self.tick_interval);
+        let begins = tick_begins(due, self.tick_interval) >= time;
+        due.saturating_add(u64::from(!begins)).saturating_sub(self.tick()).max(1)
+    }
+
+    /// Returns the current tick: `floor(log_time / tick_interval)`.
+    pub fn tick(&self) -> u64 {
+        tick_at(self.log_time, self.tick_interval)
+    }
+}
+
+/// The result of a handler: a reply, the next state, the change of the agent's timer, effects, and messages for
+/// listeners.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outcome<S, R> {
+    pub(crate) next: StateChange<S>,
+    pub(crate) reply: R,
+    pub(crate) on_tick: OnTick,
+    pub(crate) effects: Vec<Effect>,
+    /// The encoded messages for listeners, or the reasons why they cannot be sent.
+    pub(crate) told: Vec<Result<Told, String>>,
+}
+
+rafted_value::messages! {
+    /// The change that a handler makes to the state.
+    #[derive(Eq)]
+    pub enum StateChange<S> {
+        /// The state is unchanged. An agent that does not exist is not created.
+        Keep,
+        /// The state is replaced by this value.
+        Set(S),
+        /// The agent ends.
+        Remove,
+        /// The state is unchanged, and the command does not count as run.
+        Refuse,
+        /// The state is replaced by this value, but the command does not count as run. Needs the data formats 4.
+        SetAndRefuse(S),
+    }
+}
+
+impl<S, R> Outcome<S, R> {
+    fn new(next: StateChange<S>, reply: R) -> Self {
+        Self { next, reply, on_tick: OnTick::Keep, effects: Vec::new(), told: Vec::new() }
+    }
+
+    /// Keeps the state. An agent that does not exist is not created.
+    pub fn keep(reply: R) -> Self {
+        Self::new(StateChange::Keep, reply)
+    }
+
+    /// Keeps the state, and lets a retry run the handler again. Normally, an agent remembers a command's idempotency
+    /// key, and answers a retry by repeating the first reply. After a refusal, the agent does not remember the key. Use
+    /// `refuse` if the command may succeed later, for instance after a rate limit has refilled.
+    ///
+    /// A refusal cannot have effects, send messages to listeners, or set the timer.
+    ///
+    /// In three cases, `refuse` acts like [`Outcome::keep`], so the key is remembered and the refusal is final:
+    /// - The command comes from another agent. It then becomes a dead letter of that agent, with this reply; see
+    ///   [`Agent::KEEPS_REFUSED_EFFECTS`].
+    /// - The caller has asked for it, with the HTTP header `Idempotency-Refusals: keep` or with
+    ///   [`IdempotencyKey::keep_refusals`](crate::IdempotencyKey::keep_refusals).
+    /// - The cluster can still be rolled back to an early release of dist-agent that has no `refuse`.
+    pub fn refuse(reply: R) -> Self {
+        Self::new(StateChange::Refuse, reply)
+    }
+
+    /// Sets the next state. This creates the agent if it does not exist. The creation fails if the agent's tenant,
+    /// called its *quota*, already has the maximum number of agents.
+    pub fn set(state: S, reply: R) -> Self {
+        Self::new(StateChange::Set(state), reply)
+    }
+
+    /// Turns [`Outcome::set`] into a [refusal](Outcome::refuse) that still stores its state, and sets its timer. Call
+    /// this only for a state that needs the data formats 4, because earlier programs cannot read such an outcome.
+    pub(crate) fn into_refusal(self) -> Self {
+        let StateChange::Set(state) = self.next else { return self };
+        Self { next: StateChange::SetAndRefuse(state), ..self }
+    }
+
+    /// Ends the agent by removing its state.
+    pub fn remove(reply: R) -> Self {
+        Self::new(StateChange::Remove, reply)
+    }
+
+    /// Sets or removes the agent's timer. The default is [`OnTick::Keep`].
+    #[must_use]
+    pub fn on_tick(mut self, on_tick: OnTick) -> Self {
+        self.on_tick = on_tick;
+        self
+    }
+
+    /// The reply.
+    pub fn reply(&self) -> &R {
+        &self.reply
+    }
+
+    /// The change of the agent's timer, as set by [`Outcome::on_tick`].
+    pub fn timer(&self) -> OnTick {
+        self.on_tick
+    }
+
+    /// The effects, in the order in which they were added. In a test, compare them with the effects that you expect.
+    pub fn effects(&self) -> &[Effect] {
+        &self.effects
+    }
+
+    /// Applies this outcome to the state `before`, and returns the agent's next state. `None` stands for an agent that
+    /// does not exist. Use it in tests that run one command after the other.
+    pub fn after(self, before: Option<S>) -> Option<S> {
+        match self.next {
+            StateChange::Keep | StateChange::Refuse => before,
+            StateChange::Set(state) | StateChange::SetAndRefuse(state) => Some(state),
+            StateChange::Remove => None,
+        }
+    }
+
+    /// Adds an effect: a command to another agent, or a delivery to an external system. The effect is carried out only
+    /// after the handler's result is committed. A pending effect is stored with the agent. It survives crashes, shard
+    /// moves and even the deletion of the agent.
+    ///
+    /// One outcome can have 10,000 effects, with a total size of 1 MiB. A command with more fails as
+    /// [`AgentFailed`](crate::AgentError::AgentFailed). A command with effects is refused as
+    /// [`Overloaded`](crate::AgentError::Overloaded) while 1,024 effects are pending, or if the pending effects would
+    /// exceed 1 MiB. In both cases, the command changes nothing.
+    #[must_use]
+    pub fn effect(mut self, effect: Effect) -> Self {
+        self.effects.push(effect);
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_until_rounds_up_and_is_at_least_one() {
+        let moment = Moment { log_time: LogTime::from_millis(10_400), tick_interval: Duration::from_secs(1) };
+        assert_eq!(moment.after(3), LogTime::from_millis(13_000));
+        for (time, ticks) in [(13_000, 3), (13_001, 4), (12_999, 3), (10_400, 1), (0, 1), (11_000, 1)] {
+            assert_eq!(moment.ticks_until(LogTime::from_millis(time)), ticks, "until {time}");
+        }
+    }
+}

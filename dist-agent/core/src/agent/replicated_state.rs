@@ -1,0 +1,373 @@
+//! The state machine of one agent: applies commands, timeouts and queries to an [`AgentCell`]. The cell contains the
+//! agent's encoded state, its timer, and the incarnation of its quota. A *quota* is a tenant with a limited number of
+//! *slots*, one for each agent. A quota's *incarnation* is a number that increases when the quota is deleted and
+//! created again.
+//!
+//! ```text
+//!   absent --- command that sets a state, with a slot from its quota ---> active --- command ---> active
+//!     ^                                                                      |   --- timeout ---> active
+//!     +------ command or timeout that removes it, deactivation, drop --------+
+//! ```
+//!
+//! An agent whose quota was deleted counts as absent, even if the quota was created again. Each request carries the
+//! quota's incarnation. If the agent's cell has an older incarnation than the request, the replica knows that the agent
+//! belongs to a deleted quota.
+//!
+//! # States that a program cannot read
+//! Nodes may run different builds of the application, called *programs* here, with different versions of a module (an
+//! agent type). Still, replicas must stay identical, and a command that ran must not be lost. Suppose that a replica
+//! gets a command for an agent, and cannot read that agent's state. The replica may skip the command only if all other
+//! replicas are certain to skip it, too. Otherwise the replica stops. A stopped replica is restarted every few seconds,
+//! and tries the command again. It continues once it can run the command.
+//!
+//! | version of the state | result of a command | result of a timeout |
+//! |---|---|---|
+//! | newer than the program | the replica stops; replicas with newer programs run the command | the replica stops |
+//! | too old for the program, and an older program may have run the command | the replica stops | the replica stops |
+//! | too old for the program, and no node runs an older program | only this agent fails | the timeout is retried |
+//!
+//! To tell the last two rows apart, a replica looks at the command's version. A sender encodes each command in the
+//! newest module version that all nodes support. So if a command has this program's own version, no node was running an
+//! older program when the command was sent. A timeout has no version, so the replica instead checks the module versions
+//! that the nodes publish.
+//!
+//! One risk remains. A future program may be able to read a state that is too old for this program. If the future
+//! program replays the log, it runs the commands that this program skipped. Those commands then take effect, although
+//! their callers received an error. To make this rare, a sender refuses a command unless all nodes can read the agent's
+//! state (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an
+//! older program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
+
+use std::time::Duration;
+
+use raft_kv::{Decided, Deciding, KeyedValue, Label, Next, OlderForms, Outcome};
+use rafted_value::{Context, LogTime};
+
+use super::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Outgoing, Refusal, Repair, TYPE_NAME,
+};
+use super::module_registry::Registry;
+use super::results::{
+    check_growth, find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided,
+    run_handled, unknown_module,
+};
+use super::saved_cell::SavedCell;
+use super::sender::Call;
+use super::timers::{Schedule, tick_begins};
+use super::{decision, due_timeout, restoring};
+use crate::config::DEFAULT_HANDLER_LIMIT;
+use crate::effects::settling;
+use crate::forms::{CELL, LEADER_DECIDES_SINCE, SAVED_VERSION};
+use crate::listeners::feed::{Feed, Position};
+use crate::versions::stored_state::HandlerError;
+
+impl KeyedValue for AgentCell {
+    const NAME: &'static str = TYPE_NAME;
+    const VERSION: u32 = CELL.newest();
+    type Command = AgentCommand;
+    type Reply = AgentReply;
+    type Query = AgentQuery;
+    type Answer = AgentAnswer;
+
+    fn version_in(forms: u32) -> u32 {
+        CELL.at(forms)
+    }
+
+    fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
+        match version {
+            SAVED_VERSION => forms.form::<SavedCell>(),
+            4 => forms.form::<Self>(),
+            _ => forms.unknown(),
+        }
+    }
+
+    /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
+    /// large because JSON grows when it is encoded.
+    fn may_be_large(command: &AgentCommand) -> bool {
+        use AgentCommand::{From, FromProgram, Restore, RestoreHeld, User, WithoutGrowth};
+        matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. })
+    }
+
+    fn finishes_work(command: &AgentCommand) -> bool {
+        matches!(command, AgentCommand::Settle { .. } | AgentCommand::Claim(_) | AgentCommand::Drop { .. })
+    }
+
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
+    const DECIDES: bool = true;
+    const DECIDES_SINCE: u32 = LEADER_DECIDES_SINCE;
+
+    fn is_failure(reply: &AgentReply) -> bool {
+        !matches!(reply, AgentReply::Ran { .. })
+    }
+
+    fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {
+        decision::decide(deciding, key, command)
+    }
+
+    fn decide_timeout(deciding: &Deciding<'_, Self>, key: &str) -> Decided<Self> {
+        decision::decide_timeout(deciding, key)
+    }
+
+    fn decision_limit(context: &Context<'_>) -> Duration {
+        context.environment::<Registry>().map_or(DEFAULT_HANDLER_LIMIT, Registry::handler_limit)
+    }
+
+    /// Never called. A command needs the registry, so [`KeyedValue::command_in`] handles it and gets the registry from
+    /// the context.
+    fn command(_: Option<&Self>, _: &str, _: AgentCommand) -> Outcome<Self, AgentReply> {
+        refuse(Refusal::UnknownModule)
+    }
+
+    /// Never called. A query needs the registry, so [`KeyedValue::query_in`] handles it and gets the registry from the
+    /// context.
+    fn query(&self, _: &str, _: AgentQuery) -> AgentAnswer {
+        AgentAnswer::UnknownModule
+    }
+
+    fn command_in(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: AgentCommand,
+    ) -> Outcome<Self, AgentReply> {
+        let mut outcome = run(context, current, key, command);
+        keep_evicted_messages(context, key, &mut outcome.next);
+        report_new_effects(context, current, key, &outcome.next);
+        outcome
+    }
+
+    fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
+        self.query_at(context, Self::query_time(context), key, query)
+    }
+
+    fn query_time(context: &Context<'_>) -> LogTime {
+        let logged = context.log_time();
+        context.environment::<Registry>().map_or(logged, |registry| registry.query_time(logged))
+    }
+
+    fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
+        let query = match query {
+            AgentQuery::User(query) => query,
+            AgentQuery::Cell => {
+                return match self.to_saved() {
+                    Ok(cell) if cell.len() > MAX_SENT_BYTES => AgentAnswer::Failed(format!(
+                        "the agent has {} bytes, and at most {MAX_SENT_BYTES} can be sent between nodes",
+                        cell.len()
+                    )),
+                    Ok(cell) => AgentAnswer::Cell { incarnation: self.activation.incarnation, cell },
+                    Err(error) => AgentAnswer::Failed(error.to_string()),
+                };
+            }
+            AgentQuery::CheckExists { incarnation } | AgentQuery::Told { incarnation, .. }
+                if incarnation != self.activation.incarnation =>
+            {
+                return AgentAnswer::NotFound { newer: self.activation.incarnation > incarnation };
+            }
+            AgentQuery::CheckExists { .. } if self.state.is_none() => return AgentAnswer::NotFound { newer: false },
+            AgentQuery::CheckExists { .. } => return AgentAnswer::Answer(Vec::new()),
+            AgentQuery::Told { after, .. } => {
+                let Some(feed) = self.feed() else { return AgentAnswer::NotFound { newer: false } };
+                let after = Position { epoch: after.0, number: after.1 };
+                return AgentAnswer::Told(Box::new(match context.environment::<Registry>() {
+                    _ if after == Position::END => Feed::empty_at(feed.end()),
+                    Some(registry) => registry.evicted_messages.after(key, feed, after),
+                    None => feed.after(after),
+                }));
+            }
+            AgentQuery::EffectFailures => {
+                let failures = context.environment::<Registry>().map(|known| known.effect_health.failures_of(key));
+                return AgentAnswer::EffectFailures(failures.unwrap_or_default());
+            }
+            AgentQuery::Effects => {
+                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
+            }
+        };
+        if self.activation.incarnation != query.incarnation {
+            return AgentAnswer::NotFound { newer: self.activation.incarnation > query.incarnation };
+        }
+        let Some((id, module)) = find_module(context, key) else {
+            unknown_module(context, key);
+            return AgentAnswer::UnknownModule;
+        };
+        if !module.answers(query.version) {
+            return AgentAnswer::OtherVersion { known: module.query_version() };
+        }
+        let Some(state) = self.stored() else { return AgentAnswer::NotFound { newer: false } };
+        let mut moment = self.moment(context);
+        moment.log_time = moment.log_time.max(now);
+        match module.query(moment, &id, state, (query.version, &query.query)) {
+            Ok(answer) => AgentAnswer::Answer(answer),
+            Err(HandlerError::Malformed(reason)) => AgentAnswer::Malformed(reason),
+            Err(error) => {
+                match &error {
+                    HandlerError::OtherFormat(_) => report_other_format(context, &id),
+                    // A newer program has written the state, and this program cannot read it. So this replica stops.
+                    HandlerError::Unable(reason) if self.version > module.version() => {
+                        context.cannot_run(format!("agent {id}: {reason}"));
+                    }
+                    _ => {}
+                }
+                AgentAnswer::Failed(error.to_string())
+            }
+        }
+    }
+
+    fn scan_clock(context: &Context<'_>) -> std::time::Duration {
+        context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default()
+    }
+
+    fn size(&self) -> u64 {
+        let state = self.state.as_ref().map_or(0, Vec::len);
+        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + self.feed().map_or(0, Feed::bytes)) as u64
+    }
+
+    /// The leader carries out waiting effects, and reports dead letters.
+    fn has_work(&self) -> bool {
+        self.outbox
+            .as_ref()
+            .is_some_and(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        self.held_until().or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
+    }
+
+    fn account(key: &str) -> Option<&str> {
+        key.split_once('/').map(|(quota, _)| quota)
+    }
+
+    fn label(&self) -> Label {
+        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
+    }
+
+    fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
+        let moment = current.moment(context);
+        let mut outcome = match current.schedule {
+            _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
+            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
+                settling::expire(context, key, current)
+            }
+            Schedule::Deactivate { due, .. } if due <= moment.tick() => {
+                current.end_agent(context, Outgoing::of(current), ())
+            }
+            Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
+            _ => Outcome::keep(()),
+        };
+        keep_evicted_messages(context, key, &mut outcome.next);
+        report_new_effects(context, Some(current), key, &outcome.next);
+        outcome
+    }
+}
+
+fn run(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    key: &str,
+    command: AgentCommand,
+) -> Outcome<AgentCell, AgentReply> {
+    match command {
+        AgentCommand::Decided { mut decision, command } => match decision.answers.take() {
+            None => run_decided(context, current, key, &command, *decision),
+            Some(effect) => settling::answer(context, current, (*effect, command.incarnation), |settled| {
+                run_decided(context, settled, key, &command, *decision)
+            }),
+        },
+        AgentCommand::DecidedTimeout(decided) => match current {
+            Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
+            None => refuse(Refusal::TooLate),
+        },
+        AgentCommand::Drop { incarnation } => match current {
+            Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
+            _ => Outcome::keep(AgentReply::Dropped),
+        },
+        AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
+        AgentCommand::Claim(request) => settling::claim(context, current, *request),
+        AgentCommand::DeadLetters { incarnation, send } => {
+            let repair = if send { Repair::Send } else { Repair::Drop };
+            settling::repair(context, (key, current), incarnation, (repair, None))
+        }
+        AgentCommand::Repair { incarnation, repair, id } => {
+            settling::repair(context, (key, current), incarnation, (repair, Some(&id)))
+        }
+        AgentCommand::Restore(saved) => restoring::restore(context, current, &saved, false),
+        AgentCommand::RestoreHeld(saved) => restoring::restore(context, current, &saved, true),
+        AgentCommand::Release { sends_effects } => {
+            restoring::release(context, current, sends_effects, AgentReply::Released)
+        }
+        AgentCommand::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
+        AgentCommand::User(_)
+        | AgentCommand::FromProgram(_)
+        | AgentCommand::From { .. }
+        | AgentCommand::WithoutGrowth { .. } => {
+            let may_grow = command.may_grow();
+            let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
+            let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call, may_grow);
+            match call.answers {
+                None => run(current),
+                Some(effect) => settling::answer(context, current, (effect, call.command.incarnation), run),
+            }
+        }
+    }
+}
+
+/// Reports the targets of the agent's new effects to the task that carries effects out.
+fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &str, next: &Next<AgentCell>) {
+    if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next
+        && let Some(registry) = context.environment::<Registry>()
+    {
+        let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
+        registry.new_effects.report(key, added.iter().map(|effect| effect.kind.target()));
+    }
+}
+
+fn keep_evicted_messages(context: &Context<'_>, key: &str, next: &mut Next<AgentCell>) {
+    if let Next::Set(cell) = next
+        && let Some(evicted) = cell.feed_mut().and_then(Feed::take_evicted)
+        && let Some(registry) = context.environment::<Registry>()
+    {
+        registry.evicted_messages.add(key, evicted);
+    }
+}
+
+fn run_user_command(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    key: &str,
+    Call { caller, command, .. }: &Call,
+    may_grow: bool,
+) -> Outcome<AgentCell, AgentReply> {
+    if let Some(refusal) = find_refusal(context, current, command) {
+        return refuse(refusal);
+    }
+    let Some((id, module)) = find_module(context, key) else {
+        unknown_module(context, key);
+        return refuse(Refusal::UnknownModule);
+    };
+    let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
+    let moment = moment(context, Duration::from_millis(command.tick_millis));
+    let outcome =
+        module.command(moment, &id, known.and_then(AgentCell::stored), (command.version, &command.command), caller);
+    let outcome = outcome.and_then(|outcome| outcome.check_format(context));
+    let outcome = check_growth(may_grow, known, outcome);
+    report_on_replica(context, &id, &outcome);
+    match &outcome {
+        // Let the command fail without stopping the replica. The command has this program's module version, so all
+        // nodes had that version or a newer one when the command was sent. The state is therefore too old for every
+        // replica, and none of them has run the command.
+        Err(HandlerError::Outdated(_)) if command.version == module.version() => {}
+        Err(HandlerError::Unable(reason) | HandlerError::Outdated(reason)) => {
+            context.cannot_run(format!("agent {id}: {reason}"));
+            return Outcome::keep(AgentReply::Failed(reason.clone()));
+        }
+        _ => {}
+    }
+    if outcome.as_ref().is_ok_and(|handled| handled.is_newer) {
+        context.keep_log();
+    }
+    run_handled(context, known, key, command, outcome, 0)
+}
+
+#[cfg(test)]
+mod tests;

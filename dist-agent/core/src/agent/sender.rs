@@ -1,0 +1,78 @@
+//! The encoding of a [`Caller`] in a command.
+
+use dist_agent_api::Role;
+
+use super::message::{AgentCommand, Sender, UserCommand};
+use crate::caller::Caller;
+use crate::effects::outbox::EffectId;
+use crate::id::AgentId;
+
+/// All roles. [`Sender::Client`] encodes a role as its index in this array.
+const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
+
+/// A command for a handler, with its sender.
+pub(crate) struct Call {
+    pub(crate) caller: Caller,
+    /// Set if the command is an answer from a sink (an external system). Identifies the effect (the agent's outgoing
+    /// message) that the sink answers.
+    pub(crate) answers: Option<EffectId>,
+    pub(crate) command: UserCommand,
+}
+
+impl From<Call> for AgentCommand {
+    fn from(Call { caller, answers, command }: Call) -> Self {
+        let sender = match caller {
+            Caller::Program => return Self::FromProgram(command),
+            Caller::Unknown => return Self::User(command),
+            Caller::Agent(id) => Sender::Agent(id.stored()),
+            Caller::Sink(name) => Sender::Sink { name, answers },
+            Caller::Client { name, role } => Sender::Client {
+                name,
+                role: (0..).zip(ROLES).find(|(_, known)| *known == role).map_or(0, |(at, _)| at),
+            },
+        };
+        Self::From { sender: Box::new(sender), command }
+    }
+}
+
+impl AgentCommand {
+    /// Converts a command for a handler to [`AgentCommand::WithoutGrowth`].
+    pub(crate) fn without_growth(self) -> Self {
+        match self {
+            Self::From { sender, command } => Self::WithoutGrowth { sender: Box::new(Some(*sender)), command },
+            Self::FromProgram(command) | Self::User(command) => Self::WithoutGrowth { sender: Box::new(None), command },
+            other => other,
+        }
+    }
+
+    pub(crate) fn may_grow(&self) -> bool {
+        !matches!(self, Self::WithoutGrowth { .. })
+    }
+}
+
+impl TryFrom<AgentCommand> for Call {
+    type Error = AgentCommand;
+
+    /// Succeeds if the command is for a handler, and the handler has not run yet. Any other command is returned as the
+    /// error.
+    fn try_from(command: AgentCommand) -> Result<Self, AgentCommand> {
+        let (caller, answers, command) = match command {
+            AgentCommand::FromProgram(command) => (Caller::Program, None, command),
+            AgentCommand::User(command) => (Caller::Unknown, None, command),
+            AgentCommand::From { sender, command } => match *sender {
+                Sender::Agent(id) => (AgentId::from_stored(&id).map_or(Caller::Unknown, Caller::Agent), None, command),
+                Sender::Sink { name, answers } => (Caller::Sink(name), answers, command),
+                Sender::Client { name, role } => {
+                    let known = ROLES.get(usize::from(role));
+                    (known.map_or(Caller::Unknown, |&role| Caller::Client { name, role }), None, command)
+                }
+            },
+            AgentCommand::WithoutGrowth { sender, command } => match *sender {
+                Some(sender) => return Self::try_from(AgentCommand::From { sender: Box::new(sender), command }),
+                None => (Caller::Program, None, command),
+            },
+            other => return Err(other),
+        };
+        Ok(Self { caller, answers, command })
+    }
+}

@@ -1,0 +1,281 @@
+//! Restores agents from a backup. A backup contains each agent's whole encoded cell (`AgentCell`), which
+//! includes its state, timer and effects.
+
+use std::time::Duration;
+
+use super::{Agents, malformed, unexpected_answer};
+use crate::agent::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
+use crate::agent::module_registry::Registry;
+use crate::agent::saved_cell::has_lossless_outbox;
+use crate::effects::EffectKind;
+use crate::error::AgentError;
+use crate::forms::{LARGE_AGENTS_FORMS, LOSSLESS_FORMS, LOSSLESS_SINCE, SAVED_VERSION};
+use crate::id::AgentId;
+
+/// The versions of encoded cells that can be restored. Both have the same layout; see [`cell_version`].
+pub const CELL_VERSIONS: [u64; 2] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64];
+
+/// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
+pub const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
+
+/// The maximum size of a restored agent while the cluster uses data formats older than [`LARGE_AGENTS_FORMS`]. The
+/// restore command is then limited to 2 MiB, of which 2 KiB are reserved for the agent's key and the command's other
+/// fields.
+const MAX_SMALL_AGENT_BYTES: usize = (2 << 20) - (2 << 10);
+
+/// Explains why an agent of this size cannot be restored. The size is 0 if the agent was too large to be saved.
+pub fn too_large(bytes: usize) -> String {
+    match bytes {
+        0 => format!("it was too large to be backed up, and at most {MAX_RESTORED_BYTES} bytes can be restored"),
+        bytes => format!("it has {bytes} bytes, and at most {MAX_RESTORED_BYTES} can be restored"),
+    }
+}
+
+/// Returns the version of a block of saved agents. If an agent's effects follow rules that older programs do not know,
+/// the version is higher, so that those programs refuse the block.
+pub fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
+    CELL_VERSIONS[usize::from(agents.iter().any(|(_, cell)| has_lossless_outbox(cell)))]
+}
+
+/// Explains why agents that were saved in this format version cannot be restored.
+pub fn other_cell_version(version: u64) -> String {
+    format!(
+        "the agents were saved in format version {version}, but this program reads only {CELL_VERSIONS:?}: \
+         restore them with the program that saved them, and then upgrade"
+    )
+}
+
+/// Checks that a program with the modules in `registry` can restore an agent. If it cannot, the error is the reason.
+pub fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> Result<(), String> {
+    if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
+        return Err(too_large(cell.len()));
+    }
+    let cell = AgentCell::from_saved(cell).map_err(|error| error.to_string())?;
+    let Some(module) = registry.module(id.module()) else {
+        return Err(format!("this program has no module {:?}: check with the program of the nodes", id.module()));
+    };
+    let Some(state) = cell.stored() else { return Ok(()) };
+    let (found, oldest, newest) = (cell.version, registry.oldest_state(id.module()), module.version());
+    if !(oldest..=newest).contains(&found) {
+        let remedy = if found > newest { "use a newer program" } else { "implement `Agent::upgrade` for it" };
+        return Err(format!("its state has version {found}, and this program reads {oldest} to {newest}: {remedy}"));
+    }
+    module.check(id, state).map_err(|error| format!("its state cannot be read: {error}"))
+}
+
+/// Returns the agents to which a saved agent must still send commands.
+pub fn targets_of(cell: &[u8]) -> Vec<String> {
+    let outbox = AgentCell::from_saved(cell).ok().and_then(|cell| cell.outbox);
+    let kinds = outbox.into_iter().flat_map(|outbox| outbox.waiting).map(|effect| effect.kind);
+    kinds.filter(|kind| matches!(kind, EffectKind::Command { .. })).map(|kind| kind.target()).collect()
+}
+
+impl Agents {
+    /// Returns an error if this agent cannot be restored in this cluster, for instance because some node cannot read
+    /// its state.
+    #[doc(hidden)]
+    pub fn check_restorable(&self, key: &str, cell: &[u8]) -> Result<(), AgentError> {
+        let id = &AgentId::from_stored(key)?;
+        let malformed = |reason| malformed(id, reason);
+        if cell.is_empty() || cell.len() > MAX_RESTORED_BYTES {
+            return Err(AgentError::TooLarge { reason: too_large(cell.len()) });
+        }
+        let published = self.inner.nodes.published();
+        if cell.len() > MAX_SMALL_AGENT_BYTES {
+            // Report the error as `TooLarge`, so that the restore skips only this agent and continues with the others.
+            let released = published.check_forms(LARGE_AGENTS_FORMS, "an agent above 2 MiB");
+            released.map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
+        }
+        let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
+        if cell.outbox.as_ref().is_some_and(|outbox| outbox.was_lossless()) {
+            published.check_forms(LOSSLESS_FORMS, "an agent with effects from a newer cluster")?;
+        }
+        let found = cell.version;
+        let known = published.known(id.module()).map_or(0, |known| known.newest.0);
+        if known == 0 {
+            return Err(self.inner.unknown_module(id));
+        }
+        let forms = match self.inner.registry.module(id.module()) {
+            Some(module) if found == module.version() => module.newest_version_forms(),
+            module => module.map_or(0, |module| module.forms()),
+        };
+        published.check_forms(forms, &format!("the module {:?}", id.module()))?;
+        let Some(state) = cell.stored() else { return Ok(()) };
+        if found > known {
+            return Err(malformed(format!(
+                "its state has version {found}, but some node only runs version {known}: upgrade that node first"
+            )));
+        }
+        if let Some((oldest, node)) = published.oldest_state(id.module()).filter(|(oldest, _)| found < *oldest) {
+            return Err(malformed(format!(
+                "its state has version {found}, and node {node} cannot read versions before {oldest}: implement \
+                 `Agent::upgrade` for version {found}"
+            )));
+        }
+        let read = self.inner.registered(id)?.check(id, state);
+        read.map_err(|error| malformed(format!("its state cannot be read: {error}")))
+    }
+
+    /// Restores one agent. Its quota must exist. If the agent already exists and `replace` is `false`, keeps the
+    /// existing agent and returns `false`.
+    #[doc(hidden)]
+    pub async fn restore(
+        &self,
+        key: &str,
+        cell: Vec<u8>,
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<bool, AgentError> {
+        Ok(self.restore_by(AgentCommand::Restore, (key, cell), replace, timeout).await?.is_written)
+    }
+
+    /// Like [`Agents::restore`], but *holds* the agent: its timeout and effects are paused until [`Agents::release`] is
+    /// called.
+    #[doc(hidden)]
+    pub async fn restore_held(
+        &self,
+        key: &str,
+        cell: Vec<u8>,
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<Restored, AgentError> {
+        self.restore_by(AgentCommand::RestoreHeld, (key, cell), replace, timeout).await
+    }
+
+    /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held.
+    #[doc(hidden)]
+    pub async fn release(&self, id: &AgentId, sends_effects: bool, timeout: Duration) -> Result<(), AgentError> {
+        self.inner.keyspace.command(id.as_stored(), AgentCommand::Release { sends_effects }).timeout(timeout).await?;
+        Ok(())
+    }
+
+    async fn restore_by(
+        &self,
+        command: fn(Restore) -> AgentCommand,
+        (key, cell): (&str, Vec<u8>),
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<Restored, AgentError> {
+        let id = AgentId::from_stored(key)?;
+        self.check_restorable(key, &cell)?;
+        let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
+        let command = command(Restore { incarnation, cell, replace });
+        match self.inner.keyspace.command(key, command).timeout(timeout).await? {
+            AgentReply::Restored { is_written } => Ok(Restored { is_written, was_changed: false, is_held: false }),
+            AgentReply::RestoredHeld(restored) => Ok(restored),
+            AgentReply::Refused(Refusal::OldIncarnation) => {
+                self.inner.quotas.forget(id.quota());
+                let reason = format!("the quota {:?} was just deleted and created again", id.quota());
+                Err(AgentError::NotHappened { reason })
+            }
+            AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(&id, reason)),
+            _ => Err(unexpected_answer()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rafted_value::{LogTime, encode};
+
+    use super::*;
+    use crate::agent::message::{Activation, UserCommand};
+    use crate::agent::timers::Schedule;
+    use crate::agent::{Agent, Outcome};
+
+    rafted_value::messages! { struct Note { text: String } }
+
+    impl Agent for Note {
+        const MODULE: &'static str = "note";
+        const VERSION: u32 = 3;
+        type Command = String;
+        type Reply = ();
+        type Query = ();
+        type Answer = String;
+
+        fn handle_command(_: &AgentId, _: Option<&Self>, text: String) -> Outcome<Self, ()> {
+            Outcome::set(Self { text }, ())
+        }
+
+        fn handle_query(&self, _: &AgentId, (): ()) -> String {
+            self.text.clone()
+        }
+    }
+
+    #[tokio::test]
+    async fn an_agent_that_cannot_be_read_is_not_restored_and_another_is() {
+        let timeout = Duration::from_secs(20);
+        let agents = Agents::builder("n1").agent::<Note>().start().await.unwrap();
+        agents.agent::<Note>("default", "a").unwrap().command("hi".to_owned()).timeout(timeout).await.unwrap();
+        let (saved, _) = agents.save(None, timeout).await.unwrap();
+        let cell = AgentCell::from_saved(&saved[0].1).unwrap();
+        let with = |version, state: Option<Vec<u8>>| AgentCell { version, state, ..cell.clone() }.to_saved().unwrap();
+        let rows = [
+            ("default/note/old", with(1, cell.state.clone()), "version 1"),
+            ("default/note/new", with(4, cell.state.clone()), "version 4"),
+            ("default/note/bad", with(3, Some(vec![1])), "cannot be read"),
+            ("default/note/big", with(3, Some(vec![1; MAX_RESTORED_BYTES])), "can be restored"),
+            ("default/other/b", with(3, cell.state.clone()), "\"other\" is not known"),
+        ];
+        for (key, cell, expected) in rows {
+            let error = agents.restore(key, cell, false, timeout).await.unwrap_err().to_string();
+            assert!(error.contains(expected), "{key}: {error}");
+        }
+        assert_eq!(agents.restore("default/note/c", saved[0].1.clone(), false, timeout).await, Ok(true));
+        let note = agents.agent::<Note>("default", "c").unwrap();
+        assert_eq!(note.query(()).timeout(timeout).await, Ok("hi".to_owned()));
+        agents.shutdown().await;
+    }
+
+    /// Earlier releases of dist-agent restored an agent even if its state could not be read. All replicas then stopped
+    /// at the agent's first command or timeout.
+    #[tokio::test]
+    async fn an_unreadable_restored_agent_does_not_block_other_agents() {
+        let timeout = Duration::from_secs(20);
+        let agents = Agents::builder("n1").agent::<Note>().start().await.unwrap();
+        let inner = &agents.inner;
+        let incarnation = inner.quotas.incarnation("default", timeout).await.unwrap();
+        let activation = Activation { incarnation, reservation: 1 };
+        let (schedule, state) = (Schedule::Timeout { due: 1 }, Some(vec![1, 2, 3]));
+        let cell = AgentCell {
+            activation,
+            version: 1,
+            tick_millis: 1_000,
+            schedule,
+            state,
+            outbox: None,
+            name: 0,
+            form: 0,
+            extras: None,
+        };
+        let cell = cell.to_saved().unwrap();
+        let key = "default/note/old";
+        let restore = AgentCommand::Restore(Restore { incarnation, cell, replace: false });
+        let restored = inner.keyspace.command(key, restore).timeout(timeout).await;
+        assert_eq!(restored, Ok(AgentReply::Restored { is_written: true }));
+
+        // Send the command twice. First, send it directly to the keyspace, as earlier releases do. Then send it through
+        // an agent handle, which checks the version of the agent's state before it sends the command.
+        let command = encode(&"hi".to_owned()).unwrap().to_vec();
+        let (grant, origin) = (None, None);
+        let command = UserCommand { incarnation, version: 3, tick_millis: 1_000, grant, origin, command };
+        let reply = inner.keyspace.command(key, AgentCommand::User(command)).timeout(timeout).await;
+        assert!(matches!(&reply, Ok(AgentReply::Failed(reason)) if reason.contains("version 1")), "{reply:?}");
+        let failed = agents.agent::<Note>("default", "old").unwrap().command("hi".to_owned()).timeout(timeout).await;
+        assert!(
+            matches!(&failed, Err(AgentError::AgentFailed { reason }) if reason.contains("version 1")),
+            "{failed:?}"
+        );
+
+        let failed_timeouts = || inner.registry.failed_timeouts.recent(LogTime::default(), timeout);
+        let fails = async {
+            while !failed_timeouts().contains_key(key) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(timeout, fails).await.expect("the failed timeout is recorded");
+        let other = agents.agent::<Note>("default", "a").unwrap();
+        assert_eq!(other.command("hi".to_owned()).timeout(timeout).await, Ok(()));
+        agents.shutdown().await;
+    }
+}

@@ -1,0 +1,592 @@
+//! Sends one command to an agent, and retries until the outcome is known or the deadline passes. A command that creates
+//! an agent must carry a *slot*, which is room for one agent in the tenant's *quota*. A *module* is an agent type.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, Permit, fingerprint};
+use rafted_value::{Backoff, UnknownOutcome};
+use tokio::time::Instant;
+use tracing::{Instrument as _, debug_span};
+
+use super::replies::replied;
+use super::{Inner, as_not_happened};
+use crate::agent::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
+};
+use crate::agent::module_registry::Module;
+use crate::agent::results::unreadable;
+use crate::agent::sender::Call;
+use crate::agents::request_counts::RequestKind;
+use crate::caller::Caller;
+use crate::effects::outbox::EffectId;
+use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
+use crate::error::{AgentError, IdempotencyKey};
+use crate::forms::LOSSLESS_FORMS;
+use crate::id::AgentId;
+use crate::quotas::client::SlotAnswer;
+use crate::quotas::reservations::{PoolName, Slot};
+use crate::versions::nodes::{ClusterModules, UPGRADE_HOLD};
+
+/// The pauses between attempts while a quota has no slot available.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_millis(320));
+
+/// How long a command keeps retrying after it first hits the quota's limit. Each shard regularly reports how many
+/// agents it has, and a deleted agent counts against the limit until the next report. The retries leave time for that
+/// report to arrive.
+const SETTLED_AFTER: Duration = Duration::from_millis(600);
+/// A larger command gets a slot before its first attempt. Without one, a command that creates an agent is logged twice.
+const LARGE_COMMAND_BYTES: usize = 8 << 10;
+/// How long a command waits for a slot once its turn at the shard has come. It may not need one.
+const ADVANCE_SLOT_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct CommandExecution<'a> {
+    agents: &'a Inner,
+    id: &'a AgentId,
+    module: &'a dyn Module,
+    /// The hash of the agent's key in the keyspace.
+    hash: u64,
+    command: Vec<u8>,
+    /// A hash of the command, which detects the reuse of an idempotency key for a different command. A retry may be
+    /// sent in a different version of the module, and must still have the same hash. So the command is hashed in the
+    /// oldest format that can represent it. A command without an idempotency key needs no hash, and this field is then
+    /// 0.
+    fingerprint: u64,
+    /// The version of the module that encoded the command.
+    version: u32,
+    /// The length of a tick, which is the unit of agents' timers.
+    tick_millis: u64,
+    key: Option<IdempotencyKey>,
+    caller: Caller,
+    effect: Option<Box<SentEffect>>,
+    /// While a node is full, the error for this command in case it would add data.
+    full: Option<Box<AgentError>>,
+    /// If the command is a sink's answer, the effect that it answers.
+    answers: Option<EffectId>,
+    began: Instant,
+    timeout: Duration,
+    deadline: Instant,
+    /// The input for `check_state`. The number is the oldest state version that all nodes can read. The string names a
+    /// node that cannot read older versions, and is used in the error message. `None` if the agent's state needs no
+    /// check, or has already been checked.
+    oldest_state: Option<(u32, String)>,
+    /// When this command first hit the quota's limit.
+    limit_reached: Option<Instant>,
+    backoff: Backoff,
+}
+
+/// A command from another agent.
+struct SentEffect {
+    /// The target agent uses this id to detect duplicates.
+    id: EffectId,
+    origin: Origin,
+    end: EffectEnd,
+}
+
+/// How an effect has ended at its target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum EffectEnd {
+    Ran,
+    /// The handler has refused the effect with this reply.
+    Refused(Vec<u8>),
+    /// An earlier attempt was refused or has failed, with a reply that was too large to keep.
+    FailedBefore,
+    /// The target cannot tell whether an earlier attempt has run.
+    Forgotten,
+}
+
+/// The result of one attempt.
+enum Attempt {
+    Replied(Vec<u8>),
+    EffectEnded(EffectEnd),
+    /// The quota was deleted and created again.
+    QuotaChanged,
+    /// The command would create the agent, and needs a slot. `log_time` is the time on the shard's own clock in ms, or
+    /// 0 if it is unknown.
+    NeedsSlot {
+        log_time: u64,
+    },
+}
+
+impl<'a> CommandExecution<'a> {
+    pub(crate) fn new(
+        agents: &'a Inner,
+        (id, module): (&'a AgentId, &'a dyn Module),
+        command: Vec<u8>,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Self {
+        let (hash, began) = (fingerprint(id.as_stored().as_bytes()), Instant::now());
+        let deadline = rafted_value::deadline_after(began, timeout);
+        let fingerprint =
+            key.as_ref().map_or(0, |_| fingerprint(module.oldest_form(&command).as_deref().unwrap_or(&command)));
+        Self {
+            agents,
+            id,
+            module,
+            hash,
+            command,
+            fingerprint,
+            version: module.version(),
+            tick_millis: 0,
+            key,
+            caller: Caller::Program,
+            effect: None,
+            full: None,
+            answers: None,
+            began,
+            timeout,
+            deadline,
+            oldest_state: None,
+            limit_reached: None,
+            backoff: BACKOFF,
+        }
+    }
+
+    /// Sets the caller. The default is [`Caller::Program`].
+    pub(super) fn sent_by(mut self, caller: Caller) -> Self {
+        self.caller = caller;
+        self
+    }
+
+    /// Runs the command as an effect of the agent `sender`. `version` is the module version in which the command is
+    /// encoded.
+    pub(crate) async fn run_as_effect(
+        mut self,
+        (sender, id): (&AgentId, EffectId),
+        version: u32,
+        origin: Origin,
+    ) -> Result<EffectEnd, AgentError> {
+        (self.version, self.fingerprint) = (version, fingerprint(&self.command));
+        self.caller = Caller::Agent(sender.clone());
+        self.effect = Some(Box::new(SentEffect { id, origin, end: EffectEnd::Ran }));
+        self.run().await?;
+        Ok(self.effect.map_or(EffectEnd::Ran, |effect| effect.end))
+    }
+
+    /// Marks the command as the answer of a sink (an external system) to one of the agent's effects. The command runs
+    /// only if that effect is still waiting in the outbox. Otherwise, the request succeeds, but the command does not
+    /// run.
+    pub(crate) fn into_answer(self, sink: &str, version: u32, effect: EffectId) -> Self {
+        Self { version, caller: Caller::Sink(sink.to_owned()), answers: Some(effect), ..self }
+    }
+
+    /// Whether an effect has caused this command. If so, no caller waits for the reply.
+    fn is_from_effect(&self) -> bool {
+        self.effect.is_some() || self.answers.is_some()
+    }
+
+    pub(crate) async fn run(&mut self) -> Result<Vec<u8>, AgentError> {
+        let span = debug_span!("command of an agent", agent = %self.id);
+        let (agents, module, began) = (self.agents, self.id.module(), self.began);
+        let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
+        // Pin the future before `instrument` wraps it. Otherwise the wrapper would copy this large future.
+        let reply = pin!(self.execute()).instrument(span).await;
+        agents.counts.count(module, kind, began.elapsed(), &reply);
+        reply
+    }
+
+    /// Thousands of these futures exist at once. So the steps that are rarely needed are boxed, to keep the future
+    /// small.
+    async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
+        let bytes = self.command.len();
+        if bytes > MAX_SENT_BYTES {
+            let reason = format!("the command has {bytes} bytes, and at most {MAX_SENT_BYTES} are allowed: split it");
+            return Err(AgentError::TooLarge { reason });
+        }
+        self.module.check_caller(
+            self.id,
+            (self.version, &self.command),
+            &self.caller,
+            &self.agents.registry.public_sinks,
+        )?;
+        let published = self.agents.nodes.published();
+        if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
+            Box::pin(self.check_cluster()).await?;
+            Box::pin(self.convert_for_rollback()).await?;
+            self.timeout = self.left();
+        }
+        self.convert_to_newest();
+        self.convert_for_all_nodes(&published)?;
+        drop(published);
+        let mut given = None;
+        // The error to return if the deadline passes.
+        let mut why: Option<Box<AgentError>> = None;
+        // The first attempt gets the full timeout, which saves reading the clock.
+        let mut left = self.timeout;
+        while !left.is_zero() {
+            let incarnation = self.agents.quotas.incarnation(self.id.quota(), left).await.map_err(as_not_happened)?;
+            let range = match self.agents.keyspace.range_of(self.id.as_stored()) {
+                Some(range) => range,
+                None => Box::pin(self.find_range()).await?,
+            };
+            if let Some(oldest) = self.oldest_state.take() {
+                Box::pin(self.check_state(incarnation, oldest)).await?;
+            }
+            let mut permit = None;
+            if given.is_some() || (self.command.len() > LARGE_COMMAND_BYTES && !self.agents.recent.contains(self.hash))
+            {
+                permit = Some(Box::pin(self.admit_with_slot(self.pool(incarnation, range), &mut given)).await?);
+            }
+            let slot = self.slot(incarnation, range, given.take());
+            match self.send(incarnation, slot, permit).await? {
+                Attempt::Replied(reply) => return Ok(reply),
+                Attempt::EffectEnded(end) => {
+                    if let Some(effect) = &mut self.effect {
+                        effect.end = end;
+                    }
+                    return Ok(Vec::new());
+                }
+                Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
+                Attempt::NeedsSlot { log_time } => {
+                    given = Box::pin(self.request_slot(self.pool(incarnation, range), log_time, &mut why)).await?;
+                }
+            }
+            left = self.left();
+        }
+        let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() };
+        Err(why.map_or_else(timed_out, |why| *why))
+    }
+
+    /// Waits for the command's turn at its shard, and only then ensures that `slot` is fresh. In the opposite order,
+    /// each slot would expire in a long queue. If the quota grants no slot, the command is sent without one.
+    async fn admit_with_slot(&self, pool: PoolName, slot: &mut Option<Box<Slot>>) -> Result<Box<Permit>, AgentError> {
+        let permit = self.agents.keyspace.admit(self.id.as_stored(), self.command.len(), self.left()).await;
+        put_back(slot.take_if(|slot| permit.is_err() || !slot.is_fresh(Instant::now())));
+        let (permit, timeout) = (permit?, ADVANCE_SLOT_TIMEOUT.min(self.left() / 4));
+        if slot.is_none()
+            && let Ok(SlotAnswer::Slot(fresh)) = self.agents.quotas.request_slot(&pool, 0, timeout).await
+        {
+            *slot = Some(Box::new(fresh));
+        }
+        Ok(permit)
+    }
+
+    /// Requests a slot for the next attempt. If the quota has no free slot, pauses, and stores the reason in `why`.
+    async fn request_slot(
+        &mut self,
+        pool: PoolName,
+        log_time: u64,
+        why: &mut Option<Box<AgentError>>,
+    ) -> Result<Option<Box<Slot>>, AgentError> {
+        let quota = self.id.quota();
+        let asked = self.agents.quotas.request_slot(&pool, log_time, self.left());
+        let refused = match asked.instrument(debug_span!("place of a quota", quota)).await.map_err(as_not_happened)? {
+            SlotAnswer::Slot(slot) => return Ok(Some(Box::new(slot))),
+            SlotAnswer::Gone => {
+                self.agents.quotas.forget(quota);
+                return Ok(None);
+            }
+            SlotAnswer::Held => AgentError::all_slots_held(quota),
+            SlotAnswer::LimitReached { limit, used } => {
+                let refused = AgentError::QuotaLimitReached { quota: quota.to_owned(), limit, used };
+                if self.is_settled() {
+                    return Err(refused);
+                }
+                refused
+            }
+        };
+        *why = Some(Box::new(refused));
+        self.pause().await;
+        Ok(None)
+    }
+
+    /// Refuses the command if its module needs data formats that the cluster does not write yet. If a node is *full*
+    /// (at its data limit), prevents the command from adding data.
+    async fn check_cluster(&mut self) -> Result<(), AgentError> {
+        let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
+        nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
+        let Err(full) = nodes.published().check_room() else { return Ok(()) };
+        // An effect (a command from another agent) runs even while a node is full. The effect may be a retry of one
+        // that has already run, and the target agent detects such duplicates for only a day. If the retries were
+        // refused for that long, the effect's outcome would become unknown.
+        if self.is_from_effect() || self.module.runs_when_full(&self.command) {
+            return Ok(());
+        }
+        let published = nodes.published();
+        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || published.has_room_for_records()) {
+            self.full = Some(Box::new(full));
+            return Ok(());
+        }
+        // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.
+        match &self.key {
+            Some(key) if key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await => Ok(()),
+            _ => Err(full),
+        }
+    }
+
+    /// A built-in module may have a version that earlier releases of dist-agent cannot read. While the cluster can be
+    /// rolled back to such a release, this method converts the command to the module's previous version. If that is
+    /// impossible, the command is refused.
+    async fn convert_for_rollback(&mut self) -> Result<(), AgentError> {
+        let (nodes, forms, version) = (&self.agents.nodes, self.module.newest_version_forms(), self.version);
+        if forms <= self.module.forms() || version < self.module.version() || nodes.published().writes_forms(forms) {
+            return Ok(());
+        }
+        let Some(older) = self.module.downgrade(version, version - 1, &self.command) else {
+            let feature = format!("this command of the module {:?}", self.id.module());
+            return nodes.require_forms(forms, &feature, self.left()).await;
+        };
+        (self.version, self.command) = (version - 1, older);
+        Ok(())
+    }
+
+    /// Once no rollback is possible, converts a command for a built-in module to the module's newest version.
+    fn convert_to_newest(&mut self) {
+        let module = self.module.successor().unwrap_or(self.module);
+        if let Some(command) = module.raised_command(self.version, &self.command)
+            && self.agents.nodes.published().writes_forms(module.newest_version_forms())
+        {
+            (self.module, self.version, self.command) = (module, module.version(), command);
+        }
+    }
+
+    /// Converts the command to a version that every node can read.
+    fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
+        let (module, version) = (self.id.module(), self.version);
+        // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
+        let known = published.known(module).ok_or_else(|| self.agents.unknown_module(self.id))?;
+        let tick_interval = published.tick_interval.ok_or_else(|| AgentError::NotHappened {
+            reason: "no node of the cluster has published its tick interval yet".to_owned(),
+        })?;
+        self.tick_millis = u64::try_from(tick_interval.as_millis()).unwrap_or(u64::MAX);
+        self.oldest_state = published.oldest_state(module).filter(|_| !self.agents.recent.contains(self.hash)).cloned();
+        let refused = |why: String| AgentError::NotHappened {
+            reason: format!("the command uses version {version} of module {module:?}, {why}"),
+        };
+        // Builds the error for a command that is too new for some nodes. The error does not advise the caller to try
+        // another node. No other node would help: older nodes do not know this command, and newer nodes would refuse
+        // it, too.
+        let too_new = |node: &str, runs: String| match node {
+            UPGRADE_HOLD => refused(format!(
+                "which is new, and upgrades are on hold: end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}"
+            )),
+            _ => refused(format!("and node {node} {runs}: upgrade that node first, or {UPGRADE_FIRST}")),
+        };
+        let ((oldest, oldest_node), (newest, newest_node)) = (&known.oldest, &known.newest);
+        match *newest {
+            0 => return Err(too_new(newest_node, "does not know the module".to_owned())),
+            newest if newest < version => {
+                let older = self.module.downgrade(version, newest, &self.command);
+                let older = older.ok_or_else(|| too_new(newest_node, format!("runs version {newest}")))?;
+                (self.version, self.command) = (newest, older);
+            }
+            _ => {}
+        }
+        if self.version < *oldest {
+            return Err(refused(format!("and node {oldest_node} reads none before {oldest}: {ASK_ANOTHER_NODE}")));
+        }
+        Ok(())
+    }
+
+    /// Refuses the command if some node cannot read the agent's state. Such a command must stay out of the log. The
+    /// replicas would skip it, and the caller would be told that it failed. But a future program might be able to read
+    /// the state, and would then run the command when it replays the log.
+    ///
+    /// The check is skipped in two cases. Either all nodes can read every version of the module's state, or the agent
+    /// recently ran a command from this process, which shows that its state is readable.
+    async fn check_state(&self, incarnation: u64, (oldest, node): (u32, String)) -> Result<(), AgentError> {
+        let asked = self.agents.keyspace.query(self.id.as_stored(), AgentQuery::Cell).timeout(self.left()).await;
+        // If the stored agent cannot be fetched, send the command anyway. The replicas also check the state.
+        let Ok(AgentAnswer::Cell { incarnation: found, cell }) = asked else { return Ok(()) };
+        let version = AgentCell::from_saved(&cell).ok().filter(|cell| cell.state.is_some()).map(|cell| cell.version);
+        match version.filter(|version| found == incarnation && *version < oldest) {
+            None => Ok(()),
+            Some(version) => {
+                let reason = format!("it has version {version}, and node {node} reads no version before {oldest}");
+                let reason = unreadable(self.id, &reason);
+                // Return a retryable error for an effect, so that the effect is retried until the nodes run a program
+                // that can read the state.
+                let waits = self.is_from_effect();
+                Err(if waits { AgentError::NotHappened { reason } } else { AgentError::AgentFailed { reason } })
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        incarnation: u64,
+        slot: Option<Box<Slot>>,
+        permit: Option<Box<Permit>>,
+    ) -> Result<Attempt, AgentError> {
+        let ran = match self.request(incarnation, slot.as_deref(), permit).versioned().await {
+            Ok(ran) => ran,
+            Err(error) => {
+                if !error.is_unknown() {
+                    put_back(slot);
+                }
+                if let Some(end) = self.effect.as_ref().and_then(|effect| earlier_end(effect.id, &error)) {
+                    return Ok(Attempt::EffectEnded(end));
+                }
+                return Err(Box::pin(refused(error, self.key.as_ref(), (self.agents, self.id), self.left())).await);
+            }
+        };
+        let activated = !ran.repeated && matches!(ran.reply, AgentReply::Ran { activated: true, .. });
+        let expired = matches!(ran.reply, AgentReply::Refused(Refusal::SlotExpired { .. }));
+        match slot {
+            Some(slot) if expired => slot.expired(),
+            Some(slot) if !activated => slot.put_back(),
+            _ => {}
+        }
+        self.interpret_reply(ran.reply)
+    }
+
+    fn request(&self, incarnation: u64, slot: Option<&Slot>, permit: Option<Box<Permit>>) -> CommandRequest<AgentCell> {
+        let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
+        let command = UserCommand {
+            incarnation,
+            version: self.version,
+            tick_millis: self.tick_millis,
+            grant: slot.map(|slot| *slot.grant()),
+            origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
+            command: self.command.clone(),
+        };
+        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
+        let command = if self.full.is_some() { command.without_growth() } else { command };
+        let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
+        if let Some(permit) = permit {
+            request = request.admitted(permit);
+        }
+        if let Some(key) = &self.key {
+            // The fingerprint (the command's hash) leaves out the slot, because a retry that adds a slot must still
+            // count as the same request.
+            request = key.name(request, self.fingerprint);
+        }
+        if let (Some(SentEffect { id, .. }), Caller::Agent(sender)) = (self.effect.as_deref(), &self.caller) {
+            let sender = sender.as_stored();
+            request = match id.position() {
+                Some(position) => request.in_sequence(sender, position),
+                None => {
+                    request.idempotency(&format!("{PROGRAM}{}", id.epoch.name(sender)), id.serial, self.fingerprint)
+                }
+            };
+        }
+        request
+    }
+
+    fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, AgentError> {
+        if let (AgentReply::Refused(Refusal::WouldGrow), Some(full)) = (&reply, &self.full) {
+            return Err((**full).clone());
+        }
+        match reply {
+            AgentReply::Declined(reply) => Ok(Attempt::EffectEnded(EffectEnd::Refused(reply))),
+            AgentReply::Refused(Refusal::NeedsSlot) => {
+                self.agents.recent.remove(self.hash);
+                Ok(Attempt::NeedsSlot { log_time: 0 })
+            }
+            AgentReply::Refused(Refusal::SlotExpired { log_time }) => Ok(Attempt::NeedsSlot { log_time }),
+            AgentReply::Refused(Refusal::OldIncarnation) => Ok(Attempt::QuotaChanged),
+            AgentReply::Refused(Refusal::TooLate) if self.answers.is_some() => Ok(Attempt::Replied(Vec::new())),
+            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id)),
+            reply => {
+                if let AgentReply::Ran { activated, .. } = reply {
+                    if activated {
+                        metrics::counter!("dist_agent_activations_total").increment(1);
+                    }
+                    self.agents.recent.insert(self.hash);
+                    if self.effect.is_some() {
+                        return Ok(Attempt::EffectEnded(EffectEnd::Ran));
+                    }
+                }
+                replied(self.id, self.module, reply).map(Attempt::Replied)
+            }
+        }
+    }
+
+    /// Returns the slot to send with the command. Prefers `given`, the slot that was just granted. Without `given`,
+    /// returns `None` for a recently active agent, which probably exists. For any other agent, uses a slot that this
+    /// process already holds.
+    fn slot(&self, incarnation: u64, range: HashRange, given: Option<Box<Slot>>) -> Option<Box<Slot>> {
+        let needs_none = self.agents.recent.contains(self.hash);
+        if given.is_none() && needs_none {
+            return None;
+        }
+        let pool = self.pool(incarnation, range);
+        match given {
+            Some(slot) if slot.is_of(&pool) => Some(slot),
+            other => {
+                put_back(other);
+                if needs_none { None } else { self.agents.quotas.held_slot(&pool).map(Box::new) }
+            }
+        }
+    }
+
+    /// Fetches the routing data, and returns the hash range of the shard that owns the agent.
+    async fn find_range(&self) -> Result<HashRange, AgentError> {
+        let (keyspace, stored) = (&self.agents.keyspace, self.id.as_stored());
+        keyspace.find().timeout(self.left()).await.map_err(|error| as_not_happened(error.into()))?;
+        let reason = || "the keyspace of agents was not found".to_owned();
+        keyspace.range_of(stored).ok_or_else(|| AgentError::NotHappened { reason: reason() })
+    }
+
+    fn pool(&self, incarnation: u64, range: HashRange) -> PoolName {
+        PoolName { quota: self.id.quota().to_owned(), incarnation, range }
+    }
+
+    /// Whether this command first hit the quota's limit at least [`SETTLED_AFTER`] ago. The first call starts this
+    /// timer.
+    fn is_settled(&mut self) -> bool {
+        self.limit_reached.get_or_insert_with(Instant::now).elapsed() >= SETTLED_AFTER
+    }
+
+    async fn pause(&mut self) {
+        tokio::time::sleep_until(self.deadline.min(Instant::now() + self.backoff.step())).await;
+    }
+
+    fn left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+}
+
+impl super::Agents {
+    /// Identifies the shard of an agent by the start of its hash range, according to the cached routing data.
+    pub fn shard_of(&self, id: &AgentId) -> Option<raft_kv::KeyHash> {
+        self.inner.keyspace.range_of(id.as_stored()).map(|range| range.lower())
+    }
+
+    /// Fails if every shard is so overloaded that it would immediately refuse a command of this quota.
+    pub fn check_load(&self, quota: &str, timeout: Duration) -> Result<(), AgentError> {
+        Ok(self.inner.keyspace.check_load(quota, timeout)?)
+    }
+}
+
+/// If `error` means that the target has seen this effect before, returns how the effect has ended.
+fn earlier_end(effect: EffectId, error: &KvError) -> Option<EffectEnd> {
+    match (error, effect.position()) {
+        (KvError::AlreadyDone { .. }, _) => Some(EffectEnd::Ran),
+        (KvError::SerialTooOld { .. }, Some(_)) => Some(EffectEnd::Forgotten),
+        (KvError::IdempotencyConflict { .. }, Some(_)) => Some(EffectEnd::FailedBefore),
+        // An effect without a position has an idempotency key. `IdempotencyConflict` then means that the key was used
+        // before, and no other effect has this key. `SerialTooOld` means that the target has since received later
+        // effects from the same sender. Those are sent only after this effect has finished.
+        (
+            KvError::SerialTooOld { .. }
+            | KvError::IdempotencyConflict { .. }
+            | KvError::Unknown(UnknownOutcome::ReplyGone),
+            None,
+        ) => Some(EffectEnd::Ran),
+        _ => None,
+    }
+}
+
+fn put_back(slot: Option<Box<Slot>>) {
+    slot.into_iter().for_each(|slot| slot.put_back());
+}
+
+/// Converts the error of a command that was sent with the idempotency key `key`.
+pub(crate) async fn refused(
+    error: KvError,
+    key: Option<&IdempotencyKey>,
+    (agents, id): (&Inner, &AgentId),
+    timeout: Duration,
+) -> AgentError {
+    match (error, key) {
+        (KvError::TooManyClients, Some(key)) => key.no_room(&agents.keyspace, id.as_stored(), timeout).await,
+        (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
+        (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
+            AgentError::AlreadyDone { key: key.clone() }
+        }
+        (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() },
+        (error, _) => error.into(),
+    }
+}

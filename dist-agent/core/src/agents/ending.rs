@@ -1,0 +1,97 @@
+//! Ends (deletes) one agent at a caller's request, without running the agent's code.
+//!
+//! A *quota* is a tenant. Its *incarnation* is a number that increases when the quota is deleted and created again. The
+//! agents of a deleted quota stay in their shards for up to a minute, but count as absent.
+//!
+//! The command `Drop` ends an agent. Its reply does not show whether the agent existed or was only left over from a
+//! deleted quota. So this module first sends a query to check whether the agent exists.
+
+use std::time::Duration;
+
+use raft_kv::{KvError, Precondition, fingerprint};
+use tokio::time::Instant;
+
+use super::command_execution::refused;
+use super::request_counts::RequestKind;
+use super::{Agents, as_not_happened, not_found, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery};
+use crate::error::{AgentError, IdempotencyKey};
+use crate::id::AgentId;
+
+/// The input for the request's *fingerprint*: the hash by which a shard distinguishes a retry from a different request
+/// with the same idempotency key. These bytes must never change, because a request may run before an upgrade and be
+/// retried after it.
+const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
+
+/// A precondition that always fails. It requires version 0, but the version of a stored value is at least 1.
+const NEVER: Precondition = Precondition::VersionIs(0);
+
+impl Agents {
+    /// Deletes an agent, together with its pending timer, its waiting effects (outgoing messages) and its dead letters
+    /// (effects that have failed permanently). An agent may have removed its own state, and still have waiting effects.
+    /// This method treats such an agent as existing, so it can drop those effects, too.
+    #[doc(hidden)]
+    pub async fn end(&self, id: &AgentId, key: Option<IdempotencyKey>, timeout: Duration) -> Result<(), AgentError> {
+        let began = Instant::now();
+        let ended = self.end_until(id, key, rafted_value::deadline_after(began, timeout)).await;
+        self.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
+        ended
+    }
+
+    async fn end_until(&self, id: &AgentId, key: Option<IdempotencyKey>, deadline: Instant) -> Result<(), AgentError> {
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened)?;
+        let precondition = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
+            true => Precondition::Present,
+            // The agent may be missing because an earlier attempt of this request has ended it. Send a command that
+            // changes nothing, so that the shard looks up the idempotency key and repeats that attempt's reply.
+            false if key.is_some() => NEVER,
+            false => return Err(not_found(id)),
+        };
+        let request = self.inner.keyspace.command(id.as_stored(), AgentCommand::Drop { incarnation });
+        let mut request = request.require(precondition).timeout(left(deadline));
+        if let Some(key) = &key {
+            request = key.name(request, fingerprint(FINGERPRINT_INPUT));
+        }
+        match request.versioned().await {
+            Ok(ran) if ran.version.is_none() => {
+                self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
+                Ok(())
+            }
+            // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
+            // deleted and created again during this request.
+            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
+            Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
+        }
+    }
+
+    /// Whether anything is stored for the agent in this incarnation of its quota, such as a state or waiting effects.
+    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
+        let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
+        let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
+            Ok(AgentAnswer::NotFound { newer: true }) => {
+                self.inner.quotas.forget(id.quota());
+                let reason = format!("the quota {:?} was just deleted and created again", id.quota());
+                return Err(AgentError::NotHappened { reason });
+            }
+            // Either the agent belongs to an older incarnation, or it has no state but still has other data, such as
+            // waiting effects. To find out which, read its *cell*: everything that is stored for the agent.
+            Ok(AgentAnswer::NotFound { .. }) => ask(AgentQuery::Cell).await,
+            answer => answer,
+        };
+        match answer {
+            Ok(AgentAnswer::Answer(_)) => Ok(true),
+            Ok(AgentAnswer::Cell { incarnation: found, .. }) => Ok(found == incarnation),
+            // `Failed` means that the cell is too large to be sent, so its incarnation is not known. Count it as
+            // stored, because it may have waiting effects. If it is left over from a deleted quota, deleting it does no
+            // harm.
+            Ok(AgentAnswer::Failed(_)) => Ok(true),
+            Err(KvError::KeyNotFound { .. }) => Ok(false),
+            Ok(_) => Err(unexpected_answer()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}

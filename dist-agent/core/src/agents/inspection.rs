@@ -1,0 +1,61 @@
+//! Reads one agent as it is stored, so that people can inspect it. This runs none of the agent's own code.
+
+use std::time::Duration;
+
+use raft_kv::{KeyedValue as _, KvError};
+use rafted_value::LogTime;
+
+use super::{Agents, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery};
+use crate::error::AgentError;
+use crate::id::AgentId;
+
+/// The stored data of an agent at one point in time. An agent whose state was removed may still have effects (outgoing
+/// messages).
+#[derive(Debug, Default)]
+pub struct StoredAgent {
+    /// The encoded state, with the version of the module (agent type) that wrote it. `None` if the agent does not
+    /// exist, or if its state was removed.
+    pub state: Option<(u32, Vec<u8>)>,
+    /// The revision of the stored agent, which changes with each write. It is unrelated to the module's version.
+    pub version: Option<u64>,
+    /// When the agent's timer is due. The timer either runs the timeout handler, or deletes the idle agent.
+    pub due: Option<LogTime>,
+    /// The number of effects that are still to be carried out.
+    pub effects_waiting: usize,
+    /// The number of effects that have failed permanently.
+    pub dead_letters: usize,
+}
+
+impl Agents {
+    /// Reads an agent linearizably, as it is stored.
+    #[doc(hidden)]
+    pub async fn stored(&self, id: &AgentId, timeout: Duration) -> Result<StoredAgent, AgentError> {
+        let (incarnation, left) = self.incarnation(id.quota(), timeout).await?;
+        let read = self.inner.keyspace.query(id.as_stored(), AgentQuery::Cell).timeout(left).versioned().await;
+        let (found, cell, version) = match read {
+            Ok((AgentAnswer::Cell { incarnation, cell }, version)) => (incarnation, cell, version),
+            // The agent is too large to be sent between nodes.
+            Ok((AgentAnswer::Failed(reason), _)) => return Err(AgentError::TooLarge { reason }),
+            Ok(_) => return Err(unexpected_answer()),
+            Err(KvError::KeyNotFound { .. }) => return Ok(StoredAgent::default()),
+            Err(error) => return Err(error.into()),
+        };
+        // A quota (tenant) gets a new incarnation number when it is deleted and created again. So if the agent's number
+        // differs from the quota's current number, the agent is left over from a deleted quota.
+        if found != incarnation {
+            return Ok(StoredAgent::default());
+        }
+        let unreadable = |error: rafted_value::WireError| AgentError::NotHappened { reason: error.to_string() };
+        let cell = AgentCell::from_saved(&cell).map_err(unreadable)?;
+        let (effects_waiting, dead_letters) =
+            cell.outbox.as_ref().map_or((0, 0), |outbox| (outbox.waiting.len(), outbox.dead.len()));
+        Ok(StoredAgent {
+            due: cell.deadline(),
+            state: cell.state.map(|state| (cell.version, state)),
+            version: Some(version),
+            effects_waiting,
+            dead_letters,
+        })
+    }
+}

@@ -1,0 +1,40 @@
+//! Asks a shard whether it remembers an idempotency key, or when it will have room to remember that key. These are only
+//! queries: they never run the request that the idempotency key belongs to.
+
+use std::time::Duration;
+
+use raft_kv::{KeyedValue, Keyspace, KvError};
+
+use crate::error::{AgentError, IdempotencyKey, UNKNOWN_ROOM_WAIT};
+
+impl IdempotencyKey {
+    /// Whether the shard remembers a request with the idempotency key `self`. The parameter `key` names the request's
+    /// target, an agent or a value in `keyspace`. Returns `false` if the shard does not answer.
+    pub(crate) fn is_remembered<K: KeyedValue>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = bool> + use<K> {
+        let wait = self.ask_for_room(keyspace, key).timeout(timeout);
+        async move { wait.await == Ok(None) }
+    }
+
+    /// Returns the error for a request that was refused because its target had no room to remember this idempotency
+    /// key. The parameter `key` names that target, an agent or a value in `keyspace`. To get the retry delay, this
+    /// method asks the shard how long it will take until there is room.
+    #[doc(hidden)]
+    pub fn no_room<K: KeyedValue>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = AgentError> + use<K> {
+        let wait = self.ask_for_room(keyspace, key).timeout(timeout);
+        async move {
+            let retry_after =
+                wait.await.map_or(UNKNOWN_ROOM_WAIT, Option::unwrap_or_default).max(Duration::from_millis(1));
+            AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after }
+        }
+    }
+}

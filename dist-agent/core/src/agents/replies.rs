@@ -1,0 +1,54 @@
+//! Converts a shard's reply to a command, or its answer to a query, into the result for the caller.
+
+use std::time::Duration;
+
+use super::{malformed, not_found, other_version, read_answer, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentReply, Refusal};
+use crate::agent::module_registry::Module;
+use crate::error::AgentError;
+use crate::error::cause::TOO_MANY_EFFECTS;
+use crate::id::AgentId;
+
+/// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
+const EFFECTS_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
+/// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
+/// unless room is reserved in the tenant's quota. The calling code then reserves room, and sends the command again.
+pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> Result<Vec<u8>, AgentError> {
+    match reply {
+        AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => module.read_reply(reply).map_err(|error| {
+            AgentError::Unknown { reason: format!("the command ran, but its reply cannot be read: {error}") }
+        }),
+        AgentReply::Failed(reason) => Err(AgentError::AgentFailed { reason }),
+        AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
+        AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
+            reason: format!("the agent {id} {TOO_MANY_EFFECTS}"),
+            retry_after: EFFECTS_RETRY_AFTER,
+        }),
+        AgentReply::Refused(Refusal::TooLate) => {
+            Err(AgentError::NotHappened { reason: "the effect expired before it arrived".to_owned() })
+        }
+        _ => Err(AgentError::Unknown { reason: "the shard's reply does not match the command".to_owned() }),
+    }
+}
+
+/// Returns the answer to a query. The answer is converted from the format of `version` to the module's newest format.
+pub(crate) fn answered(
+    id: &AgentId,
+    module: &dyn Module,
+    version: u32,
+    answer: AgentAnswer,
+) -> Result<Vec<u8>, AgentError> {
+    match answer {
+        AgentAnswer::Answer(answer) => read_answer(module, version, answer),
+        AgentAnswer::NotFound { .. } | AgentAnswer::Effects { .. } => Err(not_found(id)),
+        AgentAnswer::OtherVersion { known } => Err(other_version(id, version, known)),
+        AgentAnswer::Malformed(reason) => Err(malformed(id, reason)),
+        AgentAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
+        AgentAnswer::Cell { .. }
+        | AgentAnswer::Told(_)
+        | AgentAnswer::EffectFailures(_)
+        | AgentAnswer::UnknownModule => Err(unexpected_answer()),
+    }
+}

@@ -1,0 +1,221 @@
+//! Typed requests to one agent. Each request is a builder, which sends the request when you await it.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use quota::Rate;
+use rafted_value::{awaited, deadline_in, decode, encode_to_vec};
+use tokio::time::Instant;
+
+use super::command_execution::CommandExecution;
+use super::querying::QueryOptions;
+use super::{AgentWatch, Agents, Cost, TypedWatch, malformed};
+use crate::agent::Agent;
+use crate::agent::module_registry::{module_of, shared_module_of};
+use crate::caller::Caller;
+use crate::config::DEFAULT_TIMEOUT;
+use crate::error::{AgentError, IdempotencyKey};
+use crate::id::AgentId;
+use crate::listeners::Tells;
+use crate::listeners::feed::Position;
+use crate::listeners::listening::ListenRequest;
+
+/// A handle to one agent of type `A`. The agent does not have to exist. Clones are cheap.
+pub struct AgentHandle<A> {
+    agents: Agents,
+    id: AgentId,
+    agent: PhantomData<fn() -> A>,
+}
+
+impl<A: Agent> AgentHandle<A> {
+    pub(super) fn new(agents: Agents, id: AgentId) -> Self {
+        Self { agents, id, agent: PhantomData }
+    }
+
+    /// The address of the agent.
+    pub fn id(&self) -> &AgentId {
+        &self.id
+    }
+
+    /// Runs a command once. If the agent does not exist and the command sets a state, the agent is created. The reply
+    /// arrives when the command is durable on a majority of the replicas. Await the returned request to send it. You
+    /// can set a [`timeout`](AgentCommandRequest::timeout) on it first.
+    pub fn command(&self, command: A::Command) -> AgentCommandRequest<A> {
+        let (handle, caller) = (self.clone(), Caller::Program);
+        AgentCommandRequest { handle, command, caller, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// Watches the agent: [`TypedWatch::next`] returns the answer to this query now, and again after each change.
+    pub fn watch(&self, query: &A::Query) -> Result<TypedWatch<A>, AgentError> {
+        let query = encode_to_vec(query).map_err(|error| malformed(&self.id, error.to_string()))?;
+        Ok(TypedWatch::new(AgentWatch::new(&self.agents, &self.id, shared_module_of::<A>(), Some(query))))
+    }
+
+    /// Runs a query as a linearizable read. A query never creates the agent. Await the returned request to send it. You
+    /// can set a [`timeout`](AgentQueryRequest::timeout) or a [`max_age`](AgentQueryRequest::max_age) on it first.
+    pub fn query(&self, query: A::Query) -> AgentQueryRequest<A> {
+        let options = QueryOptions { rate: None, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT };
+        AgentQueryRequest { handle: self.clone(), query, options }
+    }
+
+    /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects (outgoing messages)
+    /// and its dead letters (effects that have failed permanently). Effects that a node has already picked up for
+    /// delivery may still arrive. A later command creates the agent again. Await the returned request to send it. You
+    /// can set a [`timeout`](AgentEndRequest::timeout) on it first.
+    ///
+    /// Returns [`AgentError::AgentNotFound`] if the agent has no state, waiting effects, dead letters or recent
+    /// messages.
+    pub fn end(&self) -> AgentEndRequest<A> {
+        AgentEndRequest { handle: self.clone(), key: None, timeout: DEFAULT_TIMEOUT }
+    }
+}
+
+impl<A: Tells> AgentHandle<A> {
+    /// Listens to the messages that the agent sends with [`Outcome::tell`](crate::Outcome::tell). The agent does not
+    /// have to exist yet. Await the returned request to get the [`Listener`](crate::Listener).
+    ///
+    /// With `None`, the listener gets all messages that the agent sends from now on. With a [`Position`], it gets the
+    /// messages after that position. [`Position::START`] begins at the oldest message that the agent keeps.
+    ///
+    /// All listeners of one agent in this process share a single request to the agent's shard.
+    pub fn listen(&self, after: Option<Position>) -> ListenRequest<A> {
+        let Self { agents, id, agent } = self.clone();
+        ListenRequest { agents, id, after, timeout: DEFAULT_TIMEOUT, agent }
+    }
+}
+
+impl<A> Clone for AgentHandle<A> {
+    fn clone(&self) -> Self {
+        Self { agents: self.agents.clone(), id: self.id.clone(), agent: PhantomData }
+    }
+}
+
+impl<A> fmt::Debug for AgentHandle<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "AgentHandle({})", self.id)
+    }
+}
+
+/// A command that is sent when it is awaited.
+#[must_use = "a command is sent when it is awaited"]
+pub struct AgentCommandRequest<A: Agent> {
+    handle: AgentHandle<A>,
+    command: A::Command,
+    caller: Caller,
+    key: Option<IdempotencyKey>,
+    rate: Option<Rate>,
+    timeout: Duration,
+}
+
+impl<A: Agent> AgentCommandRequest<A> {
+    /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Applies this rate limit instead of the quota's rate limit. The limit covers the requests from this process to
+    /// this agent; see [`Agents::check_rate`].
+    pub fn rate_limit(mut self, rate: Rate) -> Self {
+        self.rate = Some(rate);
+        self
+    }
+
+    /// Sets an idempotency key, so that the command runs only once even if another process sends it again.
+    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
+        self.key = Some(key);
+        self
+    }
+
+    /// Sets the caller that the handler sees. The default is [`Caller::Program`]. Use this if your code passes on the
+    /// request of a client that it has authenticated.
+    pub fn on_behalf_of(mut self, caller: Caller) -> Self {
+        self.caller = caller;
+        self
+    }
+
+    async fn run(self) -> Result<A::Reply, AgentError> {
+        let AgentHandle { agents, id, .. } = &self.handle;
+        let deadline = deadline_in(self.timeout);
+        let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
+        agents.admit(id, self.rate, Cost::Command, self.timeout).await?;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left)
+            .sent_by(self.caller)
+            .run()
+            .await?;
+        decode(&reply).map_err(|error| AgentError::Unknown { reason: error.to_string() })
+    }
+}
+
+awaited!(AgentCommandRequest<A: Agent> => Result<A::Reply, AgentError>);
+
+/// A query that is sent when it is awaited.
+#[must_use = "a query is sent when it is awaited"]
+pub struct AgentQueryRequest<A: Agent> {
+    handle: AgentHandle<A>,
+    query: A::Query,
+    options: QueryOptions,
+}
+
+impl<A: Agent> AgentQueryRequest<A> {
+    /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = timeout;
+        self
+    }
+
+    /// Applies this rate limit instead of the quota's rate limit. The limit covers the requests from this process to
+    /// this agent; see [`Agents::check_rate`].
+    pub fn rate_limit(mut self, rate: Rate) -> Self {
+        self.options.rate = Some(rate);
+        self
+    }
+
+    /// Allows an answer that is up to `max_age` old. The answer reflects every command that was acknowledged at least
+    /// `max_age` before the request. Any replica of the agent may answer, and this node's replica is asked first. So
+    /// the answer may be older than the answer to an earlier query. The default is zero, which means linearizable.
+    pub fn max_age(mut self, max_age: Duration) -> Self {
+        self.options.max_age = max_age;
+        self
+    }
+
+    async fn run(self) -> Result<A::Answer, AgentError> {
+        let AgentHandle { agents, id, .. } = &self.handle;
+        let query = encode_to_vec(&self.query).map_err(|error| malformed(id, error.to_string()))?;
+        let answer = agents.admit_and_query(id, module_of::<A>(), query, self.options).await?;
+        decode(&answer).map_err(|error| AgentError::NotHappened { reason: error.to_string() })
+    }
+}
+
+awaited!(AgentQueryRequest<A: Agent> => Result<A::Answer, AgentError>);
+
+/// A request to end an agent, which is sent when it is awaited. Rate limits do not apply to it.
+#[must_use = "the agent is ended when the request is awaited"]
+pub struct AgentEndRequest<A: Agent> {
+    handle: AgentHandle<A>,
+    key: Option<IdempotencyKey>,
+    timeout: Duration,
+}
+
+impl<A: Agent> AgentEndRequest<A> {
+    /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets an idempotency key. If the request is sent again, it returns its first result. Such a retry does not end an
+    /// agent that was created in the meantime.
+    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
+        self.key = Some(key);
+        self
+    }
+
+    async fn run(self) -> Result<(), AgentError> {
+        self.handle.agents.end(&self.handle.id, self.key, self.timeout).await
+    }
+}
+
+awaited!(AgentEndRequest<A: Agent> => Result<(), AgentError>);

@@ -1,0 +1,134 @@
+//! Reads agents for a backup.
+//!
+//! An *effect* is a message from an agent to a *target*, such as another agent. The sender still stores the effect for
+//! a short while after the effect has run at its target. A restore must not run such an effect again.
+//!
+//! A backup can be read from a *checkpoint*, a copy of all shards at one moment. The checkpoint also shows which
+//! effects each target had run by that moment. The backup saves the senders without those effects.
+
+use std::time::Duration;
+
+use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, ScanCursor, fingerprint};
+use rafted_value::decode;
+
+use super::{Agents, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
+use crate::effects::EffectKind;
+use crate::effects::dead_letter::{DeadLetter, FORGOTTEN};
+use crate::effects::outbox::{EffectId, Outbox, PendingEffect};
+use crate::error::AgentError;
+use crate::id::AgentId;
+
+/// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). The cell is empty if the
+/// agent is too large to be sent between nodes.
+type Cells = Vec<(String, Vec<u8>)>;
+
+impl Agents {
+    /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
+    /// first call. Skips agents whose quota (tenant) was deleted.
+    #[doc(hidden)]
+    pub async fn save(
+        &self,
+        from: Option<ScanCursor>,
+        timeout: Duration,
+    ) -> Result<(Cells, Option<ScanCursor>), AgentError> {
+        let scan = self.inner.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
+        Ok((self.of_existing_quotas(scan.keys, timeout).await?, scan.next))
+    }
+
+    /// Like [`Agents::save`], but reads the checkpoint with this id. Returns `None` if the checkpoint is lost.
+    #[doc(hidden)]
+    pub async fn save_at(
+        &self,
+        checkpoint: u64,
+        from: Option<ScanCursor>,
+        timeout: Duration,
+    ) -> Result<Option<(Cells, Option<ScanCursor>)>, AgentError> {
+        let keyspace = &self.inner.keyspace;
+        let Some(scan) = keyspace.scan_at(checkpoint, AgentQuery::Cell, from).timeout(timeout).await? else {
+            return Ok(None);
+        };
+        let answers = scan.keys.into_iter().map(|(key, (answer, _))| (key, answer)).collect();
+        let mut cells = self.of_existing_quotas(answers, timeout).await?;
+        let (mut senders, mut requests) = (Vec::new(), Vec::new());
+        for (key, bytes) in &mut cells {
+            let Ok(cell @ AgentCell { outbox: Some(_), .. }) = AgentCell::from_saved(bytes) else { continue };
+            for outbox in cell.outbox.iter() {
+                requests.extend(outbox.waiting.iter().filter_map(|effect| request_of(key, outbox, effect)));
+            }
+            senders.push((bytes, cell));
+        }
+        let Some(found) = keyspace.remembered_at(checkpoint, requests).timeout(timeout).await? else { return Ok(None) };
+        let mut have_run = found.iter().map(has_run);
+        for (bytes, mut cell) in senders {
+            for outbox in cell.outbox.iter_mut() {
+                for effect in std::mem::take(&mut outbox.waiting) {
+                    let is_command = matches!(effect.kind, EffectKind::Command { .. });
+                    match if is_command { have_run.next().flatten() } else { Some(false) } {
+                        Some(true) => {}
+                        Some(false) => outbox.waiting.push(effect),
+                        None => outbox.dead.push(DeadLetter { kind: effect.kind, reason: FORGOTTEN.to_owned() }),
+                    }
+                }
+            }
+            *bytes = encoded(&cell)?;
+        }
+        Ok(Some((cells, scan.next)))
+    }
+
+    async fn of_existing_quotas(
+        &self,
+        answers: Vec<(String, AgentAnswer)>,
+        timeout: Duration,
+    ) -> Result<Cells, AgentError> {
+        let quotas = answers.iter().filter_map(|(key, _)| AgentCell::account(key)).collect();
+        let incarnations = self.inner.quotas.incarnations(quotas, timeout).await?;
+        let mut cells = Vec::new();
+        for (key, answer) in answers {
+            let Ok(id) = AgentId::from_stored(&key) else { continue };
+            let (incarnation, cell) = match answer {
+                AgentAnswer::Cell { incarnation, cell } => (incarnation, cell),
+                AgentAnswer::Failed(reason) => {
+                    tracing::warn!(%id, reason, "agent left out of a backup");
+                    cells.push((key, Vec::new()));
+                    continue;
+                }
+                _ => return Err(unexpected_answer()),
+            };
+            let cell = match AgentCell::from_saved(&cell).ok().and_then(|cell| cell.without_hold()) {
+                Some(not_held) => encoded(&not_held)?,
+                None => cell,
+            };
+            if incarnations.get(id.quota()) == Some(&incarnation) {
+                cells.push((key, cell));
+            }
+        }
+        Ok(cells)
+    }
+}
+
+fn encoded(cell: &AgentCell) -> Result<Vec<u8>, AgentError> {
+    cell.to_saved().map_err(|error| AgentError::NotHappened { reason: error.to_string() })
+}
+
+/// Returns the target of an effect, and the idempotency key under which the target remembers the effect. Returns `None`
+/// if the target is a sink (an external system).
+fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(String, Once)> {
+    let EffectKind::Command { command, .. } = &effect.kind else { return None };
+    let (epoch, serial) = (outbox.epoch, effect.serial);
+    let former =
+        || Once { client: format!("{PROGRAM}{}", epoch.name(sender)), serial, fingerprint: fingerprint(command) };
+    let once = EffectId { epoch, serial }.position().map_or_else(former, |position| position.to_once(sender));
+    Some((effect.kind.target(), once))
+}
+
+/// Whether the target has run the effect; `None` if the target no longer remembers. If the target's handler has failed
+/// or refused, the effect has changed nothing, and does not count as run. The effect then stays in the backup. If it
+/// fails again after a restore, the sender records the failure as a *dead letter*.
+fn has_run(remembered: &Remembered) -> Option<bool> {
+    match remembered {
+        Remembered::No => Some(false),
+        Remembered::Reply(reply) => decode(reply).ok().map(|reply| matches!(reply, AgentReply::Ran { .. })),
+        Remembered::WithoutReply => Some(true),
+    }
+}

@@ -1,0 +1,56 @@
+//! The identity of a command's sender, as a handler sees it.
+
+use std::fmt;
+
+use dist_agent_api::Role;
+
+use crate::id::AgentId;
+
+/// The sender of a command. Handlers get it in [`Agent::allows`](crate::Agent::allows) and
+/// [`Agent::handle_command_from`](crate::Agent::handle_command_from).
+///
+/// An HTTP client cannot choose its `Caller`: the node sets it from the client's token or certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Caller {
+    /// An agent, which sent the command with [`Effect::command`](crate::Effect::command). It may belong to any quota.
+    Agent(AgentId),
+    /// The sink with this name. The command is the sink's [answer](crate::SinkAnswer) to an effect of this agent.
+    Sink(String),
+    /// Rust code that has an [`Agents`](crate::Agents) handle: code in a node, or in a process with a certificate from
+    /// the nodes' certificate authority.
+    Program,
+    /// A client of the HTTP interface.
+    Client {
+        /// The client's name in the file that `--tokens` names. `None` if the node runs without that file.
+        name: Option<String>,
+        /// The client's role. Without `--tokens`, every client is an admin.
+        role: Role,
+    },
+    /// The command does not name its sender. Earlier releases of dist-agent send such commands. While the cluster can
+    /// still be rolled back to one of those releases, `handle_command_from` gets `Unknown` for every command.
+    Unknown,
+}
+
+impl Caller {
+    /// The name of an HTTP client. `None` for other callers, and on a node without `--tokens`.
+    pub fn client_name(&self) -> Option<&str> {
+        match self {
+            Self::Client { name, .. } => name.as_deref(),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Agent(id) => write!(f, "the agent {id}"),
+            Self::Sink(name) => write!(f, "the sink {name:?}"),
+            Self::Program => f.write_str("the program"),
+            Self::Client { name: Some(name), role } => write!(f, "the HTTP client {name:?} with the role {role}"),
+            Self::Client { name: None, .. } => f.write_str("an HTTP client without a name"),
+            Self::Unknown => f.write_str("an unknown caller"),
+        }
+    }
+}

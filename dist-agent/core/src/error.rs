@@ -1,0 +1,346 @@
+//! Errors of requests to agents and to quotas (tenants). Each error shows the caller whether the request may have taken
+//! effect.
+
+pub(crate) mod cause;
+
+use std::time::Duration;
+
+use dist_agent_api::Code;
+use raft_kv::limits::{MAX_REQUEST_NAME_BYTES, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
+use raft_kv::request::{CommandRequest, Request};
+use raft_kv::{KeyedValue, Keyspace, TEXT, is_request_name};
+
+use self::cause::Cause;
+use crate::config::ConfigError;
+use crate::id::{AgentId, IdError};
+
+/// The number of tokens that a command costs under a rate limit. A query costs 1.
+pub(crate) const COMMAND_TOKENS: u32 = 3;
+
+/// The retry delay that is suggested if an agent has no room for another idempotency key, and the real waiting time is
+/// unknown.
+pub(crate) const UNKNOWN_ROOM_WAIT: Duration = Duration::from_secs(60);
+
+const MAY_HAVE_HAPPENED: &str = "the request may or may not have happened: ";
+
+/// The error of a request to an agent, or of a request that reads or changes quotas.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AgentError {
+    /// A name or key is not allowed.
+    #[error(transparent)]
+    Id(#[from] IdError),
+    /// No module (agent type) of this name is registered.
+    #[error("the module {module:?} is not known; known modules: {}", known.join(", "))]
+    UnknownModule {
+        /// The module that the request named.
+        module: String,
+        /// The modules that are registered.
+        known: Vec<String>,
+    },
+    /// The module cannot read the command or query, finds it invalid, or does not allow it from this caller
+    /// ([`AgentError::is_forbidden`]). Nothing happened.
+    #[error("the request is not valid for the module {module:?}: {reason}")]
+    Malformed {
+        /// The module.
+        module: String,
+        /// Why the request is not valid.
+        reason: String,
+    },
+    /// The quota does not exist.
+    #[error("the quota {quota:?} does not exist: create it first")]
+    QuotaNotFound {
+        /// The name that was given.
+        quota: String,
+    },
+    /// The rate limit's token bucket is too small for a single command.
+    #[error("the rate limit's bucket holds {max_tokens} tokens, but a command costs {COMMAND_TOKENS}: enlarge it")]
+    RateTooSmall {
+        /// The capacity of the token bucket.
+        max_tokens: u32,
+    },
+    /// The agent does not exist, and cannot be created because its quota is full.
+    #[error("the quota {quota:?} allows {limit} agents, {used} are active: raise its limit or delete some agents")]
+    QuotaLimitReached {
+        /// The quota.
+        quota: String,
+        /// The maximum number of agents in the quota.
+        limit: u64,
+        /// The current number of agents in the quota.
+        used: u64,
+    },
+    /// The agent does not exist. A query does not create an agent.
+    #[error("the agent {id} is not active: send it a command first")]
+    AgentNotFound {
+        /// The agent.
+        id: Box<AgentId>,
+    },
+    /// The agent's code panicked. The agent's state is unchanged.
+    #[error("{reason}; its state is unchanged")]
+    AgentFailed {
+        /// The message of the panic.
+        reason: String,
+    },
+    /// The shard is overloaded. This error also occurs if a new agent cannot be created right now, because other
+    /// processes have temporarily reserved all remaining room in the quota. Nothing happened.
+    #[error("{reason}; retry in {retry_after:?}")]
+    Overloaded {
+        /// Why the request was refused now.
+        reason: String,
+        /// When to try again.
+        retry_after: Duration,
+    },
+    /// The agent gets requests faster than its rate limit allows. Nothing happened.
+    #[error("the agent {id} gets more requests than its rate allows; retry in {retry_after:?}")]
+    RateLimited {
+        /// The agent.
+        id: Box<AgentId>,
+        /// The time until the rate limit's token bucket has enough tokens for this request, unless other requests take
+        /// them first.
+        retry_after: Duration,
+    },
+    /// The request is too large. Nothing happened.
+    #[error("{reason}")]
+    TooLarge {
+        /// A message with the size of the request and the maximum size.
+        reason: String,
+    },
+    /// The idempotency key was used for another request.
+    #[error("the idempotency key {key} was used for another request: use a new one for each request")]
+    IdempotencyConflict {
+        /// The key.
+        key: IdempotencyKey,
+    },
+    /// The idempotency key is too old. A key can consist of a client name and a serial number, and an agent remembers
+    /// only the highest serial numbers of each client. This key's number is lower than all of those. The request was
+    /// not run this time, but it may have run earlier.
+    #[error("the serial of the idempotency key {key} is too old: the request was not run now, but may have run before")]
+    SerialTooOld {
+        /// The key.
+        key: IdempotencyKey,
+    },
+    /// The request ran, but its reply is not available. The reply was too large to send or to keep, or was evicted to
+    /// make room for other replies.
+    #[error(
+        "the request with idempotency key {key} ran, but its reply is too large or no longer kept: query the agent"
+    )]
+    AlreadyDone {
+        /// The key.
+        key: IdempotencyKey,
+    },
+    /// The request did not happen: sending it again is safe.
+    #[error("the request did not happen: {reason}")]
+    NotHappened {
+        /// The reason.
+        reason: String,
+    },
+    /// The request may have happened, or may still happen.
+    #[error("{}{reason}", if self.code() == Code::AlreadyDone { "" } else { MAY_HAVE_HAPPENED })]
+    Unknown {
+        /// The reason.
+        reason: String,
+    },
+}
+
+impl AgentError {
+    /// The code with which the HTTP interface reports this error. It is more precise than the variant. For example, it
+    /// distinguishes a missing leader from an unfinished upgrade, during which a retry is useless.
+    pub fn code(&self) -> Code {
+        match (self, Cause::of(self)) {
+            (_, Some(Cause::UpgradePending)) => Code::UpgradePending,
+            (_, Some(Cause::OtherVersion)) => Code::OtherVersion,
+            (_, Some(Cause::LeaderUnable)) => Code::NotReady,
+            (_, Some(Cause::NotAllowed)) => Code::Forbidden,
+            (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,
+            (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,
+            (Self::UnknownModule { .. }, _) => Code::UnknownModule,
+            (Self::QuotaNotFound { .. }, _) => Code::QuotaNotFound,
+            (Self::QuotaLimitReached { .. }, _) => Code::QuotaLimitReached,
+            (Self::AgentNotFound { .. }, _) => Code::AgentNotFound,
+            (Self::AgentFailed { .. }, _) => Code::AgentFailed,
+            (Self::TooLarge { .. }, _) => Code::TooLarge,
+            (Self::IdempotencyConflict { .. }, _) => Code::IdempotencyConflict,
+            (Self::SerialTooOld { .. }, _) => Code::SerialTooOld,
+            (Self::RateLimited { .. }, _) => Code::RateLimited,
+            (Self::Overloaded { .. }, _) => Code::Overloaded,
+            (Self::NotHappened { .. }, _) => Code::NoLeader,
+            (Self::Unknown { .. }, _) => Code::UnknownOutcome,
+        }
+    }
+
+    /// Whether the request may have happened.
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Self::Unknown { .. })
+    }
+
+    /// Whether the command was refused because [`Agent::allows`](crate::Agent::allows) returned `false` for its caller.
+    pub fn is_forbidden(&self) -> bool {
+        self.code() == Code::Forbidden
+    }
+
+    /// Whether the request is safe to retry, and may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Self::NotHappened { .. }
+                | Self::Overloaded { .. }
+                | Self::RateLimited { .. }
+                | Self::QuotaLimitReached { .. }
+        )
+    }
+}
+
+/// An idempotency key, which identifies a request. A request with such a key runs only once, even if it is sent several
+/// times. A key has one of three forms: `CLIENT:SERIAL`, such as `web-1:17`; `CLIENT` alone, which means `CLIENT:0`; or
+/// any other text. `CLIENT` is 1 to 64 ASCII letters, digits, `_` or `-`. So `order-4711` is the same key as
+/// `order-4711:0`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct IdempotencyKey {
+    /// The name under which the receiver remembers the request. This is the client name if the key has the form
+    /// `CLIENT:SERIAL` or `CLIENT`. For any other key, it is the prefix [`TEXT`] followed by the whole key.
+    name: String,
+    serial: u64,
+    keep: Duration,
+    /// Whether a refusal (`Outcome::refuse`) is remembered under this key, like any other reply.
+    pub(crate) keeps_refusals: bool,
+}
+
+/// The error for a text that is not a valid idempotency key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the idempotency key {given:?} is not valid: use 1 to {MAX_REQUEST_NAME_BYTES} printable ASCII characters, or \
+     CLIENT:SERIAL (CLIENT: 1 to {MAX_CLIENT_BYTES} of [A-Za-z0-9_-]; SERIAL: a whole number below 2^64)"
+)]
+pub struct IdempotencyKeyError {
+    /// The given text, shortened for the message.
+    pub given: String,
+}
+
+/// The maximum length of the client name in an idempotency key, in bytes.
+pub const MAX_CLIENT_BYTES: usize = 64;
+
+const MAX_QUOTED_CHARS: usize = 100;
+
+impl IdempotencyKey {
+    /// Creates a key from a client name and a serial number. Fails if the client name is not valid.
+    pub fn new(client: &str, serial: u64) -> Result<Self, IdempotencyKeyError> {
+        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
+        if client.is_empty() || client.len() > MAX_CLIENT_BYTES || !client.bytes().all(allowed) {
+            return Err(IdempotencyKeyError::of(&format!("{client}:{serial}")));
+        }
+        Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR, keeps_refusals: false })
+    }
+
+    /// Sets how long an agent remembers the request: 1 minute to 24 hours, measured on the cluster's clock (log time).
+    /// Default: 24 hours. If the request is sent again after that time, it runs again.
+    pub fn keep_for(self, keep: Duration) -> Result<Self, ConfigError> {
+        if !(MIN_KEPT_FOR..=REPLIES_KEPT_FOR).contains(&keep) {
+            let given = format!("{keep:?}");
+            return Err(ConfigError { setting: "keep_for", given, allowed: "1 minute to 24 hours" });
+        }
+        Ok(Self { keep, ..self })
+    }
+
+    /// Makes the agent remember a refusal ([`Outcome::refuse`](crate::Outcome::refuse)) under this key, like any other
+    /// reply. Without this, a delayed attempt may still succeed after its retry was refused.
+    #[must_use]
+    pub fn keep_refusals(self) -> Self {
+        Self { keeps_refusals: true, ..self }
+    }
+
+    /// The client name. For a key without a serial number, this is the whole text.
+    pub fn client(&self) -> &str {
+        self.name.strip_prefix(TEXT).unwrap_or(&self.name)
+    }
+
+    /// The serial number that the client gave the request; 0 if the key has no serial number.
+    pub fn serial(&self) -> u64 {
+        self.serial
+    }
+
+    /// Attaches this idempotency key to a command for an agent or for a value in a keyspace.
+    #[doc(hidden)]
+    pub fn name<K: KeyedValue>(&self, request: CommandRequest<K>, fingerprint: u64) -> CommandRequest<K> {
+        request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
+    }
+
+    /// Builds a request that asks when an agent or value will have room to remember this idempotency key. `key` is the
+    /// address of that agent or value in `keyspace`. See [`Keyspace::time_until_room`].
+    pub(crate) fn ask_for_room<K: KeyedValue>(&self, keyspace: &Keyspace<K>, key: &str) -> Request<Option<Duration>> {
+        keyspace.time_until_room(key, &self.name, self.serial)
+    }
+}
+
+impl std::str::FromStr for IdempotencyKey {
+    type Err = IdempotencyKeyError;
+
+    fn from_str(given: &str) -> Result<Self, Self::Err> {
+        // Allow only digits, because `parse` accepts a sign, too.
+        let numbered = given.split_once(':').filter(|(_, serial)| serial.bytes().all(|byte| byte.is_ascii_digit()));
+        let numbered = numbered.and_then(|(client, serial)| Self::new(client, serial.parse().ok()?).ok());
+        // The first release of dist-agent accepts only keys with a serial, so the Python and TypeScript clients send
+        // `order-4711` as `order-4711:0`. Treat both spellings as the same key.
+        let numbered = numbered.or_else(|| Self::new(given, 0).ok());
+        let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR, keeps_refusals: false };
+        numbered.or_else(|| is_request_name(given).then(text)).ok_or_else(|| IdempotencyKeyError::of(given))
+    }
+}
+
+impl std::fmt::Display for IdempotencyKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.name.strip_prefix(TEXT) {
+            Some(text) => f.write_str(text),
+            None => write!(f, "{}:{}", self.name, self.serial),
+        }
+    }
+}
+
+impl IdempotencyKeyError {
+    fn of(given: &str) -> Self {
+        Self { given: given.chars().take(MAX_QUOTED_CHARS).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_of_a_request_that_may_have_run_is_not_retryable() {
+        use raft_kv::KvError;
+        let (client, key) = (|| "c".to_owned(), || IdempotencyKey::new("c", 1).unwrap());
+        let may_have_run = [
+            AgentError::Unknown { reason: "no answer".into() },
+            AgentError::AlreadyDone { key: key() },
+            AgentError::SerialTooOld { key: key() },
+            KvError::AlreadyDone { client: client(), serial: 1 }.into(),
+            KvError::SerialTooOld { client: client(), serial: 1 }.into(),
+        ];
+        for error in may_have_run {
+            assert!(!error.is_retryable(), "{error:?}");
+        }
+        let waited = Duration::from_secs(5);
+        assert!(AgentError::from(KvError::NotServing { keyspace: "k".into(), waited }).is_retryable());
+    }
+
+    #[test]
+    fn idempotency_keys_are_read_or_refused() {
+        let key = |given: &str| given.parse::<IdempotencyKey>();
+        for good in ["c:0", "Client_1-a:18446744073709551615", &format!("{}:7", "c".repeat(64))] {
+            let key = key(good).unwrap();
+            assert_eq!(
+                (key.to_string(), format!("{}:{}", key.client(), key.serial())),
+                (good.to_owned(), good.to_owned())
+            );
+        }
+        let long = format!("{}:7", "c".repeat(65));
+        for text in ["order 4711", "c.d", ":1", "c:-1", "c:1:2", "c d:1", "=", "c:18446744073709551616", &long] {
+            let key = key(text).unwrap();
+            assert_eq!((key.to_string(), key.client(), key.serial()), (text.to_owned(), text, 0));
+        }
+        assert_eq!(key("order-4711"), key("order-4711:0"), "a key without a serial must equal the key with serial 0");
+        for bad in ["", " ", "a\nb", "ä", &"x".repeat(256)] {
+            assert!(key(bad).is_err(), "{bad:?}");
+        }
+        assert!(key("c").unwrap().keep_for(Duration::from_secs(59)).is_err());
+    }
+}

@@ -1,0 +1,57 @@
+//! The table of this crate's stored formats. *Forms* is the cluster's format number, which rises when an upgrade is
+//! released. A name with `_SINCE` is a version of one value, and a name with `_FORMS` is a forms number.
+
+use rafted_value::VersionByForms;
+
+/// An agent as its shard stores it (`AgentCell`).
+pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5]);
+/// `SavedCell`, which backups use, too.
+pub(crate) const SAVED_VERSION: u32 = CELL.at(1);
+/// Handlers normally run only on the leader.
+pub(crate) const LEADER_DECIDES_SINCE: u32 = CELL.at(3);
+/// A failed timeout is retried instead of dropped, and the size of states is limited.
+pub(crate) const RETRIES_TIMEOUTS_SINCE: u32 = CELL.at(3);
+/// A command that its handler refuses does not count as run.
+pub(crate) const REFUSES_SINCE: u32 = CELL.at(3);
+/// An agent keeps the messages for its listeners.
+pub(crate) const TELLS_SINCE: u32 = CELL.at(3);
+/// An agent keeps more dead letters, even after it has ended.
+pub(crate) const KEEPS_LETTERS_SINCE: u32 = CELL.at(3);
+/// The rules in `dead_letter.rs` apply, and the serial numbers of effects contain a time. In earlier versions, each new
+/// letter evicts the oldest one if there is no room.
+pub(crate) const LOSSLESS_SINCE: u32 = CELL.at(LOSSLESS_FORMS);
+/// Messages for listeners may be large.
+pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
+
+/// The value of a plain key.
+pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3]);
+/// Commands treat an expired key as missing.
+pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
+
+/// The value of the quota group.
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4]);
+/// This version lacks `ReportPage` and `partial`.
+pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
+
+/// Commands name their caller. Agents have listeners. A node can claim an effect. A sink can answer an agent. Dead
+/// letters can be resent or dropped. The module `timer` can call a sink.
+pub const OUTGOING_FORMS: u32 = 3;
+/// Backups of one moment can be made and restored.
+pub const CHECKPOINT_FORMS: u32 = 3;
+/// Keys can expire.
+pub const EXPIRY_FORMS: u32 = 3;
+/// All nodes accept a restore command above 2 MiB.
+pub(crate) const LARGE_AGENTS_FORMS: u32 = 3;
+/// Prefixes of keys can be watched.
+pub(crate) const WATCH_FORMS: u32 = 3;
+/// One query can go to all agents of a shard.
+pub(crate) const QUERY_ALL_FORMS: u32 = 3;
+/// The module `budget` exists. An earlier program could not replay its commands after a rollback.
+pub(crate) const BUDGET_FORMS: u32 = 3;
+/// A budget's limits have options.
+pub(crate) const WIDE_BUDGET_FORMS: u32 = 4;
+/// Refused effects become dead letters, and single effects can be changed.
+pub const LOSSLESS_FORMS: u32 = 4;
+
+#[cfg(all(test, feature = "node"))]
+mod tests;

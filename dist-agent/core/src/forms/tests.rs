@@ -1,0 +1,84 @@
+//! Compatibility tests with samples of the data that earlier releases of dist-agent have stored. Each sample is
+//! decoded, and then encoded again in the data formats of the release that stored it. The result must equal the
+//! original bytes. This matters because an upgraded cluster keeps writing the old formats while a rollback is possible,
+//! and the earlier release must be able to read that data.
+//!
+//! Two kinds of data have similar tests next to their types instead: keyspace commands, and the metadata that the log
+//! stores with each command.
+
+use std::vec::IntoIter;
+
+use raft_kv::{Keyspaces, Shard};
+use rafted_value::{Forms, PieceReader, PieceWriter, Value, decode, encode};
+
+use crate::agent::message::AgentCell;
+use crate::agents::cell_version;
+use crate::blob::Blob;
+use crate::node_support::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
+use crate::quotas::state::QuotaGroup;
+
+/// Pairs of a data format version ("forms") and samples that were stored in that version.
+const STORED: [(u32, &str); 3] = [
+    (Forms::FIRST, include_str!("first_forms.txt")),
+    (2, include_str!("second_forms.txt")),
+    (3, include_str!("third_forms.txt")),
+];
+
+/// Decodes a stored snapshot or command, and encodes it again.
+fn again<V: Value>(forms: u32, kind: &str, version: u32, mut pieces: IntoIter<Vec<u8>>) -> Vec<Vec<u8>> {
+    let written = V::version_in(forms);
+    assert_eq!(written, version, "a newer version is written only after the upgrade from forms {forms} is released");
+    let mut again = Vec::new();
+    if kind == "snapshot" {
+        let stored = V::read_pieces(version, &mut PieceReader::of_list(&mut pieces));
+        assert!(stored.unwrap().write_pieces_as(version, &mut PieceWriter::to_list(&mut again)).unwrap());
+        return again;
+    }
+    let command = pieces.next().unwrap();
+    if version == V::VERSION {
+        again.push(encode(&decode::<V::Command>(&command).unwrap()).unwrap().to_vec());
+    } else {
+        again.push(V::downgrade_command(version, &V::upgrade_command(version, &command).unwrap()).unwrap());
+    }
+    again
+}
+
+/// Decodes a backup, and encodes it again.
+fn backup_again(file: &[u8]) -> Vec<u8> {
+    let (mut rest, mut again) = (&file[HEAD_BYTES..], head());
+    while let Some(head) = rest.first_chunk::<BLOCK_HEAD_BYTES>() {
+        let (bytes, behind) = rest.split_at(BLOCK_HEAD_BYTES + block_bytes(*head).unwrap());
+        let mut block = Block::from_bytes(bytes).unwrap();
+        if let Block::Agents { version, agents } = &mut block {
+            assert_eq!(*version, cell_version(agents), "the first release must be able to read new backups");
+            for (_, cell) in agents {
+                *cell = AgentCell::from_saved(cell).unwrap().to_saved().unwrap();
+            }
+        }
+        again.extend(block.to_bytes());
+        rest = behind;
+    }
+    again
+}
+
+#[test]
+fn with_the_forms_of_a_release_its_bytes_are_written() {
+    let byte = |hex: &[u8]| u8::from_str_radix(str::from_utf8(hex).unwrap(), 16).unwrap();
+    let bytes = |hex: &str| hex.as_bytes().chunks(2).map(byte).collect::<Vec<u8>>();
+    let stored = STORED.iter().flat_map(|(forms, lines)| lines.lines().skip(1).map(move |line| (*forms, line)));
+    for (forms, line) in stored {
+        let mut words = line.split(' ');
+        let [what, kind, version] = [(); 3].map(|()| words.next().unwrap());
+        let (version, pieces) = (version.parse().unwrap(), words.map(bytes).collect::<Vec<_>>());
+        let stored = pieces.clone().into_iter();
+        let again = match what {
+            "agents" => again::<Shard<AgentCell>>(forms, kind, version, stored),
+            "keys" => again::<Shard<Blob>>(forms, kind, version, stored),
+            "keyspaces" => again::<Keyspaces>(forms, kind, version, stored),
+            "quotas" => again::<QuotaGroup>(forms, kind, version, stored),
+            "backup" => vec![backup_again(&pieces[0])],
+            other => panic!("{other}"),
+        };
+        assert!(again == pieces, "{what} {kind} in data format {forms} must re-encode to the same bytes");
+    }
+}

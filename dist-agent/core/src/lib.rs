@@ -1,0 +1,57 @@
+#![doc = include_str!("../README.md")]
+
+// `messages!` generates code that refers to the crate `dist_agent`.
+extern crate self as dist_agent;
+
+#[macro_use]
+mod macros;
+#[cfg(feature = "node")]
+pub mod node_support;
+pub mod budget;
+pub mod builder;
+pub mod former_names;
+pub mod testing;
+#[cfg(feature = "workers")]
+pub mod state_store;
+pub mod local_node;
+pub mod agents;
+pub mod quotas;
+pub mod blob;
+pub mod agent;
+// These three topics have the rank of `agent`. The first submodule of each sends requests, and has the rank of `agents`.
+pub mod effects;
+pub mod listeners;
+#[doc(hidden)]
+pub mod versions;
+pub mod caller;
+pub mod error;
+pub mod config;
+pub mod id;
+pub mod forms;
+
+pub use crate::agent::hook::{AgentHook, Change};
+pub use crate::agent::timers::OnTick;
+pub use crate::agent::{Agent, Moment, Outcome};
+pub use crate::agents::keys::Keys;
+pub use crate::agents::{AgentHandle, Agents};
+pub use crate::builder::AgentsBuilder;
+pub use crate::caller::Caller;
+pub use crate::config::AgentsConfig;
+pub use crate::effects::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
+pub use crate::error::AgentError;
+pub use crate::id::AgentId;
+pub use crate::listeners::Tells;
+pub use crate::listeners::feed::Position;
+pub use crate::listeners::listening::{Listener, Received};
+pub use crate::quotas::client::{QuotaLimits, Quotas};
+#[cfg(feature = "workers")]
+pub use crate::state_store::AgentStateStore;
+pub use dist_agent_api::Role;
+pub use quota::Rate;
+pub use raft_fleet::batched_comm::Identity;
+pub use rafted_value::{LogTime, Wire};
+
+// The code that the macros generate uses these crates.
+#[cfg(feature = "node")]
+pub use serde;
+pub use {dist_agent_macros, rafted_value};

@@ -1,0 +1,159 @@
+//! The messages that an agent sends to its listeners, and their encoding.
+//!
+//! A stored message carries the id of its format, not a version number. So if two programs define the message type
+//! differently, neither misreads the other's messages. If a message has an unknown format, the listener gets
+//! `Received::Missed` instead.
+
+pub mod listening;
+pub(crate) mod evicted_messages;
+pub mod feed;
+
+use std::any::TypeId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use raft_kv::written_version;
+use rafted_value::Context;
+
+use self::feed::{MAX_MESSAGE_BYTES, SMALL_MESSAGE_BYTES, Told};
+use super::versions::{FIRST_VERSION, Part, Versioned, decode_version, encode_version};
+use crate::agent::{Agent, Outcome};
+use crate::forms::LARGE_MESSAGES_SINCE;
+
+/// An agent type that pushes messages to listeners. A handler sends a message with [`Outcome::tell`], and
+/// [`AgentHandle::listen`](crate::AgentHandle::listen) receives it.
+///
+/// ```
+/// use dist_agent::{Agent, AgentId, Outcome, Tells, messages};
+///
+/// messages! {
+///     pub struct Room { lines: u64 }
+///     pub struct Said { text: String }
+/// }
+///
+/// impl Tells for Room {
+///     type Message = Said;
+/// }
+///
+/// impl Agent for Room {
+///     const MODULE: &'static str = "room";
+///     type Command = String;
+///     type Reply = u64;
+/// #   type Query = ();
+/// #   type Answer = ();
+/// #   fn handle_query(&self, _: &AgentId, (): ()) {}
+///
+///     fn handle_command(_: &AgentId, room: Option<&Self>, text: String) -> Outcome<Self, u64> {
+///         let lines = room.map_or(0, |room| room.lines) + 1;
+///         Outcome::set(Room { lines }, lines).tell(Said { text })
+///     }
+///     // …
+/// }
+/// ```
+pub trait Tells: Agent {
+    /// The type of the messages: a type of [`messages!`](crate::messages), a string or a number. To add a field or a
+    /// variant, mark it with `#[since]`. After any other change, listeners cannot read the older messages, and get
+    /// [`Received::Missed`](crate::Received::Missed) instead.
+    type Message: Versioned;
+}
+
+impl<A: Tells, R> Outcome<A, R> {
+    /// Sends a message to all listeners of this agent. Listeners get the message if and only if this outcome is
+    /// committed. The agent never waits for a listener.
+    ///
+    /// The agent keeps its last 1,000 messages, up to 128 KiB in total, for listeners that reconnect. A message counts
+    /// with at most 32 KiB toward this total. If an encoded message has more than 1 MiB, the command is refused as
+    /// [`Malformed`](crate::AgentError::Malformed), and changes nothing.
+    #[must_use]
+    pub fn tell(mut self, message: A::Message) -> Self {
+        self.told.push(write(&message));
+        self
+    }
+
+    /// The messages of [`Outcome::tell`], in order. In a test, compare them with the messages that you expect.
+    pub fn told(&self) -> Vec<A::Message> {
+        self.told.iter().flatten().filter_map(read).collect()
+    }
+}
+
+/// Encodes a message in the oldest format that can represent it, so that nodes with an older program can read it.
+fn write<T: Versioned>(message: &T) -> Result<Told, String> {
+    let formats = format_ids::<T>();
+    let mut versions = (FIRST_VERSION..).zip(formats.iter());
+    let told = versions.find_map(|(version, &form)| Some(Told { form, bytes: encode_version(version, message)? }));
+    match told {
+        Some(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
+        Some(Told { bytes, .. }) => Err(format!(
+            "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: tell less, and let \
+             listeners query the rest",
+            bytes.len()
+        )),
+        None => Err("a message for listeners cannot be encoded".to_owned()),
+    }
+}
+
+/// Refuses large messages in a log entry of an earlier release's format. That release refuses them, so a replica that
+/// runs or replays the handler must do the same.
+pub(super) fn check_format(context: &Context<'_>, messages: &[Told]) -> Result<(), String> {
+    match messages.iter().map(|told| told.bytes.len()).find(|bytes| *bytes > SMALL_MESSAGE_BYTES) {
+        Some(bytes) if written_version(context) < LARGE_MESSAGES_SINCE => Err(format!(
+            "a message for listeners has {bytes} bytes, and at most {SMALL_MESSAGE_BYTES} are allowed until the \
+             upgrade of dist-agent is released: send less, or run `ctl upgrade release`"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Decodes a message. Returns `None` if no version of `T` has the message's format.
+pub fn read<T: Versioned>(told: &Told) -> Option<T> {
+    let formats = format_ids::<T>();
+    let (version, _) = (FIRST_VERSION..).zip(formats.iter()).find(|(_, form)| **form == told.form)?;
+    decode_version(version, &told.bytes).ok()
+}
+
+/// Returns the format id of each version of `T`, oldest first. The ids are cached, because describing a type is slow.
+fn format_ids<T: Versioned>() -> Arc<[u32]> {
+    static IDS: RwLock<BTreeMap<TypeId, Arc<[u32]>>> = RwLock::new(BTreeMap::new());
+    if let Some(ids) = IDS.read().get(&TypeId::of::<T>()) {
+        return ids.clone();
+    }
+    let part = Part::<T>::new(T::NUMBER);
+    let ids = (FIRST_VERSION..=T::NUMBER).map(|version| part.describe(version).form()).collect();
+    IDS.write().entry(TypeId::of::<T>()).or_insert(ids).clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    mod one {
+        crate::messages! { pub struct Said { pub text: String } }
+    }
+    mod two {
+        crate::messages! { pub struct Said { pub text: String, #[since(2)] pub stars: u32 } }
+    }
+    mod renamed {
+        crate::messages! { pub struct Said { pub name: String } }
+    }
+
+    #[test]
+    fn a_large_message_is_refused_only_in_the_formats_of_earlier_releases() {
+        for (version, bytes, is_allowed) in [(4, 32_768, true), (4, 32_769, false), (5, 32_769, true)] {
+            let context = Context::new(rafted_value::LogTime::default(), 1, None).with_version(version);
+            let checked = check_format(&context, &[Told { form: 1, bytes: vec![0; bytes] }]);
+            assert_eq!(checked.is_ok(), is_allowed, "{bytes} bytes in version {version}");
+        }
+    }
+
+    #[test]
+    fn a_message_is_read_by_each_program_that_knows_its_format_and_by_no_other() {
+        let (text, old) = (|| "hi".to_owned(), write(&one::Said { text: "hi".to_owned() }).unwrap());
+        assert_eq!(read(&old), Some(two::Said { text: text(), stars: 0 }));
+        assert_eq!(read::<renamed::Said>(&old), None);
+        assert_eq!(write(&two::Said { text: text(), stars: 0 }), Ok(old));
+        let new = write(&two::Said { text: text(), stars: 3 }).unwrap();
+        assert_eq!((read(&new), read::<one::Said>(&new)), (Some(two::Said { text: text(), stars: 3 }), None));
+        assert!(write(&"x".repeat(MAX_MESSAGE_BYTES)).unwrap_err().contains("at most 1048576"));
+    }
+}

@@ -1,0 +1,12 @@
+//! The code that the node shares with `ctl`, and axum's traits for this crate's types, which no other crate may
+//! implement.
+#![allow(missing_docs, reason = "public only for the node")]
+
+pub mod http_caller;
+pub mod http_error;
+pub mod backup;
+pub mod text_file;
+pub mod compressed;
+pub mod duration;
+pub mod rate;
+pub mod own_name;

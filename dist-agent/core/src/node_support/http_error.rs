@@ -1,0 +1,311 @@
+//! Turns the errors of all crates into errors of the HTTP interface.
+
+use std::time::Duration;
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{Detail, ErrorBody};
+use raft_fleet::{NodeError, RecoverError, UpgradeRefused};
+use raft_kv::{KeyedValue as _, KvError};
+
+use crate::agents::keys::KeysError;
+use crate::blob::Blob;
+use crate::error::cause::Cause;
+use crate::error::{AgentError, IdempotencyKeyError};
+use crate::id::IdError;
+use crate::node_support::own_name::own_name;
+
+/// The default for `Retry-After`, used if the error does not specify a retry delay.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// An error of the HTTP interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiError {
+    /// The kind of the error.
+    pub code: Code,
+    /// The explanation for a person.
+    pub message: String,
+    /// How long the client should wait before it retries. Set for all errors with status 429.
+    pub retry_after: Option<Duration>,
+    /// Distinguishes errors that have the same code.
+    pub detail: Option<Detail>,
+}
+
+impl ApiError {
+    /// Makes an error with the default retry delay.
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
+        let retry_after = (code.status() == StatusCode::TOO_MANY_REQUESTS).then_some(RETRY_AFTER);
+        Self { code, message: message.into(), retry_after, detail: None }
+    }
+
+    /// Makes the error for a malformed request.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(Code::InvalidRequest, message)
+    }
+
+    /// The error for a pagination cursor that does not belong to the requested list.
+    pub fn wrong_cursor() -> Self {
+        Self::invalid("the cursor is not valid for this list: pass `next` from the previous page unchanged")
+    }
+
+    /// The body of the answer.
+    pub fn body(&self) -> ErrorBody {
+        let (error, message) = (self.code.name().to_owned(), self.message.clone());
+        ErrorBody { error, message, retry_after_ms: self.retry_millis(), detail: self.detail }
+    }
+
+    fn retry_millis(&self) -> Option<u64> {
+        self.retry_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, axum::Json(self.body())).into_response();
+        if self.code == Code::Unauthenticated {
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            // Close the connection, so that a retry may reach another node. A load balancer in front of the nodes may
+            // choose a node per connection, not per request.
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if let Some(millis) = self.retry_millis() {
+            // The header takes whole seconds. Round up, so that it is never less than `retry_after_ms` in the body.
+            response.headers_mut().insert(header::RETRY_AFTER, millis.div_ceil(1_000).max(1).into());
+        }
+        response
+    }
+}
+
+impl From<AgentError> for ApiError {
+    fn from(error: AgentError) -> Self {
+        let code = error.code();
+        match &error {
+            AgentError::Malformed { reason, .. } if code == Code::Forbidden => Self::new(code, reason),
+            AgentError::QuotaNotFound { quota } => Self::new(code, no_quota(quota)),
+            AgentError::RateLimited { retry_after, .. } | AgentError::Overloaded { retry_after, .. } => {
+                Self { retry_after: Some(*retry_after), ..Self::new(code, error.to_string()) }
+            }
+            _ if Cause::of(&error) == Some(Cause::EncodedSize) => Self::new(code, format!("{error}. {ENCODED_SIZE}")),
+            _ => Self::new(code, error.to_string()),
+        }
+    }
+}
+
+const ENCODED_SIZE: &str = "This is the encoded size, which can be 8 times the size of the JSON: in free-form JSON, \
+    each value takes at least 16 bytes. A long string takes only its length";
+
+/// Returns the message for a missing quota. It includes the command that creates the quota, because this is often the
+/// first error that new users see.
+fn no_quota(quota: &str) -> String {
+    format!("the quota {quota:?} does not exist: create it with `{} ctl quota put {quota} unlimited`", own_name())
+}
+
+impl From<IdError> for ApiError {
+    fn from(error: IdError) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl From<IdempotencyKeyError> for ApiError {
+    fn from(error: IdempotencyKeyError) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl From<KeysError> for ApiError {
+    fn from(error: KeysError) -> Self {
+        match error {
+            KeysError::Invalid(reason) => Self::invalid(reason),
+            KeysError::TooLarge { .. } | KeysError::TooManyKeys(_) => Self::new(Code::TooLarge, error.to_string()),
+            KeysError::ConditionFailed { .. } => Self::new(Code::PreconditionFailed, error.to_string()),
+            KeysError::Refused(error) => error.into(),
+            KeysError::Keyspace(error) => error.into(),
+        }
+    }
+}
+
+impl From<KvError> for ApiError {
+    fn from(error: KvError) -> Self {
+        let message = error.to_string();
+        let code = match error {
+            KvError::NotHappened(reason) => return AgentError::from(reason).into(),
+            KvError::Moving { .. } | KvError::NotServing { .. } => Code::NoLeader,
+            KvError::Unknown(reason) => return AgentError::from(reason).into(),
+            KvError::Failed(_) => Code::AgentFailed,
+            KvError::KeyNotFound { .. } => Code::KeyNotFound,
+            KvError::KeyspaceNotFound { name } => {
+                let program = own_name();
+                let message = format!("there is no keyspace {name}: create it by `{program} ctl keyspace put {name}`");
+                return Self::new(Code::KeyspaceNotFound, message);
+            }
+            KvError::WrongType { keyspace, type_name, expected } if expected == Blob::NAME => {
+                return Self::invalid(format!(
+                    "the keyspace {keyspace} has values of the type {type_name}, not plain bytes: only Rust code that \
+                     knows this type can read and write its keys"
+                ));
+            }
+            KvError::AlreadyExists { .. } => Code::AlreadyExists,
+            KvError::FixedShards { .. } => Code::InvalidRequest,
+            KvError::PreconditionFailed { .. } => Code::PreconditionFailed,
+            KvError::SerialTooOld { .. } => Code::SerialTooOld,
+            KvError::AlreadyDone { .. } => Code::AlreadyDone,
+            KvError::IdempotencyConflict { .. } => Code::IdempotencyConflict,
+            KvError::TooManyClients | KvError::TooManyKeyspaces => Code::Overloaded,
+            KvError::WrongType { .. }
+            | KvError::UnknownType { .. }
+            | KvError::Policy(_)
+            | KvError::InvalidName { .. }
+            | KvError::InvalidKey { .. }
+            | KvError::InvalidClient { .. } => Code::InvalidRequest,
+        };
+        Self::new(code, message)
+    }
+}
+
+impl From<NodeError> for ApiError {
+    fn from(error: NodeError) -> Self {
+        let message = error.to_string();
+        let code = match error {
+            NodeError::NotFound { .. } => Code::NodeNotFound,
+            NodeError::InUse { .. } | NodeError::LastNode { .. } | NodeError::StillDraining { .. } => {
+                Code::NotRemovable
+            }
+            NodeError::AlreadyDraining { .. }
+            | NodeError::AlreadyActive { .. }
+            | NodeError::Dead { .. }
+            | NodeError::Cancelled { .. } => Code::WrongState,
+            NodeError::NotHappened(reason) => return AgentError::from(reason).into(),
+            NodeError::Unknown(_) => Code::UnknownOutcome,
+            NodeError::Failed(_) => Code::Internal,
+        };
+        Self::new(code, message)
+    }
+}
+
+impl From<RecoverError> for ApiError {
+    fn from(error: RecoverError) -> Self {
+        let code = match error {
+            RecoverError::OtherCluster { .. } => Code::InvalidRequest,
+            RecoverError::NotReady => Code::NotReady,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+impl From<UpgradeRefused> for ApiError {
+    fn from(error: UpgradeRefused) -> Self {
+        let message = error.to_string();
+        let code = match error {
+            UpgradeRefused::NotHappened(reason) => return AgentError::from(reason).into(),
+            UpgradeRefused::Unknown(_) | UpgradeRefused::Undecided { .. } => Code::UnknownOutcome,
+            UpgradeRefused::Failed(_) => Code::Internal,
+            _ => Code::WrongState,
+        };
+        Self::new(code, message)
+    }
+}
+
+/// Answers with the status and the JSON body that `/v1` has for this error. The body includes the error's message.
+impl IntoResponse for AgentError {
+    fn into_response(self) -> Response {
+        ApiError::from(self).into_response()
+    }
+}
+
+/// Answers with the status and the JSON body that `/v1/kv` has for this error. The body includes the error's message.
+impl IntoResponse for KeysError {
+    fn into_response(self) -> Response {
+        ApiError::from(self).into_response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_fleet::rafted_value::{LogTime, NotHappened, UnknownOutcome};
+
+    use super::*;
+    use crate::agents::request_counts::failure;
+    use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
+
+    #[test]
+    fn each_error_has_its_status_and_code() {
+        let reason = String::new;
+        let rows = [
+            (AgentError::NotHappened { reason: reason() }, 503, "no_leader"),
+            (AgentError::Unknown { reason: reason() }, 504, "unknown_outcome"),
+            (UnknownOutcome::ReplyGone.into(), 409, "already_done"),
+            (AgentError::QuotaNotFound { quota: reason() }, 404, "quota_not_found"),
+            (AgentError::RateTooSmall { max_tokens: 2 }, 400, "invalid_request"),
+            (AgentError::QuotaLimitReached { quota: reason(), limit: 1, used: 1 }, 429, "quota_limit_reached"),
+            (AgentError::AgentFailed { reason: reason() }, 500, "agent_failed"),
+            (AgentError::TooLarge { reason: reason() }, 413, "too_large"),
+        ];
+        let reasons = [("no leader", 503, "no_leader"), (UPGRADE_FIRST, 409, "upgrade_pending")];
+        let reasons = reasons.into_iter().chain([(ASK_ANOTHER_NODE, 503, "other_version")]);
+        let reasons =
+            reasons.map(|(end, status, text)| (AgentError::NotHappened { reason: format!("x; {end}") }, status, text));
+        for (error, status, text) in rows.into_iter().chain(reasons) {
+            let response = ApiError::from(error.clone()).into_response();
+            assert_eq!((response.status().as_u16(), ApiError::from(error).code.name()), (status, text));
+            assert_eq!(response.headers().contains_key(header::CONNECTION), status == 503, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_leaderless_group_gives_the_code_no_leader() {
+        let (group, log_time) = (|| "g".to_owned(), LogTime::default());
+        let version = |lagging| NotHappened::VersionNotReadable { group: group(), version: 2, readable: None, lagging };
+        let table = [
+            (NotHappened::NoLeader { group: group(), waited: Duration::ZERO }, Code::NoLeader),
+            (NotHappened::DiskFull { group: group() }, Code::NotReady),
+            (NotHappened::TooFarAhead { group: group(), log_time, not_after: log_time }, Code::NotReady),
+            (version(Vec::new()), Code::UpgradePending),
+            (version(vec!["n1".to_owned()]), Code::OtherVersion),
+        ];
+        for (reason, code) in table {
+            assert_eq!(ApiError::from(AgentError::from(reason.clone())).code, code, "{reason}");
+        }
+    }
+
+    #[test]
+    fn requests_are_counted_by_the_codes_with_which_they_are_answered() {
+        let (reason, id) = (String::new, || Box::new(crate::id::AgentId::new("q", "m", "k").unwrap()));
+        let (key, retry_after) = (|| "c:1".parse().unwrap(), Duration::ZERO);
+        let errors = [
+            AgentError::Id(IdError::Key { bytes: 0 }),
+            AgentError::UnknownModule { module: reason(), known: Vec::new() },
+            AgentError::Malformed { module: reason(), reason: reason() },
+            AgentError::QuotaNotFound { quota: reason() },
+            AgentError::RateTooSmall { max_tokens: 2 },
+            AgentError::QuotaLimitReached { quota: reason(), limit: 1, used: 1 },
+            AgentError::AgentNotFound { id: id() },
+            AgentError::AgentFailed { reason: reason() },
+            AgentError::Overloaded { reason: reason(), retry_after },
+            AgentError::RateLimited { id: id(), retry_after },
+            AgentError::TooLarge { reason: reason() },
+            AgentError::IdempotencyConflict { key: key() },
+            AgentError::SerialTooOld { key: key() },
+            AgentError::AlreadyDone { key: key() },
+            AgentError::NotHappened { reason: reason() },
+            AgentError::Unknown { reason: reason() },
+            UnknownOutcome::ReplyGone.into(),
+        ];
+        for error in errors {
+            assert_eq!(failure(&error), ApiError::from(error.clone()).code.name(), "{error}");
+        }
+    }
+
+    #[test]
+    fn every_429_has_a_retry_delay() {
+        let reason = String::new();
+        let error = AgentError::Overloaded { reason, retry_after: Duration::from_millis(1_200) };
+        let response = ApiError::from(error).into_response();
+        assert_eq!(response.headers()[header::RETRY_AFTER], "2");
+        let limit = ApiError::new(Code::QuotaLimitReached, "").into_response();
+        assert_eq!(limit.headers()[header::RETRY_AFTER], "1");
+    }
+}

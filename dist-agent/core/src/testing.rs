@@ -1,0 +1,245 @@
+//! Lets you test agents without nodes, without `async` and without waiting.
+//!
+//! [`TestAgents`] runs agents with the same code as a real cluster, but on a simulated clock that the test advances:
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use dist_agent::testing::TestAgents;
+//! use dist_agent::{Agent, AgentId, Effect, OnTick, Outcome, messages};
+//!
+//! messages! { pub struct Reminder { text: String } }
+//!
+//! impl Agent for Reminder {
+//!     const MODULE: &'static str = "reminder";
+//!     type Command = String;
+//!     type Reply = ();
+//!     type Query = ();
+//!     type Answer = String;
+//!
+//!     fn handle_command(_: &AgentId, _: Option<&Self>, text: String) -> Outcome<Self, ()> {
+//!         Outcome::set(Self { text }, ()).on_tick(OnTick::Timeout { ticks: 3_600 })
+//!     }
+//!
+//!     fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
+//!         Outcome::remove(()).effect(Effect::deliver("mail", self.text.clone()))
+//!     }
+//!
+//!     fn handle_query(&self, _: &AgentId, (): ()) -> String {
+//!         self.text.clone()
+//!     }
+//! }
+//!
+//! let agents = TestAgents::new().with::<Reminder>();
+//! let tea = agents.agent::<Reminder>("acme", "tea");
+//! tea.command("drink it".into()).unwrap();
+//! assert_eq!(tea.query(()).unwrap(), "drink it");
+//!
+//! agents.pass(Duration::from_secs(3_600));
+//! assert_eq!(tea.state(), None);
+//! assert_eq!(agents.take_effects(), [Effect::deliver("mail", "drink it")]);
+//! ```
+//!
+//! A handler can also be called as a function. [`Outcome`](crate::Outcome) has methods to read what it returned:
+//!
+//! ```
+//! # use dist_agent::{Agent, AgentId, Effect, OnTick, Outcome, messages};
+//! # messages! { pub struct Lamp; }
+//! # impl Agent for Lamp {
+//! #     const MODULE: &'static str = "lamp";
+//! #     type Command = (); type Reply = bool; type Query = (); type Answer = ();
+//! #     fn handle_command(_: &AgentId, _: Option<&Self>, (): ()) -> Outcome<Self, bool> {
+//! #         Outcome::set(Lamp, true).on_tick(OnTick::Timeout { ticks: 60 }).effect(Effect::deliver("power", "on"))
+//! #     }
+//! #     fn handle_query(&self, _: &AgentId, (): ()) {}
+//! # }
+//! let id = AgentId::new("home", "lamp", "kitchen").unwrap();
+//! let outcome = Lamp::handle_command(&id, None, ());
+//! assert_eq!(outcome.reply(), &true);
+//! assert_eq!(outcome.timer(), OnTick::Timeout { ticks: 60 });
+//! assert_eq!(outcome.effects(), [Effect::deliver("power", "on")]);
+//! assert_eq!(outcome.after(None), Some(Lamp));
+//! ```
+
+mod shard;
+
+use std::cell::RefCell;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use rafted_value::{LogTime, Wire, decode, encode_to_vec};
+
+use self::shard::TestShard;
+use crate::agent::Agent;
+use crate::agent::module_registry::module_of;
+use crate::caller::Caller;
+use crate::config::AgentsConfig;
+use crate::effects::{Effect, EffectKind};
+use crate::error::AgentError;
+use crate::id::AgentId;
+use crate::listeners::{self, Tells};
+
+/// A test environment that runs agents in memory.
+///
+/// Commands, queries, timeouts and effects have the same results and errors as in a cluster, with these differences:
+///
+/// - **Time** advances only when you call [`TestAgents::pass`]. It starts on 2026-01-01. `SystemTime::now()` in a
+///   handler returns the machine's time; [`Agent::handle_command_at`] gets the simulated time.
+/// - **Effects** (outgoing messages) are carried out before the method that caused them returns. There are two
+///   exceptions: deliveries to sinks (other systems), and commands to an agent whose module (agent type) was not added
+///   to the test. These effects are kept for [`TestAgents::take_effects`].
+/// - **The test fails** if a timeout handler panics, or if an effect cannot be carried out. These errors have no caller
+///   to be returned to, so they would otherwise go unnoticed.
+/// - **Quotas** (tenants) need not be created, and have no limits.
+pub struct TestAgents {
+    shard: RefCell<TestShard>,
+}
+
+impl TestAgents {
+    /// Creates an empty test environment.
+    pub fn new() -> Self {
+        Self { shard: RefCell::new(TestShard::new()) }
+    }
+
+    /// Adds a type of agents.
+    #[must_use]
+    #[track_caller]
+    pub fn with<A: Agent>(self) -> Self {
+        self.shard.borrow_mut().add_module::<A>();
+        self
+    }
+
+    /// Copies the tick interval from `config`, so that timers run as they do on your nodes. A tick is the unit of
+    /// agents' timers, 1 s by default. The other settings have no effect in a test.
+    #[must_use]
+    pub fn config(self, config: &AgentsConfig) -> Self {
+        self.shard.borrow_mut().tick_interval = config.tick_interval();
+        self
+    }
+
+    /// Returns a handle to the agent of type `A` with this key. The agent need not exist.
+    #[track_caller]
+    pub fn agent<A: Agent>(&self, quota: &str, key: &str) -> TestAgent<'_, A> {
+        let name = std::any::type_name::<A>();
+        let is_known = self.shard.borrow().has_module(A::MODULE);
+        assert!(is_known, "the module {:?} is not in this test: add .with::<{name}>() to TestAgents::new()", A::MODULE);
+        let id = AgentId::of(quota, A::MODULE, key).unwrap_or_else(|error| panic!("{error}"));
+        TestAgent { agents: self, id, agent: PhantomData }
+    }
+
+    /// Advances the simulated clock. Timeouts run one after another as they become due. An agent that has set
+    /// `OnTick::Deactivate { ticks }` is deleted once it has been idle for `ticks` ticks.
+    #[track_caller]
+    pub fn pass(&self, time: Duration) {
+        self.shard.borrow_mut().pass(time);
+    }
+
+    /// The simulated time, as handlers get it in [`Moment::log_time`](crate::Moment::log_time).
+    pub fn now(&self) -> LogTime {
+        self.shard.borrow().now()
+    }
+
+    /// Returns the outgoing effects since the last call, in order. These are deliveries to sinks, and commands to
+    /// modules that were not added to the test.
+    pub fn take_effects(&self) -> Vec<Effect> {
+        std::mem::take(&mut self.shard.borrow_mut().sent)
+    }
+
+    /// Replaces the module `A::MODULE` with its new version `A`, as if all nodes had been upgraded. The module's agents
+    /// keep their stored bytes, and [`Agent::upgrade`] converts them. The test fails if the state of any agent cannot
+    /// be read.
+    ///
+    /// A [`TestAgent`] of the old type keeps sending commands in the old version, like a client that was not upgraded.
+    /// [`Agent::upgrade_command`] converts these commands.
+    #[track_caller]
+    pub fn upgrade<A: Agent>(&self) {
+        self.shard.borrow_mut().upgrade::<A>();
+    }
+}
+
+impl Default for TestAgents {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// One agent in a test, whether it exists or not.
+pub struct TestAgent<'a, A> {
+    agents: &'a TestAgents,
+    id: AgentId,
+    agent: PhantomData<fn() -> A>,
+}
+
+impl<A: Agent> TestAgent<'_, A> {
+    /// Runs a command from [`Caller::Program`], and then the effects that it has caused.
+    #[track_caller]
+    pub fn command(&self, command: A::Command) -> Result<A::Reply, AgentError> {
+        self.command_from(Caller::Program, command)
+    }
+
+    /// Like [`TestAgent::command`], but for any caller. To test a sink's answer, pass [`Caller::Sink`].
+    #[track_caller]
+    pub fn command_from(&self, caller: Caller, command: A::Command) -> Result<A::Reply, AgentError> {
+        let command = self.encode(&command)?;
+        let mut shard = self.agents.shard.borrow_mut();
+        let reply = shard.command(&self.id, module_of::<A>(), (A::VERSION, command), (caller, None))?;
+        shard.carry_out_effects();
+        decode(&reply).map_err(|error| self.malformed(error))
+    }
+
+    /// Runs a query. Returns an error if the agent does not exist.
+    pub fn query(&self, query: A::Query) -> Result<A::Answer, AgentError> {
+        let query = self.encode(&query)?;
+        let answer = self.agents.shard.borrow().query(&self.id, module_of::<A>(), query)?;
+        decode(&answer).map_err(|error| self.malformed(error))
+    }
+
+    /// The state of the agent; `None` if it does not exist.
+    #[track_caller]
+    pub fn state(&self) -> Option<A> {
+        self.agents.shard.borrow().state(&self.id)
+    }
+
+    fn encode<T: Wire>(&self, message: &T) -> Result<Vec<u8>, AgentError> {
+        encode_to_vec(message).map_err(|error| self.malformed(error))
+    }
+
+    fn malformed(&self, error: impl std::fmt::Display) -> AgentError {
+        AgentError::Malformed { module: self.id.module().to_owned(), reason: error.to_string() }
+    }
+}
+
+impl<A: Tells> TestAgent<'_, A> {
+    /// Returns the messages that the agent has sent with [`Outcome::tell`](crate::Outcome::tell) since the last call,
+    /// in order.
+    pub fn take_told(&self) -> Vec<A::Message> {
+        let told = self.agents.shard.borrow_mut().told.remove(self.id.as_stored());
+        told.iter().flatten().filter_map(listeners::read).collect()
+    }
+}
+
+impl Effect {
+    /// Decodes the command that this effect sends to an agent of type `A`. Returns `None` if the effect is not a
+    /// command to such an agent, or if the command's version is not `A::VERSION`.
+    pub fn as_command<A: Agent>(&self) -> Option<(AgentId, A::Command)> {
+        match self.0.as_ref().ok()? {
+            EffectKind::Command { quota, module, key, version, command }
+                if module == A::MODULE && *version == A::VERSION =>
+            {
+                Some((AgentId::of(quota, module, key).ok()?, decode(command).ok()?))
+            }
+            _ => None,
+        }
+    }
+
+    /// The sink and the payload; `None` if this effect is a command.
+    pub fn as_delivery(&self) -> Option<(&str, &[u8])> {
+        match self.0.as_ref().ok()? {
+            EffectKind::Deliver { sink, payload } => Some((sink, payload)),
+            EffectKind::Command { .. } => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,283 @@
+//! The in-memory shard that holds all agents of a test. It runs commands and stores their results with the same code as
+//! a cluster, but has no Raft log.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use raft_kv::{Basis, Decided, Deciding, KeyedValue, Next};
+use rafted_value::{Context, LogTime};
+
+use crate::agent::Agent;
+use crate::agent::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, SlotGrant, UserCommand, UserQuery,
+};
+use crate::agent::module_registry::{InUse, Module, RegisterError, Registry};
+use crate::agent::sender::Call;
+use crate::agents::replies::{answered, replied};
+use crate::caller::Caller;
+use crate::config::AgentsConfig;
+use crate::effects::outbox::{PendingEffect, check_hops};
+use crate::effects::{Effect, EffectKind};
+use crate::error::AgentError;
+use crate::id::AgentId;
+use crate::listeners::feed::{Feed, Position, Told};
+use crate::versions::conversions::read;
+
+/// The beginning of the year 2026, in ms. Each test begins at this time, so its results do not depend on when it runs.
+const START: LogTime = LogTime::from_millis(1_767_225_600_000);
+
+/// The incarnation of all quotas. An incarnation is a number that distinguishes a quota from deleted ones with the same
+/// name. It is constant here, because a test never deletes a quota.
+const INCARNATION: u64 = 1;
+
+/// The slot (the permission to create an agent in a quota) that each new agent gets. One constant is enough, because
+/// quotas have no limits in a test.
+const SLOT: SlotGrant = SlotGrant { reservation: 1, use_by: u64::MAX };
+
+/// The term of the only leader, which never changes.
+const TERM: u64 = 1;
+
+pub(super) struct TestShard {
+    /// Each module (agent type) has its own registry, so that an upgrade can replace a single module.
+    modules: BTreeMap<&'static str, Registry>,
+    pub(super) tick_interval: Duration,
+    now: LogTime,
+    /// The number of commands and timeouts so far.
+    index: u64,
+    agents: BTreeMap<String, AgentCell>,
+    /// The agents with a timer, by the time at which it is due.
+    due: BTreeSet<(LogTime, String)>,
+    /// The agents that may have pending effects (outgoing messages).
+    senders: VecDeque<String>,
+    /// The outgoing effects, for `TestAgents::take_effects`.
+    pub(super) sent: Vec<Effect>,
+    /// The messages of each agent, for `TestAgent::take_told`.
+    pub(super) told: BTreeMap<String, Vec<Told>>,
+}
+
+impl TestShard {
+    pub(super) fn new() -> Self {
+        Self {
+            modules: BTreeMap::new(),
+            tick_interval: AgentsConfig::default().tick_interval(),
+            now: START,
+            index: 0,
+            agents: BTreeMap::new(),
+            due: BTreeSet::new(),
+            senders: VecDeque::new(),
+            sent: Vec::new(),
+            told: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn now(&self) -> LogTime {
+        self.now
+    }
+
+    pub(super) fn has_module(&self, module: &str) -> bool {
+        self.modules.contains_key(module)
+    }
+
+    #[track_caller]
+    pub(super) fn add_module<A: Agent>(&mut self) {
+        let known = self.modules.insert(A::MODULE, registry::<A>());
+        assert!(known.is_none(), "{}", RegisterError::Twice { module: A::MODULE });
+    }
+
+    #[track_caller]
+    pub(super) fn upgrade<A: Agent>(&mut self) {
+        let former = self.modules.insert(A::MODULE, registry::<A>());
+        assert!(former.is_some(), "the module {:?} is not in this test, so it cannot be upgraded", A::MODULE);
+        for id in self.agents.keys().filter_map(|key| AgentId::from_stored(key).ok()) {
+            if id.module() == A::MODULE {
+                self.state::<A>(&id);
+            }
+        }
+    }
+
+    #[track_caller]
+    pub(super) fn state<A: Agent>(&self, id: &AgentId) -> Option<A> {
+        let state = self.agents.get(id.as_stored())?.stored()?;
+        Some(read(state).unwrap_or_else(|error| panic!("the state of agent {id} cannot be read: {error}")))
+    }
+
+    pub(super) fn query(&self, id: &AgentId, module: &dyn Module, query: Vec<u8>) -> Result<Vec<u8>, AgentError> {
+        let version = module.query_version();
+        let query = AgentQuery::User(UserQuery { incarnation: INCARNATION, version, query });
+        let answer = match self.agents.get(id.as_stored()) {
+            Some(agent) => agent.query_in(&self.context(id.as_stored()), id.as_stored(), query),
+            None => AgentAnswer::NotFound { newer: false },
+        };
+        answered(id, module, version, answer)
+    }
+
+    /// Runs a command. `version` is the version of the module (agent type) with which the command was encoded. `origin`
+    /// is set if the command was sent by an agent, as an effect.
+    pub(super) fn command(
+        &mut self,
+        id: &AgentId,
+        module: &dyn Module,
+        (version, command): (u32, Vec<u8>),
+        (caller, origin): (Caller, Option<Origin>),
+    ) -> Result<Vec<u8>, AgentError> {
+        module.check_caller(id, (version, &command), &caller, &BTreeSet::new())?;
+        let registered = self.modules.get(id.module()).and_then(|registry| registry.shared_module(id.module()));
+        let raised = registered.as_deref().and_then(|module| {
+            module.raised_command(version, &command).map(|command| (module, module.version(), command))
+        });
+        let (module, version, command) = raised.unwrap_or((module, version, command));
+        let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
+        let command =
+            UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
+        let sender = if let Caller::Agent(sender) = &caller { sender.module() } else { "" };
+        let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
+        let is_kept = sender.is_some_and(Module::keeps_refused_effects);
+        match self.run(id.as_stored(), Call { caller, answers: None, command }.into())? {
+            AgentReply::Declined(_) if is_kept => {
+                Err(AgentError::AgentFailed { reason: "its target refused it".to_owned() })
+            }
+            reply => replied(id, module, reply),
+        }
+    }
+
+    #[track_caller]
+    pub(super) fn pass(&mut self, time: Duration) {
+        let end = self.now.saturating_add(time);
+        while let Some((due, key)) = self.due.first().filter(|(due, _)| *due <= end).cloned() {
+            self.now = self.now.max(due);
+            self.time_out(&key);
+            self.carry_out_effects();
+        }
+        self.now = end;
+    }
+
+    /// Carries out all effects, round-robin over the agents that sent them.
+    #[track_caller]
+    pub(super) fn carry_out_effects(&mut self) {
+        let mut refused = 0;
+        while let Some(key) = self.senders.pop_front() {
+            let Some(outbox) = self.agents.get(&key).and_then(|agent| agent.outbox.clone()) else { continue };
+            let Some(PendingEffect { serial, hops, kind }) = outbox.waiting.first().cloned() else { continue };
+            if let Err(reason) = check_hops(hops) {
+                panic!("an effect of agent {key} cannot be carried out: {kind}: {reason}");
+            }
+            match self.carry_out(&key, kind.clone(), hops) {
+                Ok(()) => {
+                    let settled = AgentCommand::Settle { epoch: outbox.epoch, done: vec![serial], dead: Vec::new() };
+                    let _ = self.run(&key, settled);
+                    refused = 0;
+                }
+                // The target has too many pending effects of its own. Retry after it has carried out some of them.
+                Err(AgentError::Overloaded { .. }) if refused < self.senders.len() => {
+                    self.senders.push_back(key);
+                    refused += 1;
+                }
+                Err(error) => panic!("an effect of agent {key} cannot be carried out: {kind}: {error}"),
+            }
+        }
+    }
+
+    fn carry_out(&mut self, sender: &str, kind: EffectKind, hops: u8) -> Result<(), AgentError> {
+        let target = match &kind {
+            EffectKind::Command { module, .. } => {
+                self.modules.get(module.as_str()).and_then(|registry| registry.shared_module(module))
+            }
+            EffectKind::Deliver { .. } => None,
+        };
+        match (kind, target) {
+            (EffectKind::Command { quota, module, key, version, command }, Some(target)) => {
+                let from = (Caller::Agent(AgentId::from_stored(sender)?), Some(Origin { hops, use_by: u64::MAX }));
+                self.command(&AgentId::new(quota, module, key)?, &*target, (version, command), from).map(drop)
+            }
+            (kind, _) => {
+                self.sent.push(Effect(Ok(kind)));
+                Ok(())
+            }
+        }
+    }
+
+    /// Runs a command in the same two steps as a shard: the leader decides the outcome, and then a replica applies it.
+    fn run(&mut self, key: &str, command: AgentCommand) -> Result<AgentReply, AgentError> {
+        self.index += 1;
+        let (context, agent) = (self.context(key), self.agents.get(key));
+        let decided = self.deciding(key, |deciding| AgentCell::decide(deciding, key, command.clone()));
+        let command = match decided {
+            Decided::Command { command, .. } => command,
+            Decided::Elsewhere(reason) => return Err(AgentError::NotHappened { reason }),
+            _ => command,
+        };
+        let outcome = AgentCell::command_in(&context, agent, key, command);
+        self.put(key, outcome.next);
+        Ok(outcome.reply)
+    }
+
+    /// Fires the agent's timer. Depending on the timer, this runs the timeout handler, or deletes the agent because it
+    /// is idle.
+    #[track_caller]
+    fn time_out(&mut self, key: &str) {
+        self.index += 1;
+        let (context, Some(agent)) = (self.context(key), self.agents.get(key)) else { return };
+        let next = match self.deciding(key, |deciding| AgentCell::decide_timeout(deciding, key)) {
+            Decided::Command { command, .. } => AgentCell::command_in(&context, Some(agent), key, command).next,
+            _ => AgentCell::timeout(&context, agent, key).next,
+        };
+        let failed =
+            context.environment::<Registry>().map(|module| module.failed_timeouts.recent(self.now, Duration::ZERO));
+        if let Some((_, failed)) = failed.and_then(|mut failed| failed.pop_first()) {
+            panic!("the timeout of agent {key} has failed: {}", failed.reason);
+        }
+        self.put(key, next);
+    }
+
+    fn deciding<T>(&self, key: &str, decide: impl FnOnce(&Deciding<'_, AgentCell>) -> T) -> T {
+        let basis = Basis::Known { value: self.agents.get(key), is_settled: true };
+        let hands_over = Cell::new(false);
+        let mut deciding = Deciding::new(basis, self.context(key), &hands_over);
+        // In a cluster, each new state of an agent gets a random number as its id. Use `index` instead, which is also
+        // unique.
+        deciding.random = self.index;
+        decide(&deciding)
+    }
+
+    /// The context in which a command for this agent runs.
+    fn context(&self, key: &str) -> Context<'_> {
+        let id = AgentId::from_stored(key);
+        let registry = id.ok().and_then(|id| self.modules.get(id.module()));
+        let registry = registry.map(|registry| registry as &(dyn std::any::Any + Send + Sync));
+        Context::new(self.now, self.index, registry).with_term(TERM).with_version(AgentCell::VERSION)
+    }
+
+    fn put(&mut self, key: &str, next: Next<AgentCell>) {
+        let next = match next {
+            Next::Keep => return,
+            Next::Set(agent) => Some(agent),
+            Next::Remove => None,
+        };
+        if let Some(feed) = next.as_ref().and_then(AgentCell::feed) {
+            let known = self.agents.get(key).and_then(AgentCell::feed).map_or(Position::START, Feed::end);
+            self.told.entry(key.to_owned()).or_default().extend(feed.after(known).messages());
+        }
+        let due = |agent: &AgentCell| Some((agent.deadline()?, key.to_owned()));
+        if let Some(due) = self.agents.remove(key).as_ref().and_then(due) {
+            self.due.remove(&due);
+        }
+        if let Some(agent) = next {
+            self.due.extend(due(&agent));
+            if agent.outbox.is_some() {
+                self.senders.push_back(key.to_owned());
+            }
+            self.agents.insert(key.to_owned(), agent);
+        }
+    }
+}
+
+/// Creates a registry that has only the module `A`, and assumes that all nodes run its newest version.
+#[track_caller]
+fn registry<A: Agent>() -> Registry {
+    let mut registry = Registry::new();
+    registry.register::<A>().unwrap_or_else(|error| panic!("{error}"));
+    let version = registry.module(A::MODULE).map_or(A::VERSION, Module::version);
+    registry.learn_versions_from(Box::new(move |_| Some(InUse { version, is_held: false })));
+    registry
+}

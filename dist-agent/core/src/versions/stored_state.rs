@@ -1,0 +1,62 @@
+//! An agent's state as its module (agent type) encoded it, and the errors that can occur when a state is read or a
+//! handler runs.
+
+use rafted_value::UpgradeError;
+
+/// An encoded state, and the version of the module that wrote it.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredState<'a> {
+    pub version: u32,
+    /// The id of the state's format; 0 if it is not known.
+    pub form: u32,
+    pub bytes: &'a [u8],
+}
+
+rafted_value::messages! {
+    /// Why a handler did not complete. The agent is unchanged.
+    #[derive(Eq)]
+    pub enum HandlerError {
+        /// The bytes are not a valid command or query of this module.
+        Malformed(String),
+        /// The handler panicked, or its state cannot be read or written.
+        Failed(String),
+        /// The state's version is known to this program, but the state is not in the format that the program has for
+        /// that version. This means that the state type was changed without increasing the module's version.
+        OtherFormat(String),
+        /// This program does not support the version of the data: the command is too new or too old, or the state is
+        /// too new. Nodes with another version of the program may be able to run the command.
+        Unable(String),
+        /// The state has an older version, which this program no longer reads.
+        Outdated(String),
+        /// The handler's effects have no room now. Only decisions contain this error.
+        OutboxFull,
+        /// The handler's outcome would add data while a node is full.
+        WouldGrow,
+    }
+}
+
+impl std::fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Malformed(reason)
+            | Self::Failed(reason)
+            | Self::OtherFormat(reason)
+            | Self::Unable(reason)
+            | Self::Outdated(reason) => reason,
+            Self::OutboxFull => "the agent has too many effects waiting",
+            Self::WouldGrow => "the agent would grow while a node is full",
+        })
+    }
+}
+
+pub(crate) fn unable(error: UpgradeError) -> HandlerError {
+    match error {
+        // The bytes are invalid for the version that they claim to have, so no other program can read them either.
+        UpgradeError::Malformed(error) => HandlerError::Malformed(error.to_string()),
+        error => HandlerError::Unable(error.to_string()),
+    }
+}
+
+pub(crate) fn failed(error: impl std::fmt::Display) -> HandlerError {
+    HandlerError::Failed(error.to_string())
+}

@@ -1,0 +1,60 @@
+//! The arguments of `ctl quota`.
+
+use clap::Subcommand;
+use dist_agent_core::Rate;
+use dist_agent_core::node_support::rate;
+
+/// The subcommands of `ctl quota`.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(crate) enum QuotaCommand {
+    /// Lists the quotas, with their limits and their numbers of agents
+    List,
+    /// Shows the limits of one quota, and its number of agents
+    Get {
+        /// The name of the quota to show
+        quota: String,
+    },
+    /// Creates a quota, or changes its limits
+    Put {
+        /// The name of the quota to create or change
+        quota: String,
+        /// The maximum number of agents: a number, or `unlimited`
+        #[arg(value_parser = limit)]
+        limit: Limit,
+        /// Limit the rate of requests to each agent with a token bucket: MS_PER_TOKEN,MAX_TOKENS, such as 100,30. Each
+        /// node applies the limit separately. A command costs 3 tokens, and a query costs 1. If you omit this flag, the
+        /// quota has no rate limit, even if it had one before
+        #[arg(long, value_name = "RATE", value_parser = rate::read)]
+        rate_limit: Option<Rate>,
+    },
+    /// Deletes a quota and all its agents
+    Delete {
+        /// The name of the quota to delete
+        quota: String,
+    },
+}
+
+/// How many agents a quota allows; `None` is unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Limit(pub(crate) Option<u64>);
+
+fn limit(given: &str) -> Result<Limit, String> {
+    match given {
+        "unlimited" => Ok(Limit(None)),
+        number => number.parse().map(|limit| Limit(Some(limit))).map_err(|_| "give a number or `unlimited`".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_is_a_number_or_unlimited() {
+        let rows =
+            [("0", Some(Some(0))), ("100", Some(Some(100))), ("unlimited", Some(None)), ("-1", None), ("", None)];
+        for (given, expected) in rows {
+            assert_eq!(limit(given).ok(), expected.map(Limit), "{given:?}");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! The credentials of `ctl`: its token or client certificate, and the certificate authority with which it verifies the
+//! nodes.
+
+use std::path::Path;
+
+use dist_agent_client::https;
+use dist_agent_core::node_support::text_file::{self, FileError};
+use ureq::config::ConfigBuilder;
+use ureq::http::{HeaderValue, Request, Response, header};
+use ureq::middleware::{Middleware, MiddlewareNext};
+use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, parse_pem};
+use ureq::typestate::AgentScope;
+use ureq::{Body, SendBody};
+
+use crate::arguments::CredentialArgs;
+
+/// The environment variable that holds the token if no token file is given. No flag takes the token itself, because all
+/// users of a machine can see a process's command line.
+const TOKEN_VARIABLE: &str = "DIST_AGENT_CTL_TOKEN";
+
+/// Adds the credentials to the settings of an HTTP client.
+pub(super) fn add(
+    args: &CredentialArgs,
+    mut config: ConfigBuilder<AgentScope>,
+) -> Result<ConfigBuilder<AgentScope>, FileError> {
+    let by_environment = || std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.trim().is_empty());
+    let token = match &args.token_file {
+        Some(path) => Some((path.as_path(), text_file::read(path)?)),
+        None => by_environment().map(|token| (Path::new(TOKEN_VARIABLE), token)),
+    };
+    if let Some((source, token)) = token {
+        let token =
+            Some(token.trim()).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()));
+        let value = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok());
+        let mut value = value.ok_or_else(|| FileError::new(source, "it must be a token: ASCII text without spaces"))?;
+        value.set_sensitive(true);
+        config = config.middleware(Authorization(value));
+    }
+    let mut tls = https::tls();
+    if let Some(path) = &args.ca {
+        tls = tls.root_certs(RootCerts::new_with_certs(&certificates(path)?));
+    }
+    if let Some(path) = &args.certificate {
+        let key_path = path.with_extension("key");
+        let key = PrivateKey::from_pem(text_file::read(&key_path)?.as_bytes());
+        let key = key.map_err(|error| FileError::new(&key_path, error))?;
+        tls = tls.client_cert(Some(ClientCert::new_with_certs(&certificates(path)?, key)));
+    }
+    Ok(config.tls_config(tls.build()))
+}
+
+/// Adds the token to each request.
+struct Authorization(HeaderValue);
+
+impl Middleware for Authorization {
+    fn handle(
+        &self,
+        mut request: Request<SendBody<'_>>,
+        next: MiddlewareNext<'_>,
+    ) -> Result<Response<Body>, ureq::Error> {
+        request.headers_mut().insert(header::AUTHORIZATION, self.0.clone());
+        next.handle(request)
+    }
+}
+
+fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, FileError> {
+    let text = text_file::read(path)?;
+    let items = parse_pem(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let items = items.map_err(|error| FileError::new(path, error))?;
+    let certificates = items.into_iter().filter_map(|item| match item {
+        PemItem::Certificate(certificate) => Some(certificate),
+        _ => None,
+    });
+    let certificates: Vec<_> = certificates.collect();
+    if certificates.is_empty() { Err(FileError::new(path, "there is no certificate in it")) } else { Ok(certificates) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_a_wrong_credential_file_and_quote_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("given");
+        let refused = |args: &CredentialArgs| add(args, ureq::Agent::config_builder()).err().unwrap().to_string();
+        for wrong in ["", "\n", "two secrets", "secret\nsecret"] {
+            std::fs::write(&path, wrong).unwrap();
+            let error = refused(&CredentialArgs { token_file: Some(path.clone()), ..CredentialArgs::default() });
+            assert!(error.contains("given: it must be a token") && !error.contains("secret"), "{error}");
+            let error = refused(&CredentialArgs { ca: Some(path.clone()), ..CredentialArgs::default() });
+            assert!(error.contains("no certificate"), "{error}");
+            let error = refused(&CredentialArgs { certificate: Some(path.clone()), ..CredentialArgs::default() });
+            assert!(error.contains("given.key"), "{error}");
+        }
+    }
+}

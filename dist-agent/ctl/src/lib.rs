@@ -1,0 +1,351 @@
+#![doc = include_str!("../README.md")]
+
+mod agent_requests;
+mod lists;
+mod restore;
+mod backup;
+mod credentials;
+mod effects;
+mod watch_keys;
+mod query_all;
+mod events;
+mod keys;
+mod load;
+mod input;
+mod once;
+mod quota;
+mod recovery;
+mod redundancy;
+mod top;
+mod upgrade;
+mod requests;
+pub mod table;
+pub mod arguments;
+
+use std::io::{ErrorKind, Write};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dist_agent_api::bodies::{Detail, Force};
+use dist_agent_api::{Code, routes};
+use dist_agent_core::agent::module_registry::{RegisterError, Registry};
+use dist_agent_core::error::IdempotencyKey;
+use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_core::node_support::text_file::FileError;
+use dist_agent_dev::signals;
+use dist_agent_dev::table::for_terminal;
+use serde_json::{Value, json};
+
+use crate::arguments::{CTL_HTTP, CredentialArgs, CtlArgs, CtlCommand, Output};
+
+/// How long one request to one node may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for recovering Raft groups that have lost their majority. A recovery contacts all nodes, and every
+/// recovered group must elect a leader.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long it may take to restore a part of a backup, or to create a keyspace.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The exit code for wrong usage, which is the same as clap's.
+const EXIT_USAGE: u8 = 2;
+
+/// The error of a command.
+#[derive(Debug, thiserror::Error)]
+enum CtlError {
+    /// No node could handle the request.
+    #[error("{message}{}", if *answered { "" } else { OTHER_NODES })]
+    NoNode {
+        /// The address and the error of each node that was tried.
+        message: String,
+        /// Whether at least one node answered, although with an error.
+        answered: bool,
+    },
+    /// A node answered with an error.
+    #[error("{message}")]
+    Refused {
+        /// `None` if the server is not a node, or if its code is newer than this program.
+        code: Option<Code>,
+        detail: Option<Detail>,
+        /// The code and the node's message.
+        message: String,
+    },
+    /// The request was sent, but its outcome is not known.
+    #[error(
+        "the request may or may not have happened: {why}; to retry it safely, repeat it with --idempotency-key {key}"
+    )]
+    Unknown {
+        /// The last error.
+        why: String,
+        /// The idempotency key of the request.
+        key: IdempotencyKey,
+    },
+    /// A key was stored without its expiry time, because the node runs an older program that ignores the expiry header.
+    #[error(
+        "{0} is stored, but it will not expire, because the node runs an older program: delete the key, or upgrade \
+         the cluster and store the key again"
+    )]
+    NoExpiry(String),
+    /// The user's input is missing or invalid, so no request was sent.
+    #[error("{0}")]
+    Input(String),
+    /// The answer is not JSON, so the server is probably not a dist-agent node.
+    #[error("the answer is not the expected JSON: {0}; check that --http is a node's HTTP address")]
+    NotANode(#[from] serde_json::Error),
+    /// A file cannot be read or written, or has the wrong content.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The file cannot be read, or contains no recovery plan.
+    #[error("{0}; give a file with the output of `ctl recover --plan`")]
+    NoPlan(FileError),
+    /// The program has registered an invalid module.
+    #[error(transparent)]
+    Modules(#[from] RegisterError),
+    /// The listed parts of the backup were not restored. All other parts were restored.
+    #[error("not everything is restored: {0}")]
+    NotRestored(String),
+    /// A restore has stopped early. Some agents may already be restored.
+    #[error(
+        "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait"
+    )]
+    Unfinished(Box<CtlError>),
+    /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
+    #[error("not everything can be restored: {0}")]
+    NotRestorable(String),
+    /// `ctl load` has stopped, or some lines of its file have failed.
+    #[error("{0}")]
+    Load(String),
+    /// The listed Raft groups were not recovered.
+    #[error("some groups were not recovered: {0}")]
+    NotRecovered(String),
+    /// A query of all agents has failed for some of them. The answers of the others were printed.
+    #[error("the query failed for {failures} of the agents, such as {first}")]
+    NotAllAnswered {
+        /// The number of agents that have not answered.
+        failures: u64,
+        /// The key and the error of the first such agent.
+        first: String,
+    },
+    /// Standard output is closed or full.
+    #[error("the command ran, but its answer could not be printed: {0}")]
+    Print(std::io::Error),
+}
+
+/// The hint that is appended to the error if no node answered.
+const OTHER_NODES: &str =
+    "; is the cluster up? Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
+
+/// Runs one command. `registry` has the modules of this program.
+pub fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>) -> ExitCode {
+    let node_timeout = match &args.command {
+        CtlCommand::Recover { .. } => RECOVERY_TIMEOUT,
+        // These commands create keyspaces, so they must wait for the new groups to elect leaders.
+        CtlCommand::Restore { .. } | CtlCommand::Keyspace(_) => RESTORE_TIMEOUT,
+        _ => REQUEST_TIMEOUT,
+    };
+    let answered = match &args.command {
+        CtlCommand::Restore { file, check: true, .. } => {
+            registry.map_err(CtlError::from).and_then(|registry| restore::offline::check(&registry, file)).map(Some)
+        }
+        _ => Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials)
+            .and_then(|client| answer(&client, args)),
+    };
+    let result = answered.and_then(|answer| {
+        let Some(answer) = answer else { return Ok(()) };
+        let printed = print(&answer, args.output);
+        // If both the command and the printing failed, report the command's failure.
+        answer.failure.map_or(printed, Err)
+    });
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        // The reader of the output, such as `head`, has closed the pipe. That is not an error.
+        Err(CtlError::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{} ctl: {}", own_name(), for_terminal(&error.to_string()));
+            if let CtlError::Input(_) = error { ExitCode::from(EXIT_USAGE) } else { ExitCode::FAILURE }
+        }
+    }
+}
+
+/// The warning that is printed below a list if the list may be outdated.
+const STALE: &str = "\nThis may be outdated: the node that answered is cut off, or the cluster has no majority.\n\
+                     A node that is not listed may still be a member of the cluster.\n";
+
+/// The output of a command in both formats: the node's JSON, and human-readable text.
+struct Answer {
+    json: Value,
+    text: String,
+    /// An error to report after the answer has been printed. If it is set, the command fails.
+    failure: Option<CtlError>,
+}
+
+impl Answer {
+    fn new(text: String, json: Value) -> Self {
+        Self { json, text, failure: None }
+    }
+
+    /// An answer that consists only of a message, for a request that returns no data.
+    fn message(text: String) -> Self {
+        Self { json: json!({"message": text}), text: format!("{text}\n"), failure: None }
+    }
+}
+
+/// Runs a command. Returns `None` if the command has already printed its answer.
+fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
+    let answer = match &args.command {
+        CtlCommand::Command { agent, once } => {
+            return agent_requests::command(client, agent, once, args.output).map(|()| None);
+        }
+        CtlCommand::Load(args) => load::run(client, args),
+        CtlCommand::Query { agent, age } => {
+            return agent_requests::query(client, agent, *age, args.output).map(|()| None);
+        }
+        CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
+        CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
+        CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
+        CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
+        CtlCommand::Effects(args) => effects::waiting(client, args),
+        CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
+        CtlCommand::Get { keyspace, key, age } => return keys::print(client, keyspace, key, *age).map(|()| None),
+        CtlCommand::Put { keyspace, key, value, expires, once } => {
+            keys::put(client, (keyspace, key), value, *expires, once)
+        }
+        CtlCommand::Delete { keyspace, key, once } => keys::delete(client, keyspace, key, once),
+        CtlCommand::WatchKeys { keyspace, prefix } => {
+            match watch_keys::run(client, keyspace, prefix.as_deref().unwrap_or_default(), args.output)? {}
+        }
+        CtlCommand::Keyspace(command) => keys::keyspace(client, command),
+        CtlCommand::Status => lists::status(client),
+        CtlCommand::Top => top::run(client),
+        CtlCommand::WaitSafe => redundancy::wait(client),
+        CtlCommand::Nodes => lists::nodes(client),
+        CtlCommand::Groups => lists::groups(client),
+        CtlCommand::Workers => lists::workers(client),
+        CtlCommand::Shards { keyspace } => lists::shards(client, keyspace.as_deref()),
+        CtlCommand::Agents { quota, module } => lists::agents(client, quota.as_deref(), module.as_deref()),
+        CtlCommand::Drain { node, cancel: true, .. } => {
+            client.ask(&routes::CANCEL_DRAIN.at(&[node]))?;
+            Ok(Answer::message(format!("the drain is cancelled: {node} can hold replicas again")))
+        }
+        CtlCommand::Drain { node, cancel: false, force } => {
+            client.ask(&routes::DRAIN.at(&[node]).query(&Force { force: *force }))?;
+            Ok(Answer::message(format!(
+                "{node} will move its replicas to other nodes, then leave the cluster and exit with code 0; make sure \
+                 that its supervisor does not restart it"
+            )))
+        }
+        CtlCommand::Remove { node, force } => {
+            client.ask(&routes::REMOVE_NODE.at(&[node]).query(&Force { force: *force }))?;
+            Ok(Answer::message(format!("{node} is removed")))
+        }
+        CtlCommand::Quota(command) => quota::run(client, command),
+        CtlCommand::Upgrade(command) => upgrade::run(client, *command),
+        CtlCommand::Recover { apply: None, .. } => recovery::plan(client),
+        CtlCommand::Recover { apply: Some(file), .. } => recovery::apply(client, file),
+        CtlCommand::Backup { file, without, no_pause } => {
+            return backup::save(client, file, backup::Wanted { without, pauses: !no_pause });
+        }
+        CtlCommand::Restore { file, dry_run: true, .. } => restore::dry_run(client, file),
+        CtlCommand::Restore { file, replace, .. } => restore::restore(client, file, *replace),
+        CtlCommand::Events => match events::print(client, args.output)? {},
+    };
+    answer.map(Some)
+}
+
+fn stale_note(is_stale: bool) -> &'static str {
+    if is_stale { STALE } else { "" }
+}
+
+fn print(answer: &Answer, output: Output) -> Result<(), CtlError> {
+    let text = match output {
+        Output::Json => format!("{}\n", answer.json),
+        Output::Table => answer.text.clone(),
+    };
+    write_out(std::io::stdout().lock(), for_terminal(&text).as_bytes())
+}
+
+/// Writes the answer of a command that has already run.
+fn write_out(mut output: impl Write, answer: &[u8]) -> Result<(), CtlError> {
+    output.write_all(answer).and_then(|()| output.flush()).map_err(CtlError::Print)
+}
+
+struct Client {
+    http: dist_agent_client::Client,
+    urls: Vec<String>,
+    /// The timeout per node for an administrative request.
+    node_timeout: Duration,
+    /// The total timeout of a request to an agent or a key, including retries.
+    timeout: Duration,
+}
+
+impl Client {
+    fn new(
+        urls: Vec<String>,
+        node_timeout: Duration,
+        timeout: Duration,
+        credentials: &CredentialArgs,
+    ) -> Result<Self, CtlError> {
+        let config = credentials::add(credentials, ureq::Agent::config_builder())?;
+        let scheme = if credentials.ca.is_some() { "https" } else { "http" };
+        // Tolerate spaces and a trailing comma, as in "a, b,". Both are common in environment variables.
+        let urls = urls.into_iter().map(|url| url.trim().to_owned()).filter(|url| !url.is_empty());
+        let urls = urls.map(|url| if url.contains("://") { url } else { format!("{scheme}://{url}") });
+        let mut urls: Vec<_> = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
+        // Treat an empty environment variable as unset, and use the default addresses.
+        if urls.is_empty() {
+            urls.extend(CTL_HTTP.split(',').map(str::to_owned));
+        }
+        Ok(Self {
+            http: dist_agent_client::Client::at(urls.clone(), config).cancel_when(signals::interrupted),
+            urls,
+            node_timeout,
+            timeout,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_list_of_nodes_counts_as_unset() {
+        for list in [vec![], vec![String::new()], vec![" ".to_owned(), String::new()]] {
+            let client = Client::new(list, REQUEST_TIMEOUT, REQUEST_TIMEOUT, &CredentialArgs::default()).unwrap();
+            assert_eq!(client.urls.join(","), CTL_HTTP);
+        }
+    }
+
+    /// A disk without space.
+    struct Full;
+
+    impl Write for Full {
+        fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
+            Err(ErrorKind::StorageFull.into())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_print_error_reports_that_the_command_ran() {
+        let error = write_out(Full, b"7\n").unwrap_err().to_string();
+        assert!(error.starts_with("the command ran, but") && error.contains("no storage space"), "{error}");
+    }
+
+    #[test]
+    fn the_error_for_an_unreachable_node_names_the_address() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(listener);
+        let client =
+            Client::new(vec![address.to_string()], REQUEST_TIMEOUT, REQUEST_TIMEOUT, &CredentialArgs::default())
+                .unwrap();
+        let error = lists::nodes(&client).err().unwrap();
+        assert!(error.to_string().contains(&address.to_string()), "{error}");
+    }
+}

@@ -1,0 +1,89 @@
+//! The progress file of `ctl load`. It records which lines of the loaded file have an outcome, so that an interrupted
+//! load can continue.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind, Write as _};
+use std::path::Path;
+
+use dist_agent_core::node_support::text_file::FileError;
+use serde::{Deserialize, Serialize};
+
+use super::lines::Contents;
+use super::with_suffix;
+use crate::arguments::LoadArgs;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Progress {
+    /// The client name in the load's idempotency keys.
+    pub(super) name: String,
+    quota: String,
+    /// The hash of the loaded file's lines.
+    digest: String,
+    pub(super) ran: u64,
+    pub(super) failed: u64,
+    /// All lines up to this one have an outcome.
+    pub(super) finished_through: u64,
+    /// One character for each non-empty line of the current *chunk*, the batch of lines that follows
+    /// `finished_through`. The character is `x` if the line has an outcome, and `.` otherwise.
+    pub(super) finished_after: String,
+    /// The numbers of the lines that may or may not have run, in ascending order.
+    pub(super) unsure: Vec<u64>,
+    /// Until this time, in seconds since 1970, the cluster remembers the idempotency keys of all lines in `unsure`.
+    pub(super) safe_until: u64,
+}
+
+impl Progress {
+    /// Reads the progress of an earlier run. If there was none, begins a new load.
+    pub(super) fn read_or_begin(path: &Path, args: &LoadArgs, contents: &Contents) -> Result<Self, FileError> {
+        let (quota, digest) = (args.quota.clone(), contents.digest.clone());
+        let name = format!("load-{:016x}", RandomState::new().hash_one(0));
+        let begin = || Self { name, quota: quota.clone(), digest: digest.clone(), ..Self::default() };
+        let bytes = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(begin()),
+            read => read.map_err(|error| FileError::new(path, error))?,
+        };
+        let saved: Self = serde_json::from_slice(&bytes).map_err(|error| {
+            FileError::new(path, format!("it is not the progress of a load ({error}): name another with --progress"))
+        })?;
+        // The earlier run has changed nothing, perhaps because its quota was misspelled.
+        if saved.ran == 0 && saved.failed == 0 && saved.unsure.is_empty() {
+            return Ok(begin());
+        }
+        let reason = if saved.digest != digest {
+            format!(
+                "it has changed since its load began: {} run, and {} failed. To continue, undo the change. To run all \
+                 lines from the start, delete {}",
+                super::counted(saved.ran, "line has", "lines have"),
+                super::counted(saved.failed, "has", "have"),
+                path.display()
+            )
+        } else if saved.quota != quota {
+            format!(
+                "its load began in the quota {:?}: to load it into {quota:?}, name a new file with --progress",
+                saved.quota
+            )
+        } else {
+            return Ok(saved);
+        };
+        Err(FileError::new(&args.file, reason))
+    }
+
+    /// Replaces the file. After a kill or a power failure, the file has either the old or the new content.
+    pub(super) fn write(&self, path: &Path) -> Result<(), FileError> {
+        let write = || -> io::Result<()> {
+            let partial = with_suffix(path, ".partial");
+            let mut file = File::create(&partial)?;
+            file.write_all(&serde_json::to_vec(self)?)?;
+            file.sync_all()?;
+            fs::rename(&partial, path)?;
+            #[cfg(unix)]
+            File::open(path.with_file_name("."))?.sync_all()?;
+            Ok(())
+        };
+        write().map_err(|error| {
+            FileError::new(path, format!("the progress cannot be saved: {error}; --progress names another file"))
+        })
+    }
+}

@@ -1,0 +1,261 @@
+//! `ctl query-all`: sends a query to all agents of a module (an agent type). It prints all answers or, with `--top`,
+//! the answers that contain the largest numbers. Memory holds only the current page and, with `--top`, the
+//! highest-ranking rows so far.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
+use std::time::Instant;
+
+use dist_agent_api::bodies::{KeyAnswer, PageQuery};
+use dist_agent_api::{Code, routes};
+use dist_agent_client::Request;
+use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_dev::table::for_terminal;
+use raft_kv::with_pauses;
+use serde_json::value::RawValue;
+
+use super::events::{Members, exit_when_pipe_closes};
+use super::requests::failed;
+use super::{Client, CtlError, input, write_out};
+use crate::arguments::{Output, QueryAllArgs, Ranking};
+
+/// The maximum number of characters of an answer that an error message shows.
+const MAX_EXAMPLE_CHARS: usize = 300;
+
+pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Result<(), CtlError> {
+    let query = input::json(&args.json)?;
+    exit_when_pipe_closes();
+    client.reach_in_time()?;
+    let mut top = args.top.as_ref().map(Top::new);
+    let (mut failures, mut first_failure) = (0, None);
+    let mut next = Some(PageQuery::default());
+    while let Some(page) = next {
+        let call = routes::QUERY_ALL.at(&[&args.quota, &args.module]).query(&page).bytes(query.clone());
+        let page = call.answer(&fetch(client, Request::of(&call))?)?;
+        let mut lines = String::new();
+        // `ctl` often runs on the machine of a node, where it should not delay commands.
+        for row in with_pauses(page.agents) {
+            if row.error.is_some() {
+                failures += 1;
+                first_failure.get_or_insert_with(|| format!("{:?}: {}", row.key, message(&row)));
+            }
+            match &mut top {
+                None => lines.push_str(&line(&row, None, output)),
+                Some(top) => top.add(&row, |number| line(&row, Some(number), output)),
+            }
+        }
+        write_out(std::io::stdout().lock(), for_terminal(&lines).as_bytes())?;
+        next = page.next.map(|cursor| PageQuery { cursor: Some(cursor), limit: None });
+    }
+    if let Some(top) = top {
+        write_out(std::io::stdout().lock(), for_terminal(&top.finish()?).as_bytes())?;
+    }
+    first_failure.map_or(Ok(()), |first| Err(CtlError::NotAllAnswered { failures, first }))
+}
+
+/// Returns the body of one page.
+fn fetch(client: &Client, request: Request<'_>) -> Result<Vec<u8>, CtlError> {
+    let request = client.retrying(request, Instant::now());
+    match client.http.send(&request, || false).map_err(|problem| failed(problem, None)) {
+        Err(CtlError::Refused { code: code @ Some(Code::NotFound), detail, message }) => {
+            let message = format!("{message}. The node runs a program without `query-all`: upgrade all nodes first");
+            Err(CtlError::Refused { code, detail, message })
+        }
+        answered => Ok(answered?.body),
+    }
+}
+
+/// Formats a row as one line. `number` is the number by which the row is ranked.
+fn line(row: &KeyAnswer, number: Option<&str>, output: Output) -> String {
+    let (key, number) = (printable(&row.key), number.map(|number| format!("{number}\t")).unwrap_or_default());
+    match (output, &row.error) {
+        (Output::Json, _) => serde_json::to_string(row).unwrap_or_default() + "\n",
+        (Output::Table, Some(code)) => format!("{key}\terror {code}: {}\n", message(row)),
+        (Output::Table, None) => format!("{key}\t{number}{}\n", answer(row)),
+    }
+}
+
+/// Escapes control characters, so that the text stays in its line and column. Also escapes backslashes, so that
+/// different texts look different.
+pub(super) fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() || character == '\\' {
+            escaped.extend(character.escape_default())
+        } else {
+            escaped.push(character)
+        }
+    }
+    escaped
+}
+
+fn answer(row: &KeyAnswer) -> &str {
+    row.answer.as_deref().map_or("null", RawValue::get)
+}
+
+fn message(row: &KeyAnswer) -> String {
+    printable(row.message.as_deref().unwrap_or_default())
+}
+
+/// The rows with the largest numbers so far. Of two rows with the same number, the one with the smaller key wins.
+struct Top<'a> {
+    ranking: &'a Ranking,
+    /// The number, key and line of each row. The last row of the ranking is at the top of the heap.
+    rows: BinaryHeap<(Reverse<Number>, String, String)>,
+    /// How many answers have no number at the path that `--top` gives. The next field holds the start of the first such
+    /// answer.
+    left_out: u64,
+    example: Option<String>,
+}
+
+impl<'a> Top<'a> {
+    fn new(ranking: &'a Ranking) -> Self {
+        Self { ranking, rows: BinaryHeap::new(), left_out: 0, example: None }
+    }
+
+    /// Adds a row, unless it has an error. `line` formats the row, given the number by which it is ranked.
+    fn add(&mut self, row: &KeyAnswer, line: impl FnOnce(&str) -> String) {
+        if row.error.is_some() {
+            return;
+        }
+        let Some((number, text)) = number_at(answer(row), &self.ranking.path) else {
+            self.left_out += 1;
+            self.example.get_or_insert_with(|| answer(row).chars().take(MAX_EXAMPLE_CHARS).collect());
+            return;
+        };
+        if self.rows.len() == self.ranking.count {
+            if self.rows.peek().is_some_and(|(last, key, _)| (*last, key) < (Reverse(number), &row.key)) {
+                return;
+            }
+            self.rows.pop();
+        }
+        self.rows.push((Reverse(number), row.key.clone(), line(text)));
+    }
+
+    /// Returns the lines of the ranking. Fails if there were answers, but none of them had a number at the path.
+    fn finish(self) -> Result<String, CtlError> {
+        let place = match self.ranking.path.as_str() {
+            "" => String::new(),
+            path => format!(" at {path:?}"),
+        };
+        match self.example {
+            Some(example) if self.rows.is_empty() && follow(&example, "").is_some() => {
+                let count = self.ranking.count;
+                return Err(CtlError::Input(format!("the answers are numbers without fields: write --top {count}")));
+            }
+            Some(example) if self.rows.is_empty() => {
+                return Err(CtlError::Input(format!(
+                    "no answer has a number{place}: give --top FIELD:COUNT with a field of an answer such as {example}"
+                )));
+            }
+            Some(_) => eprintln!("{} ctl: left out {} of the answers: no number{place}", own_name(), self.left_out),
+            None => {}
+        }
+        Ok(self.rows.into_sorted_vec().into_iter().map(|(_, _, line)| line).collect())
+    }
+}
+
+/// A JSON number. Large integers may round to the same `f64`, so the exact value breaks ties.
+#[derive(Debug, Clone, Copy)]
+struct Number {
+    rounded: f64,
+    exact: i128,
+}
+
+impl Ord for Number {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.rounded.total_cmp(&other.rounded).then(self.exact.cmp(&other.exact))
+    }
+}
+
+impl PartialOrd for Number {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Number {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Number {}
+
+/// Finds the number at `path` in JSON, and returns it with its text. A name in the path may itself contain dots. If the
+/// whole answer is an object with one member, the path may omit that member's name. A Rust enum variant with data is
+/// such an object in JSON.
+fn number_at<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
+    let Ok(members) = serde_json::from_str::<Members<'a>>(json) else { return follow(json, path) };
+    let only = members.values().next().filter(|_| members.len() == 1);
+    follow_member(&members, path).or_else(|| follow(only?.get(), path))
+}
+
+/// Like [`number_at`], but the path must be complete.
+fn follow<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
+    if path.is_empty() {
+        let rounded: f64 = json.parse().ok()?;
+        return Some((Number { rounded, exact: json.parse().unwrap_or(rounded as i128) }, json));
+    }
+    if json.starts_with('[') {
+        let (index, rest) = path.split_once('.').unwrap_or((path, ""));
+        let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;
+        return follow(items.get(index.parse::<usize>().ok()?)?.get(), rest);
+    }
+    follow_member(&serde_json::from_str(json).ok()?, path)
+}
+
+fn follow_member<'a>(members: &Members<'a>, path: &str) -> Option<(Number, &'a str)> {
+    members.iter().find_map(|(name, value)| match path.strip_prefix(name.as_ref())? {
+        "" => follow(value.get(), ""),
+        rest => follow(value.get(), rest.strip_prefix('.')?),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_leads_to_a_number() {
+        let usage = r#"{"usage":{"gpt-4.1":{"used":7},"gpt-4":{"used":-0.5,"days":[1,2],"name":"3"}}}"#;
+        let found = |json, path| number_at(json, path).map(|(_, text)| text);
+        for (path, number) in [("usage.gpt-4.1.used", "7"), ("gpt-4.used", "-0.5"), ("gpt-4.days.1", "2")] {
+            assert_eq!(found(usage, path), Some(number), "{path}");
+        }
+        for path in ["", "used", "gpt-4", "gpt-4.name", "gpt-4.days.2", "gpt-4.used.x"] {
+            assert_eq!(found(usage, path), None, "{path}");
+        }
+        assert_eq!((found("5", ""), found("null", ""), found("5", "a")), (Some("5"), None, None));
+    }
+
+    #[test]
+    fn a_ranking_keeps_only_the_largest_numbers() {
+        let ranking = "3".parse().unwrap();
+        let mut top = Top::new(&ranking);
+        let large = [("a", "18446744073709551614"), ("b", "18446744073709551615")];
+        for (key, answer) in
+            [("z", "9.5"), ("e", "-1"), ("c", "9.5"), ("d", "9.5"), ("f", "null")].into_iter().chain(large)
+        {
+            let json = format!(r#"{{"key":"{key}","answer":{answer}}}"#);
+            top.add(&serde_json::from_str(&json).unwrap(), |_| key.to_owned());
+            assert!(top.rows.len() <= 3);
+        }
+        assert_eq!((top.left_out, top.finish().unwrap()), (1, "bac".to_owned()));
+    }
+
+    #[test]
+    fn a_ranking_of_plain_numbers_needs_no_field() {
+        let ranking = "x:3".parse().unwrap();
+        let mut top = Top::new(&ranking);
+        top.add(&serde_json::from_str(r#"{"key":"a","answer":279}"#).unwrap(), |_| String::new());
+        assert!(top.finish().unwrap_err().to_string().contains("write --top 3"));
+    }
+
+    #[test]
+    fn a_failed_query_is_one_line() {
+        let json: &RawValue = serde_json::from_str(r#"{"key":"a\t\\b","error":"too_large","message":"x\ny"}"#).unwrap();
+        let row = serde_json::from_str(json.get()).unwrap();
+        assert_eq!(line(&row, None, Output::Table), "a\\t\\\\b\terror too_large: x\\ny\n");
+    }
+}

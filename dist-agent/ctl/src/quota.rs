@@ -1,0 +1,64 @@
+//! `ctl quota`: lists, reads, creates, changes and deletes quotas. A quota is a tenant with a limit on its number of
+//! agents.
+
+use dist_agent_api::bodies::{Limits, ListedQuota, QuotaListQuery, QuotaRow};
+use dist_agent_api::{Code, routes};
+use dist_agent_core::node_support::rate;
+use serde_json::{Value, json};
+
+use super::{Answer, Client, CtlError};
+use crate::arguments::{Limit, QuotaCommand};
+use crate::table::render;
+
+pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, CtlError> {
+    match command {
+        QuotaCommand::List => list(client),
+        QuotaCommand::Get { quota } => Ok(client.ask(&routes::QUOTA.at(&[quota]))?.shown(|row| table(&[row]))),
+        QuotaCommand::Put { quota, limit: Limit(limit), rate_limit } => {
+            let rate_limit = rate_limit.as_ref().map(rate::show);
+            client.ask(&routes::PUT_QUOTA.at(&[quota]).json(&Limits { limit: *limit, rate_limit }))?;
+            let limit = limit.map_or("any number of".to_owned(), |limit| format!("up to {limit}"));
+            Ok(Answer::message(format!("{quota} allows {limit} agents")))
+        }
+        QuotaCommand::Delete { quota } => {
+            client.ask(&routes::DELETE_QUOTA.at(&[quota]))?;
+            Ok(Answer::message(format!("{quota} is deleted; its agents are removed within a minute")))
+        }
+    }
+}
+
+fn list(client: &Client) -> Result<Answer, CtlError> {
+    let listed = match listed(client, true) {
+        // A node of the first release refuses the parameter `details`.
+        Err(CtlError::Refused { code: Some(Code::InvalidRequest), .. }) => listed(client, false)?,
+        listed => listed?,
+    };
+    let mut quotas = Vec::new();
+    for quota in listed {
+        quotas.push(match quota {
+            ListedQuota::Details(row) => row,
+            ListedQuota::Name(name) => match client.ask(&routes::QUOTA.at(&[&name])) {
+                // The quota was deleted in the meantime.
+                Err(CtlError::Refused { code: Some(Code::QuotaNotFound), .. }) => continue,
+                found => found?.body,
+            },
+        });
+    }
+    Ok(Answer::new(table(&quotas), json!({"quotas": quotas})))
+}
+
+pub(super) fn names(client: &Client) -> Result<Vec<String>, CtlError> {
+    let name = |(ListedQuota::Name(quota) | ListedQuota::Details(QuotaRow { quota, .. }))| quota;
+    Ok(listed(client, false)?.into_iter().map(name).collect())
+}
+
+fn listed(client: &Client, details: bool) -> Result<Vec<ListedQuota>, CtlError> {
+    Ok(client.list(&routes::QUOTAS.at(&[]).query(&QuotaListQuery { details, cursor: None, limit: None }))?.body.quotas)
+}
+
+fn table(quotas: &[QuotaRow]) -> String {
+    let row = |QuotaRow { quota, limit, rate_limit, count }: &QuotaRow| {
+        vec![json!(quota), limit.map_or(json!("unlimited"), Value::from), json!(rate_limit), json!(count)]
+    };
+    render(&["quota", "limit", "rate_limit", "count"], quotas.iter().map(row).collect())
+}

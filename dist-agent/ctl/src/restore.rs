@@ -1,0 +1,284 @@
+//! `ctl restore`: restores a backup file, block by block.
+//!
+//! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
+//! timers and their effects (outgoing messages). The second pass releases the timers and effects.
+//!
+//! The cluster may already have agents that differ from their saved copies. In that case, some saved effects may have
+//! run since the backup. The restore then sends no saved effect, so that none runs twice. It keeps the effects as *dead
+//! letters*, which an operator can send or drop later.
+
+pub(super) mod offline;
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _};
+use std::path::Path;
+
+use dist_agent_api::bodies::{MAX_RELEASED_AT_ONCE, Release, RestoreQuery};
+use dist_agent_api::{Code, routes};
+use dist_agent_core::agents;
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
+use dist_agent_dev::signals;
+use serde_json::json;
+
+use super::backup::{Counts, Progress, file_error, retry_for, time_text};
+use super::{Answer, Client, CtlError};
+
+/// The sum of the nodes' answers to the blocks of a backup.
+#[derive(Debug, Default)]
+struct Totals {
+    /// The time of the backup in ms since 1970, if it is a point-in-time backup.
+    moment: Option<u64>,
+    restored: Counts,
+    /// The items that already existed, and were left unchanged.
+    kept: Counts,
+    /// The number of keys that have expired since the backup.
+    expired: u64,
+    /// The items that cannot be restored, each with the reason.
+    failed: Vec<String>,
+    /// The number of agents that already existed, and differed from the backup.
+    changed: u64,
+    /// The agents whose timers and effects wait for the second pass.
+    held: Vec<String>,
+}
+
+/// The results of reading the whole file before anything is sent.
+#[derive(Debug, Default)]
+struct Survey {
+    moment: Option<u64>,
+    /// The saved agents that must still send commands to other agents.
+    senders: HashSet<String>,
+    /// The agents to which the `senders` must still send commands.
+    targets: HashSet<String>,
+}
+
+/// Checks which parts of a backup the cluster can restore. Nothing is written.
+pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> {
+    send_all(client, file, &mut survey(file)?, RestoreQuery { check: true, ..RestoreQuery::default() }).map(checked)
+}
+
+/// The answer of a check or a dry run.
+fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals) -> Answer {
+    let moment = moment.map(time_text);
+    let json = json!({"restorable": restorable, "expired": expired, "failed": failed, "moment": moment});
+    let when = moment.map(|time| format!(", as they were at {time}")).unwrap_or_default();
+    let text = format!("{} can be restored{when}\n{}", restorable.text(), expired_text(expired));
+    let failure = (!failed.is_empty()).then(|| CtlError::NotRestorable(failed.join("; ")));
+    Answer { json, text, failure }
+}
+
+/// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
+/// kept, or overwritten with the same data.
+pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
+    let mut survey = survey(file)?;
+    let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
+    signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
+    let totals = send_all(client, file, &mut survey, RestoreQuery { replace, ..RestoreQuery::default() })?;
+    let is_as_saved = release(client, &totals, &survey).map_err(|error| CtlError::Unfinished(Box::new(error)))?;
+    let Totals { moment, restored, kept, expired, failed, held, .. } = totals;
+    let effects_sent = held.iter().any(|agent| survey.senders.contains(agent)).then_some(is_as_saved);
+    let json = json!({
+        "restored": restored, "kept": kept, "expired": expired, "failed": failed,
+        "moment": moment.map(time_text), "effects_sent": effects_sent,
+    });
+    let mut text = format!("{} are restored\n{}", restored.text(), expired_text(expired));
+    if kept != Counts::default() {
+        text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
+    }
+    let not_sent_because = match effects_sent {
+        Some(false) if !failed.is_empty() => Some("not everything is restored"),
+        Some(false) => Some("the cluster had agents that differ from the backup"),
+        None if moment.is_none() && !survey.senders.is_empty() => Some("the backup does not belong to one moment"),
+        _ => None,
+    };
+    if let Some(reason) = not_sent_because {
+        text += &format!(
+            "{reason}, so the pending commands of restored agents are now dead letters: see `ctl dead-letters QUOTA`\n"
+        );
+    } else if effects_sent.is_some() {
+        text += "commands between agents that were under way at the backup now continue\n";
+    }
+    let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
+    Ok(Answer { json, text, failure })
+}
+
+/// Releases the held agents (the second pass). Returns whether the saved effects are sent.
+fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
+    let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
+    // By now, `targets` holds only those recipients of saved effects that are missing from the backup. If such a
+    // recipient exists in the cluster, a saved effect may already have run and created it.
+    for target in survey.targets.iter().filter_map(|target| AgentId::from_stored(target).ok()) {
+        send_effects = send_effects && !exists(client, &target)?;
+    }
+    for agents in totals.held.chunks(MAX_RELEASED_AT_ONCE) {
+        let call = routes::RELEASE_AGENTS.at(&[]).json(&Release { agents: agents.to_vec(), send_effects });
+        retry_for(client.timeout, || client.ask(&call))?;
+    }
+    Ok(send_effects)
+}
+
+fn exists(client: &Client, id: &AgentId) -> Result<bool, CtlError> {
+    match retry_for(client.timeout, || client.ask(&routes::AGENT.at(&[id.quota(), id.module(), id.key()]))) {
+        Ok(agent) => Ok(agent.body.version.is_some()),
+        Err(CtlError::Refused { code: Some(Code::TooLarge), .. }) => Ok(true),
+        Err(CtlError::Refused { code: Some(Code::QuotaNotFound | Code::UnknownModule), .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn expired_text(keys: u64) -> String {
+    if keys == 0 { String::new() } else { format!("{keys} keys have expired since the backup, and are left out\n") }
+}
+
+/// Validates the whole file.
+fn survey(file: &Path) -> Result<Survey, CtlError> {
+    if file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+        return Err(file_error(file, &"it is a pipe or device, but a restore reads twice: save it in a regular file"));
+    }
+    let mut survey = Survey::default();
+    for_each_block(file, |block, _| {
+        match block {
+            Block::Moment { time } => survey.moment = Some(*time),
+            Block::Agents { agents, .. } => {
+                for (key, cell) in agents {
+                    let targets = agents::targets_of(cell);
+                    survey.senders.extend((!targets.is_empty()).then(|| key.clone()));
+                    survey.targets.extend(targets);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    })?;
+    Ok(survey)
+}
+
+/// Sends each block to a node. Removes the backup's agents from `survey.targets`.
+fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQuery) -> Result<Totals, CtlError> {
+    let done = if query.check { "checked" } else { "restored" };
+    let (mut totals, mut progress) = (Totals { moment: survey.moment, ..Totals::default() }, Progress::new(done));
+    let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
+    let sent = for_each_block(file, |block, bytes| {
+        if let Block::Agents { agents, .. } = block {
+            may_hold = query.hold && !query.check;
+            for (key, _) in agents {
+                survey.targets.remove(key);
+            }
+        }
+        let call = routes::RESTORE.at(&[]).query(&query).bytes(bytes.to_vec());
+        let answer = retry_for(client.timeout, || client.ask(&call))?.body;
+        totals.restored.add(block, Some(answer.restored));
+        totals.kept.add(block, Some(answer.kept));
+        totals.expired += answer.expired;
+        totals.changed += answer.changed;
+        totals.failed.extend(answer.failed);
+        totals.held.extend(answer.held);
+        progress.print_if_due(&totals.restored);
+        Ok(())
+    });
+    match sent {
+        Ok(()) => Ok(totals),
+        Err(error) if !may_hold => Err(error),
+        Err(error) => Err(CtlError::Unfinished(Box::new(error))),
+    }
+}
+
+/// Reads a backup file, and calls `take` for each block except the end marker. An error about a block includes the
+/// block's byte offset.
+fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(), CtlError>) -> Result<(), CtlError> {
+    let mut input = BufReader::new(File::open(file).map_err(|error| file_error(file, &error))?);
+    let mut at = 0;
+    let wrong = |at: usize, error: &dyn std::fmt::Display| file_error(file, &format!("from byte {at} on, {error}"));
+    let mut bytes = Vec::new();
+    input.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut bytes).map_err(|error| file_error(file, &error))?;
+    backup::check_head(&bytes).map_err(|error| file_error(file, &error))?;
+    loop {
+        at += bytes.len();
+        let cut = |error: io::Error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => wrong(at, &"the file is cut off: the backup is incomplete"),
+            _ => file_error(file, &error),
+        };
+        let mut head = [0; BLOCK_HEAD_BYTES];
+        input.read_exact(&mut head).map_err(cut)?;
+        let length = backup::block_bytes(head).map_err(|error| wrong(at, &error))?;
+        bytes = vec![0; BLOCK_HEAD_BYTES + length];
+        bytes[..BLOCK_HEAD_BYTES].copy_from_slice(&head);
+        input.read_exact(&mut bytes[BLOCK_HEAD_BYTES..]).map_err(cut)?;
+        let block = Block::from_bytes(&bytes).map_err(|error| wrong(at, &error))?;
+        if block == Block::End {
+            return check_rest(input, at + bytes.len()).map_err(|error| file_error(file, &error));
+        }
+        take(&block, &bytes)?;
+    }
+}
+
+/// Checks that only padding follows a backup of `backup_bytes`. If a job appends its backups to one file, a restore
+/// would otherwise use the oldest one.
+fn check_rest(rest: BufReader<File>, backup_bytes: usize) -> io::Result<()> {
+    let is_padding = |byte: &u8| *byte == 0 || byte.is_ascii_whitespace();
+    match rest.bytes().find(|byte| !byte.as_ref().is_ok_and(is_padding)).transpose()? {
+        None => Ok(()),
+        Some(_) => Err(io::Error::other(format!(
+            "more data follows the end of the backup, perhaps a second backup: split the file with \
+             `head -c {backup_bytes}` and `tail -c +{}`, and restore one part",
+            backup_bytes + 1
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn blocks(bytes: &[u8]) -> Result<usize, String> {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, mut count) = (directory.path().join("backup"), 0);
+        fs::write(&file, bytes).unwrap();
+        let read = for_each_block(&file, |_, _| {
+            count += 1;
+            Ok(())
+        });
+        read.map(|()| count).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_file_is_read_completely_or_the_error_names_the_offset() {
+        let keys = Block::Keys { keyspace: "k".into(), keys: vec![("a".into(), vec![7; 100])] }.to_bytes();
+        let whole = [backup::head(), keys.clone(), keys, Block::End.to_bytes()].concat();
+        assert_eq!(blocks(&whole), Ok(2));
+        let second = HEAD_BYTES + (whole.len() - HEAD_BYTES - Block::End.to_bytes().len()) / 2;
+        let mut damaged = whole.clone();
+        damaged[second + 50] ^= 1;
+        let error = blocks(&damaged).unwrap_err();
+        assert!(error.contains(&format!("from byte {second} on")) && error.contains("checksum"), "{error}");
+        for length in [whole.len() - 1, whole.len() - 9, second + 50, HEAD_BYTES] {
+            let error = blocks(&whole[..length]).unwrap_err();
+            assert!(error.contains("cut off"), "{length}: {error}");
+        }
+        for other in [&b""[..], b"PK", &whole[1..]] {
+            assert!(blocks(other).unwrap_err().contains("not a dist-agent backup"));
+        }
+    }
+
+    #[test]
+    fn the_error_for_a_packed_converted_or_appended_backup_names_the_cause() {
+        let whole = [backup::head(), Block::End.to_bytes()].concat();
+        let utf_16 = [0xff, 0xfe].into_iter().chain(whole.iter().flat_map(|byte| [*byte, 0])).collect();
+        let rows = [
+            (b"\x1f\x8b\x08".to_vec(), "unpack it with gunzip"),
+            (b"PK\x03\x04".to_vec(), "unpack it with unzip"),
+            (b"dist-agent backup\r\n\x01\0\0\0".to_vec(), "changed its line ends"),
+            (utf_16, "changed its encoding"),
+            (["\u{feff}".as_bytes(), &whole].concat(), "changed its encoding"),
+            (whole.repeat(2), "`head -c 31` and `tail -c +32`"),
+        ];
+        for (bytes, cause) in rows {
+            let error = blocks(&bytes).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+        assert_eq!(blocks(&[&whole[..], b"\n\0\0"].concat()), Ok(0));
+    }
+}

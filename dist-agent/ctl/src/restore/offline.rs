@@ -1,0 +1,134 @@
+//! `ctl restore --check`: checks a backup without a node. It reports which parts of the backup a new cluster could
+//! restore, assuming that the cluster's nodes run this program.
+
+use std::collections::HashSet;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use dist_agent_core::agent::module_registry::Registry;
+use dist_agent_core::agents::{self, CELL_VERSIONS};
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::backup::Block;
+use dist_agent_core::quotas::state::DEFAULT_QUOTA;
+
+use super::{Totals, checked, for_each_block};
+use crate::{Answer, CtlError};
+
+pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let (mut totals, mut quotas) = (Totals::default(), HashSet::from([DEFAULT_QUOTA.to_owned()]));
+    for_each_block(file, |block, _| {
+        // The number of the block's items that a restore would write. `None` stands for all of them.
+        let mut count = None;
+        match block {
+            Block::Moment { time } => totals.moment = Some(*time),
+            Block::Quotas(saved) => quotas.extend(saved.iter().map(|(name, _)| name.clone())),
+            Block::ExpiringKeys { keys, .. } => {
+                let expired = keys.iter().filter(|(_, _, end)| end.is_some_and(|end| u128::from(end) <= now)).count();
+                totals.expired += expired as u64;
+                count = Some(keys.len() - expired);
+            }
+            Block::Agents { version, agents } if !CELL_VERSIONS.contains(version) => {
+                totals.failed.push(format!("{} agents: {}", agents.len(), agents::other_cell_version(*version)));
+                count = Some(0);
+            }
+            Block::Agents { agents, .. } => {
+                let before = totals.failed.len();
+                totals.failed.extend(agents.iter().filter_map(|(key, cell)| {
+                    check_agent(registry, &quotas, key, cell).err().map(|reason| format!("{key}: {reason}"))
+                }));
+                count = Some(agents.len() - (totals.failed.len() - before));
+            }
+            _ => {}
+        }
+        totals.restored.add(block, count.map(|count| count as u64));
+        Ok(())
+    })?;
+    Ok(checked(totals))
+}
+
+fn check_agent(registry: &Registry, quotas: &HashSet<String>, key: &str, cell: &[u8]) -> Result<(), String> {
+    let id = AgentId::from_stored(key).map_err(|error| error.to_string())?;
+    if !quotas.contains(id.quota()) {
+        return Err("its quota is missing, because it was created during the backup: back up again".to_owned());
+    }
+    agents::check_readable(registry, &id, cell)
+}
+
+#[cfg(test)]
+mod tests {
+    use dist_agent_core::agent::message::{Activation, AgentCell};
+    use dist_agent_core::agent::timers::Schedule;
+    use dist_agent_core::agent::{Agent, Outcome};
+    use dist_agent_core::node_support::backup::head;
+    use rafted_value::encode_to_vec;
+
+    use super::*;
+
+    rafted_value::messages! { struct Note { text: String } }
+
+    impl Agent for Note {
+        const MODULE: &'static str = "note";
+        const VERSION: u32 = 3;
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn handle_command(_: &AgentId, _: Option<&Self>, (): ()) -> Outcome<Self, ()> {
+            Outcome::keep(())
+        }
+
+        fn handle_query(&self, _: &AgentId, (): ()) {}
+    }
+
+    fn cell(version: u32, state: Vec<u8>) -> Vec<u8> {
+        let (activation, schedule) = (Activation { incarnation: 1, reservation: 1 }, Schedule::Timeout { due: 1 });
+        let (state, tick_millis) = (Some(state), 1_000);
+        let cell = AgentCell {
+            activation,
+            version,
+            tick_millis,
+            schedule,
+            state,
+            outbox: None,
+            name: 0,
+            form: 0,
+            extras: None,
+        };
+        cell.to_saved().unwrap()
+    }
+
+    #[test]
+    fn each_agent_that_a_restore_would_refuse_is_named_although_the_checksums_are_right() {
+        let note = |bytes| encode_to_vec(&Note { text: "x".repeat(bytes) }).unwrap();
+        let refused = [
+            ("q/note/old", cell(1, note(1)), "version 1"),
+            ("q/note/new", cell(4, note(1)), "version 4"),
+            ("q/note/bad", cell(3, vec![1]), "cannot be read"),
+            ("q/note/big", cell(3, note(agents::MAX_RESTORED_BYTES)), "can be restored"),
+            ("q/other/a", cell(3, note(1)), "no module \"other\""),
+            ("late/note/a", cell(3, note(1)), "its quota"),
+        ];
+        let mut agents: Vec<_> = refused.iter().map(|(key, cell, _)| (key.to_string(), cell.clone())).collect();
+        agents.push(("q/note/good".to_owned(), cell(3, note(1))));
+        let keys = [Some(1), Some(u64::MAX - 1), None].map(|end| ("k".to_owned(), Vec::new(), end)).to_vec();
+        let blocks = [
+            Block::Quotas(vec![("q".to_owned(), br#"{"limit": null}"#.to_vec())]),
+            Block::Agents { version: CELL_VERSIONS[0], agents },
+            Block::ExpiringKeys { keyspace: "demo".to_owned(), keys },
+            Block::End,
+        ];
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, [head(), blocks.iter().flat_map(Block::to_bytes).collect()].concat()).unwrap();
+        let mut registry = Registry::new();
+        registry.register::<Note>().unwrap();
+        let Answer { json, failure, .. } = check(&registry, file.path()).unwrap();
+        assert!(failure.is_some() && json["expired"] == 1, "{json}");
+        assert!(json["restorable"]["agents"] == 1 && json["restorable"]["keys"] == 2, "{json}");
+        for (at, (key, _, reason)) in refused.iter().enumerate() {
+            let failed = json["failed"][at].as_str().unwrap();
+            assert!(failed.starts_with(key) && failed.contains(reason), "{failed}");
+        }
+    }
+}

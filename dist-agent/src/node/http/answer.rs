@@ -1,0 +1,58 @@
+//! Ties each handler to the type of answer that the table of routes declares.
+
+use std::marker::PhantomData;
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use dist_agent_api::Code;
+use dist_agent_core::node_support::http_error::ApiError;
+use serde::Serialize;
+
+/// A successful response. If it is JSON, it has the type `A`.
+pub(super) struct Answer<A>(Response, PhantomData<fn() -> A>);
+
+impl<A: Serialize> Answer<A> {
+    pub(super) fn json(body: &A) -> Result<Self, ApiError> {
+        Ok(Self(json_response(serde_json::to_vec(body))?, PhantomData))
+    }
+
+    /// Answers with server-sent events instead of JSON.
+    pub(super) fn stream(events: Response) -> Self {
+        Self(events, PhantomData)
+    }
+}
+
+fn json_response(json: serde_json::Result<Vec<u8>>) -> Result<Response, ApiError> {
+    let mut response = Response::new(json.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?.into());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
+}
+
+impl<A> IntoResponse for Answer<A> {
+    fn into_response(self) -> Response {
+        self.0
+    }
+}
+
+/// The result of a handler whose route declares the answer `A`.
+#[diagnostic::on_unimplemented(message = "the table of routes declares `{A}`, but the handler returns `{Self}`")]
+pub(super) trait Declared<A> {}
+
+impl<A> Declared<A> for Answer<A> {}
+impl Declared<()> for StatusCode {}
+impl Declared<()> for Response {}
+impl<A, T: Declared<A>> Declared<A> for Result<T, ApiError> {}
+
+/// A handler with the arguments `T`, whose route declares the answer `A`.
+pub(super) trait Returns<A, T> {}
+
+macro_rules! returns {
+    ($($first:ident $($rest:ident)*)?) => {
+        impl<A, H, F, $($first, $($rest),*)?> Returns<A, ($($first, $($rest),*)?)> for H
+        where H: FnOnce($($first, $($rest),*)?) -> F, F: Future<Output: Declared<A>> {}
+
+        $(returns!($($rest)*);)?
+    };
+}
+
+returns!(T1 T2 T3 T4 T5 T6);
