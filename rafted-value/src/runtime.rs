@@ -143,7 +143,7 @@ where
 #[track_caller]
 fn spawn_boxed<T: Send + 'static>(future: BoxFuture<'static, T>) -> JoinHandle<T> {
     let Ok(scope) = SCOPE.try_with(Scope::clone) else { return tokio::spawn(future) };
-    let task = tokio::spawn(scope.enclose(future));
+    let task = tokio::spawn(scope.enclose(future).boxed());
     scope.add_task(task.abort_handle());
     task
 }
@@ -151,7 +151,7 @@ fn spawn_boxed<T: Send + 'static>(future: BoxFuture<'static, T>) -> JoinHandle<T
 #[track_caller]
 fn spawn_boxed_on<T: Send + 'static>(tasks: &mut JoinSet<T>, future: BoxFuture<'static, T>) {
     match SCOPE.try_with(Scope::clone) {
-        Ok(scope) => scope.add_task(tasks.spawn(scope.enclose(future))),
+        Ok(scope) => scope.add_task(tasks.spawn(scope.enclose(future).boxed())),
         Err(_) => drop(tasks.spawn(future)),
     }
 }

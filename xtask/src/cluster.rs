@@ -185,7 +185,7 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     let environment = Some(environment(machines.clone(), sink.setting()));
     let setup = Setup { program, directory: directory.clone(), memory: false, flags, environment };
     let mut nodes = Nodes::new(setup, &addresses, founders);
-    let client = Client::new(nodes.http());
+    let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
     let seed = options.seed.unwrap_or_else(random::number);
     let time = Duration::from_secs(options.seconds.unwrap_or(options.minutes * 60));
     let plan = chaos::Plan {
@@ -237,7 +237,7 @@ fn upgrade(options: &UpgradeOptions) -> Result<()> {
         environment: None,
     };
     let mut nodes = Nodes::new(setup, &addresses, addresses.len());
-    let client = Client::new(nodes.http());
+    let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
     let (rounds, directory, old, new) = (options.rounds, &directory, &old, &new);
     let result =
         chaos::upgrade::run(chaos::upgrade::Plan { nodes: &mut nodes, client: &client, directory, old, new, rounds });
@@ -276,19 +276,24 @@ const NODE: &[&str] = &["--bin", "dist-agent"];
 /// node. It also adds an agent type whose handlers draw random numbers.
 const CHAOS_NODE: &[&str] = &["--example", "chaos", "--features", "dist-agent/workers"];
 
+/// Builds the standard node in debug mode, and returns its path.
+pub fn debug_node() -> Result<PathBuf> {
+    program(None, NODE, false)
+}
+
 /// Returns the path of the nodes' executable: `given` if it is set, and otherwise a fresh build of `target`.
 fn program(given: Option<&Path>, target: &[&str], release: bool) -> Result<PathBuf> {
     if let Some(program) = given {
         return std::path::absolute(program).context("no such program");
     }
-    // xtask and the node share some dependencies, which cargo has already built for xtask. Pass `-p xtask` too, so that
-    // cargo reuses them. Otherwise, cargo would choose other features for these dependencies, and compile them again.
-    let mut node = vec!["build", "-p", "xtask", "-p", "dist-agent", "--features", "dist-agent/node"];
-    node.extend(target);
-    if release {
-        node.push("--release");
-    }
-    let built = workspace::build(workspace::cargo(&node))?.artifacts;
-    let program = built.iter().find_map(|artifact| artifact["executable"].as_str());
+    // If an example is selected, cargo enables the features of the dev-dependencies, as `cargo test` does. So the tests
+    // reuse this build. `limits` is the smallest example.
+    let scope: &[&str] = match release {
+        true => &["build", "--release", "-p", "dist-agent", "--features", "node"],
+        false => &["build", "--workspace", "--example", "limits"],
+    };
+    let built = workspace::build(workspace::cargo(&[scope, target].concat()))?.artifacts;
+    let mut named = built.iter().filter(|artifact| artifact["target"]["name"] == target[1]);
+    let program = named.find_map(|artifact| artifact["executable"].as_str());
     program.map(PathBuf::from).with_context(|| format!("cargo built no executable for {}", target.join(" ")))
 }

@@ -6,7 +6,6 @@ mod cluster;
 mod tidy;
 
 mod workspace;
-mod compiler;
 /// The options of the benchmarks. The benchmarks are a separate program, which includes this file too. Some code in the
 /// file is used only by that program.
 #[allow(dead_code)]
@@ -46,9 +45,6 @@ enum Command {
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    if let Some(compiled) = compiler::run() {
-        return compiled;
-    }
     match Cli::parse().command {
         Command::Cluster(options) => cluster::run(&options),
         Command::Test(options) => test::run(&options),

@@ -3,16 +3,15 @@
 //! There are three tiers. The first tier has the checks to run before each commit. The full tier (`--full`), which CI
 //! runs, adds the slower checks. The last tier (`--all`) adds the heavy tests, for which CI has no time.
 //!
-//! The last line of the output is `N passed, N failed`. One step runs the test binaries, and each of their tests is
-//! counted separately. Every other step counts as one test.
+//! The last line of the output is `N passed, N failed`, and counts the steps.
 
-mod binaries;
 mod steps;
 
 use std::{
     io,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
+    sync::OnceLock,
     time::{Duration, Instant},
 };
 
@@ -20,7 +19,7 @@ use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
 use self::steps::{COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
-use crate::{dist, tidy, workspace};
+use crate::{cluster, dist, tidy, workspace};
 
 #[derive(Args)]
 pub struct Options {
@@ -34,6 +33,9 @@ pub struct Options {
     /// If a tool such as rustfmt, clippy or Node.js is missing, fail instead of skipping the steps that need it
     #[arg(long)]
     strict: bool,
+    /// Leave out the quick tests, because `cargo test` has just run them
+    #[arg(long, conflicts_with = "packages")]
+    skip_quick: bool,
     /// Run only the tests of this crate; you can repeat this flag
     #[arg(short, long = "package", value_name = "CRATE", conflicts_with_all = ["full", "all"])]
     packages: Vec<String>,
@@ -58,16 +60,10 @@ struct Tool {
     remedy: &'static str,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct TestCounts {
-    passed: u64,
-    failed: u64,
-}
-
 /// The result of a step that was run or skipped.
 struct StepResult {
     name: &'static str,
-    sum: TestCounts,
+    has_failed: bool,
     took: Duration,
     /// If the step was skipped, its name and the reason.
     skipped: Option<String>,
@@ -82,25 +78,25 @@ pub fn run(options: &Options) -> ExitCode {
     let run = |step: &&Step| {
         println!("\n== {}", step.name);
         let (started, missing_tool) = (Instant::now(), step.needs.as_ref().filter(|tool| !is_installed(tool)));
-        let sum = match missing_tool {
+        let has_failed = match missing_tool {
             Some(tool) => missing(tool, options.strict),
-            None => run_step(step, tier, options, &xtask).unwrap_or_else(|error| {
+            None => !run_step(step, tier, options, &xtask).unwrap_or_else(|error| {
                 eprintln!("error: {error:#}");
-                TestCounts { passed: 0, failed: 1 }
+                false
             }),
         };
         let skipped = missing_tool.map(|tool| format!("{} ({} is missing)", step.name, tool.name));
-        StepResult { name: step.name, sum, took: started.elapsed(), skipped }
+        StepResult { name: step.name, has_failed, took: started.elapsed(), skipped }
     };
     let wanted =
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
     let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
-    if !wanted(COMPILER_STEPS).is_empty() {
-        // Look up the executables now. The lookup runs cargo, so a later lookup would have to wait while
-        // `COMPILER_STEPS` lock the build folder. Ignore an error here: each step that needs an executable reports it.
-        let _ = binaries::node();
+    if tier >= Tier::Full {
+        // Look up the executable now, because cargo would later wait while `COMPILER_STEPS` lock the build folder.
+        // Ignore an error here: each step that needs the executable reports it.
+        let _ = node();
     }
-    // Tests and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
+    // Clients and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
     std::thread::scope(|scope| {
         let compiling = scope.spawn(|| {
             workspace::lower_cargo_priority();
@@ -110,59 +106,62 @@ pub fn run(options: &Options) -> ExitCode {
         ended.extend(compiling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
     });
     print_summary(&ended);
-    if ended.iter().all(|step| step.sum.failed == 0) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if ended.iter().all(|step| !step.has_failed) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Whether to run `step`. With `--package`, only the step that runs the tests is selected.
 fn is_wanted(step: &Step, tier: Tier, options: &Options) -> bool {
-    step.tier <= tier && (options.packages.is_empty() || matches!(step.work, Work::Tests))
+    step.tier <= tier
+        && if matches!(step.work, Work::QuickTests) { !options.skip_quick } else { options.packages.is_empty() }
 }
 
 fn print_summary(ended: &[StepResult]) {
     println!("\n== seconds");
     for step in ended {
-        let verdict = if step.sum.failed == 0 { "" } else { "  FAILED" };
+        let verdict = if step.has_failed { "  FAILED" } else { "" };
         println!("{:>6.0}  {}{verdict}", step.took.as_secs_f64(), step.name);
     }
     let skipped: Vec<&str> = ended.iter().filter_map(|step| step.skipped.as_deref()).collect();
     if !skipped.is_empty() {
         println!("skipped: {}", skipped.join("; "));
     }
-    let mut sum = TestCounts::default();
-    ended.iter().for_each(|step| sum.add(step.sum));
-    println!("{} passed, {} failed", sum.passed, sum.failed);
+    let passed = ended.iter().filter(|step| !step.has_failed && step.skipped.is_none()).count();
+    println!("{passed} passed, {} failed", ended.iter().filter(|step| step.has_failed).count());
 }
 
-fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathBuf>) -> Result<TestCounts> {
-    let result = match &step.work {
-        Work::Tests => return binaries::run(tier, &options.packages),
-        Work::Lints => binaries::lint(),
+fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathBuf>) -> Result<bool> {
+    match &step.work {
+        Work::QuickTests => {
+            let packages = options.packages.iter().flat_map(|package| ["--package", package]);
+            run_cargo(&["test", "--no-fail-fast"].into_iter().chain(packages).collect::<Vec<_>>(), &[])
+        }
+        Work::LongTests => {
+            let skip: &[&str] = if tier == Tier::All { &[] } else { &["--skip", "::heavy_"] };
+            run_cargo(&[&["test", "--no-fail-fast", "--tests", "--", "--ignored"], skip].concat(), &[])
+        }
         Work::Tidy => Ok(tidy::run() == ExitCode::SUCCESS),
         Work::Cargo { arguments, environment } => run_cargo(arguments, environment),
-        Work::Check { arguments } => binaries::check(arguments),
+        Work::Check { arguments } => {
+            Ok(workspace::build(workspace::cargo(&[&["check"], *arguments].concat()))?.warnings == 0)
+        }
         Work::Versions => dist::resolve().map(|()| true),
         Work::Script { words } => run_script(words),
         Work::Cluster { arguments, code } => {
             let xtask = xtask.as_ref().map_err(|error| anyhow!("cannot find the path of xtask: {error}"))?;
             run_cluster(xtask, arguments).map(|ended| ended == i32::from(*code))
         }
-    };
-    let success = result?;
-    Ok(TestCounts { passed: success.into(), failed: (!success).into() })
+    }
+}
+
+/// Returns the node's executable, which `cargo test` has built.
+fn node() -> Result<&'static Path> {
+    static NODE: OnceLock<Result<PathBuf>> = OnceLock::new();
+    NODE.get_or_init(cluster::debug_node).as_deref().map_err(|error| anyhow!("{error:#}"))
 }
 
 fn run_cargo(arguments: &[&str], environment: &[(&str, &str)]) -> Result<bool> {
     println!("cargo {}", arguments.join(" "));
     let mut cargo = workspace::cargo(arguments);
-    // For `cargo test`, use the same settings as the step that builds the tests. For any other cargo command, use the
-    // same settings as the steps that run `cargo check`. Cargo can then reuse the results of those steps.
-    let is_test = arguments.first() == Some(&"test");
-    if is_test {
-        workspace::lint_while_building(&mut cargo)
-    } else {
-        workspace::lint_while_checking(&mut cargo)
-    }
-    workspace::disable_incremental(&mut cargo);
     let status = cargo.envs(environment.iter().copied()).status().context("cannot run cargo")?;
     Ok(status.success())
 }
@@ -171,7 +170,7 @@ fn run_cargo(arguments: &[&str], environment: &[(&str, &str)]) -> Result<bool> {
 /// was built together with the tests.
 fn run_script(words: &[&str]) -> Result<bool> {
     println!("{}", words.join(" "));
-    let status = program(words).env("DIST_AGENT_PROGRAM", binaries::node()?).stdin(Stdio::null()).status();
+    let status = program(words).env("DIST_AGENT_PROGRAM", node()?).stdin(Stdio::null()).status();
     Ok(status.with_context(|| format!("cannot run {}", words[0]))?.success())
 }
 
@@ -189,18 +188,11 @@ fn program(words: &[&str]) -> Command {
 /// Runs `cargo xtask cluster` with the node executable that was built together with the tests. Returns the exit code.
 fn run_cluster(xtask: &Path, arguments: &[&str]) -> Result<i32> {
     println!("cargo xtask cluster {}", arguments.join(" "));
-    let node = binaries::node()?;
+    let node = node()?;
     let mut cluster = Command::new(xtask);
     cluster.arg("cluster").args(arguments).arg("--program").arg(node).current_dir(workspace::root());
     let status = cluster.stdin(Stdio::null()).status().context("cannot run xtask")?;
     status.code().with_context(|| format!("the cluster ended with {status}"))
-}
-
-impl TestCounts {
-    fn add(&mut self, other: TestCounts) {
-        self.passed += other.passed;
-        self.failed += other.failed;
-    }
 }
 
 fn is_installed(tool: &Tool) -> bool {
@@ -208,12 +200,13 @@ fn is_installed(tool: &Tool) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-fn missing(tool: &Tool, strict: bool) -> TestCounts {
+/// Reports a missing tool. Returns whether that is a failure.
+fn missing(tool: &Tool, strict: bool) -> bool {
     println!("{} is missing: {}", tool.name, tool.remedy);
     if strict {
         println!("with --strict, a missing tool is an error");
     }
-    TestCounts { passed: 0, failed: strict.into() }
+    strict
 }
 
 #[cfg(test)]
@@ -242,6 +235,7 @@ mod tests {
         assert!(first.iter().all(|step| full.contains(step)));
         assert!(first.len() < full.len() && full.len() == ALL.into_iter().flatten().count());
         assert_eq!(steps(&["--all"]), full);
-        assert_eq!(steps(&["-p", "quota", "-p", "xtask"]), ["tests"]);
+        assert_eq!(steps(&["-p", "quota", "-p", "xtask"]), ["quick tests"]);
+        assert_eq!(steps(&["--full", "--skip-quick"]).len(), full.len() - 1);
     }
 }

@@ -10,8 +10,6 @@ use std::{
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use crate::compiler;
-
 /// The repository's root.
 pub fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -22,17 +20,6 @@ pub fn root() -> PathBuf {
 pub fn target_directory() -> Option<PathBuf> {
     Some(env::current_exe().ok()?.parent()?.parent()?.to_owned())
 }
-
-/// The environment variable that names a compiler wrapper. Cargo calls that wrapper instead of rustc to compile the
-/// workspace's crates.
-const WRAPPER: &str = "RUSTC_WORKSPACE_WRAPPER";
-
-/// The environment variable that turns incremental compilation on or off.
-const INCREMENTAL: &str = "CARGO_INCREMENTAL";
-
-/// The environment variable that configures the compiler's allocator, jemalloc, and the value that makes it use huge
-/// pages. On Linux, they save about 10 % of the compile time.
-const HUGE_PAGES: (&str, &str) = ("MALLOC_CONF", "thp:always,metadata_thp:always");
 
 /// The prefixes of the environment variables that `cargo run` sets for the program that it starts.
 const CARGO_RUN_VARIABLES: [&str; 4] = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
@@ -59,9 +46,6 @@ pub fn cargo(arguments: &[&str]) -> Command {
     if let Some(target) = target_directory() {
         command.env("CARGO_TARGET_DIR", target);
     }
-    if cfg!(target_os = "linux") && env::var_os(HUGE_PAGES.0).is_none() {
-        command.env(HUGE_PAGES.0, HUGE_PAGES.1);
-    }
     remove_cargo_run_variables(&mut command);
     command
 }
@@ -75,36 +59,6 @@ pub fn remove_cargo_run_variables(command: &mut Command) {
         if name.to_str().is_some_and(|name| CARGO_RUN_VARIABLES.iter().any(|prefix| name.starts_with(prefix))) {
             command.env_remove(name);
         }
-    }
-}
-
-/// Makes this cargo command also lint the workspace's crates, if clippy is installed. A separate `cargo clippy` would
-/// check these crates and all their dependencies a second time. The reason is that cargo keeps separate caches for
-/// builds that use clippy and builds that do not.
-pub fn lint_while_checking(cargo: &mut Command) {
-    let clippy = Path::new(cargo.get_program()).with_file_name(format!("clippy-driver{}", env::consts::EXE_SUFFIX));
-    if clippy.exists() {
-        cargo.env(WRAPPER, clippy).env("CLIPPY_ARGS", "");
-    }
-}
-
-/// Like [`lint_while_checking`], but for a command that builds test executables, instead of only checking the code. The
-/// command uses the compiler wrapper in `compiler.rs`. That wrapper compiles library targets with plain rustc, and all
-/// other targets with clippy.
-pub fn lint_while_building(cargo: &mut Command) {
-    lint_while_checking(cargo);
-    let clippy = cargo.get_envs().find_map(|(name, value)| value.filter(|_| name == WRAPPER)).map(ToOwned::to_owned);
-    let compiler = target_directory().and_then(|folder| compiler::installed(&folder));
-    if let (Some(clippy), Some(compiler)) = (clippy, compiler) {
-        cargo.env(WRAPPER, compiler).env(compiler::CLIPPY, clippy);
-    }
-}
-
-/// Turns off incremental compilation, unless `CARGO_INCREMENTAL` is set. In a build of all tests, incremental
-/// compilation accounts for 25 % of the time.
-pub fn disable_incremental(cargo: &mut Command) {
-    if env::var_os(INCREMENTAL).is_none() {
-        cargo.env(INCREMENTAL, "0");
     }
 }
 

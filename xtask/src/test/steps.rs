@@ -39,10 +39,10 @@ pub(super) enum Work {
     Script {
         words: &'static [&'static str],
     },
-    /// Builds all tests, and runs clippy's lints as part of that build.
-    Lints,
-    /// Runs all test binaries in parallel.
-    Tests,
+    /// Runs `cargo test`.
+    QuickTests,
+    /// Runs the tests that `cargo test` ignores. Those whose names start with `heavy_` need [`Tier::All`].
+    LongTests,
     /// Runs `cargo xtask cluster` with these arguments, and expects this exit code.
     Cluster {
         arguments: &'static [&'static str],
@@ -77,10 +77,6 @@ const BROWSER: Option<Tool> = Some(Tool {
     remedy: "`python3 dist-agent/tests/page/check --needs` shows what is missing",
 });
 
-/// The cargo features for builds of the whole workspace. These builds all use the same set, so that nothing is compiled
-/// twice.
-pub(super) const FEATURES: [&str; 2] = ["--features", "dist-agent/otel,dist-agent/workers,fleet-workers/fleet"];
-
 const fn cargo(arguments: &'static [&'static str]) -> Work {
     Work::Cargo { arguments, environment: &[] }
 }
@@ -91,91 +87,59 @@ const BENCHMARKS: &str = "xtask/bench/Cargo.toml";
 pub(super) const STEPS: &[Step] = &[
     Step { name: "layout", tier: Tier::First, needs: None, work: Work::Tidy },
     Step { name: "format", tier: Tier::First, needs: RUSTFMT, work: cargo(&["fmt", "--all", "--", "--check"]) },
-    Step { name: "build and lints", tier: Tier::First, needs: CLIPPY, work: Work::Lints },
+    Step { name: "quick tests", tier: Tier::First, needs: None, work: Work::QuickTests },
+    Step { name: "long tests", tier: Tier::Full, needs: None, work: Work::LongTests },
     Step {
-        name: "examples in docs",
+        name: "attacks on the transport",
         tier: Tier::Full,
         needs: None,
-        work: cargo(&["test", "--doc", "--workspace", FEATURES[0], FEATURES[1]]),
+        work: cargo(&["test", "--test", "hostile"]),
     },
 ];
 
 /// The steps that only compile. They run with a low priority, at the same time as [`RUNNING_STEPS`].
 pub(super) const COMPILER_STEPS: &[Step] = &[
     Step {
+        name: "lints",
+        tier: Tier::First,
+        needs: CLIPPY,
+        work: cargo(&["clippy", "--all-targets", "--", "-D", "warnings"]),
+    },
+    Step {
         name: "docs",
         tier: Tier::Full,
         needs: None,
         work: Work::Cargo {
-            arguments: &["doc", "--workspace", "--no-deps", FEATURES[0], FEATURES[1]],
+            arguments: &["doc", "--workspace", "--no-deps", "--features", "dist-agent/otel,dist-agent/workers"],
             environment: &[("RUSTDOCFLAGS", "-D warnings")],
         },
     },
-    // The next steps check our crates with fewer features, as users of a single crate would build them. These steps
-    // also pass `-p xtask`, and enable xtask's feature `as-for-the-node`. This only saves time: most dependencies then
-    // get the same features as in the step "docs", so cargo need not check them again.
+    // The next steps check our crates with fewer features, as users of a single crate would build them.
     Step {
         name: "agents without the node",
         tier: Tier::Full,
         needs: None,
-        work: Work::Check {
-            arguments: &[
-                "--lib",
-                "-p",
-                "dist-agent",
-                // Select `rafted-value` to enable its default features, as in the step "docs".
-                "-p",
-                "rafted-value",
-                "-p",
-                "xtask",
-                "--features",
-                "xtask/as-for-the-node,xtask/rustix,xtask/rustls,xtask/tokio",
-            ],
-        },
+        work: Work::Check { arguments: &["-p", "dist-agent"] },
     },
     Step {
         name: "the node without OpenTelemetry",
         tier: Tier::Full,
         needs: None,
-        work: Work::Check {
-            arguments: &[
-                "--lib",
-                "-p",
-                "dist-agent",
-                "-p",
-                "rafted-value",
-                "-p",
-                "xtask",
-                "--features",
-                "dist-agent/node,xtask/as-for-the-node",
-            ],
-        },
+        work: Work::Check { arguments: &["-p", "dist-agent", "--features", "node"] },
     },
-    // Without default features, these four crates do not depend on each other, so none can enable another's features.
-    // One step can therefore check them all.
-    //
-    // This step does not let xtask enable features of `tokio`, `rustls` or `rustix`. So it fails if one of our crates
-    // needs a feature of these dependencies, but forgets to enable it.
+    // Without default features, these crates do not depend on each other, so one step can check them all.
     Step {
-        name: "batched-comm, rafted-value, quota and fleet-workers without default features",
+        name: "the independent crates without default features",
         tier: Tier::Full,
         needs: None,
         work: Work::Check {
             arguments: &[
-                "--lib",
                 "--no-default-features",
-                "-p",
-                "batched-comm",
-                "-p",
-                "rafted-value",
-                "-p",
-                "quota",
-                "-p",
-                "fleet-workers",
-                "-p",
-                "xtask",
-                "--features",
-                "xtask/as-for-the-node",
+                "-pbatched-comm",
+                "-prafted-value",
+                "-pquota",
+                "-pfleet-workers",
+                "-pdist-agent-client",
             ],
         },
     },
@@ -204,7 +168,6 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
 
 /// The steps that run the executables that [`STEPS`] have built.
 pub(super) const RUNNING_STEPS: &[Step] = &[
-    Step { name: "tests", tier: Tier::First, needs: None, work: Work::Tests },
     Step {
         name: "clients in Python and TypeScript",
         tier: Tier::Full,

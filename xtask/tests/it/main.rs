@@ -57,3 +57,13 @@ fn a_port_in_use_is_reported_before_anything_is_built() {
     let error = error_of(&output);
     assert!(error.contains(&port) && error.contains("--http-port 0"), "{error}");
 }
+
+#[test]
+fn the_http_client_needs_neither_raft_nor_quic() {
+    let arguments = ["tree", "--offline", "-p", "dist-agent-client", "--all-features", "--edges", "normal,build"];
+    let tree = String::from_utf8(Command::new(env!("CARGO")).args(arguments).output().unwrap().stdout).unwrap();
+    assert!(
+        tree.contains(" ureq v") && [" openraft", " quinn", " tokio"].iter().all(|name| !tree.contains(name)),
+        "{tree}"
+    );
+}
