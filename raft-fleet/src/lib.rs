@@ -29,8 +29,6 @@ mod event;
 mod config;
 mod error;
 mod forms;
-#[cfg(test)]
-mod random;
 
 pub use crate::cluster::placement::place;
 pub use crate::config::{ConfigError, FleetConfig, FleetConfigBuilder};

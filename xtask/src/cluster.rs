@@ -12,7 +12,6 @@ mod history;
 #[cfg(test)]
 mod defective;
 mod machines;
-mod relay;
 
 use std::{
     path::{Path, PathBuf},
@@ -174,7 +173,7 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     let founders = options.nodes as usize;
     let mut addresses = ports::addresses(founders + chaos::SPARES, None, None)?;
     let listen: Vec<_> = addresses.iter().map(|one| one.listen).collect();
-    let relays = relay::Relays::start(&listen)?;
+    let relays = testkit::relay::Relays::start(&listen)?;
     for (index, one) in addresses.iter_mut().enumerate() {
         one.advertise = Some(relays.front_address(index));
     }

@@ -1,13 +1,14 @@
 //! The node that is attacked. It runs in a separate process, so that its memory can be measured.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::BufRead;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use batched_comm::{Address, Endpoint, Identity};
+use testkit::Process;
 
 use crate::{LOOPBACK, slow_liveness};
 
@@ -15,6 +16,7 @@ use crate::{LOOPBACK, slow_liveness};
 pub const ARGUMENT: &str = "--victim";
 /// The capacity of the mailbox "deaf", which is never read.
 pub const DEAF_CAPACITY: usize = 1000;
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Runs the victim process: a node with an echo mailbox and two mailboxes that are never read. The process receives
 /// commands on stdin, and answers on stdout.
@@ -60,9 +62,7 @@ async fn flood(endpoint: Endpoint, to: Address, sent: Arc<AtomicU64>) {
 
 /// A handle to the victim process. Dropping it kills the process.
 pub struct Victim {
-    process: Child,
-    stdin: ChildStdin,
-    stdout: BufReader<ChildStdout>,
+    process: Process,
     pub address: SocketAddr,
 }
 
@@ -75,27 +75,14 @@ pub struct Status {
 
 impl Victim {
     pub fn start(dir: &Path) -> Victim {
-        let mut process = Command::new(std::env::current_exe().unwrap())
-            .arg(ARGUMENT)
-            .arg(dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let stdin = process.stdin.take().unwrap();
-        let mut stdout = BufReader::new(process.stdout.take().unwrap());
-        let mut line = String::new();
-        stdout.read_line(&mut line).unwrap();
-        let address = line.trim().parse().unwrap();
-        Victim { process, stdin, stdout, address }
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        let process = Process::spawn(command.arg(ARGUMENT).arg(dir).stdin(Stdio::piped()).stdout(Stdio::piped()));
+        Victim { address: process.next_line(TIMEOUT).parse().unwrap(), process }
     }
 
     fn command(&mut self, word: &str) -> String {
-        writeln!(self.stdin, "{word}").unwrap();
-        let mut line = String::new();
-        self.stdout.read_line(&mut line).unwrap();
-        assert!(!line.is_empty(), "the victim is dead: {:?}", self.process.try_wait());
-        line
+        self.process.write_line(word);
+        self.process.next_line(TIMEOUT)
     }
 
     pub fn status(&mut self) -> Status {
@@ -133,12 +120,4 @@ impl Victim {
 pub enum Memory {
     Now,
     Peak,
-}
-
-impl Drop for Victim {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may already have exited.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }

@@ -1,134 +1,24 @@
 //! Runs the examples as processes.
 
-use std::fmt::Write as _;
-use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
-use parking_lot::Mutex;
+use testkit::{Process, example, wait::until};
 
 use crate::support::DEADLINE;
 
-/// Returns the path of an example. `cargo test` builds the examples together with the tests. If only this test binary
-/// was built, this function builds the example.
-fn example(name: &str) -> PathBuf {
-    static BUILDING: Mutex<()> = Mutex::new(());
-    let test = std::env::current_exe().unwrap();
-    let profile = test.parent().unwrap().parent().unwrap();
-    let path = profile.join("examples").join(name);
-    let _building = BUILDING.lock();
-    if !path.exists() {
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--quiet", "--example", name]).current_dir(env!("CARGO_MANIFEST_DIR"));
-        if profile.ends_with("release") {
-            cargo.arg("--release");
-        }
-        assert!(cargo.status().unwrap().success(), "the example {name} cannot be built");
-    }
-    path
-}
-
-/// A running example. Dropping it kills the process.
-struct Process {
-    child: Child,
-    stdin: Option<ChildStdin>,
-    /// Everything that the process has written to stdout and stderr.
-    output: Arc<Mutex<String>>,
-}
-
-impl Process {
-    fn start(name: &str, tls: &Path, arguments: &[&str]) -> Process {
-        let mut command = Command::new(example(name));
-        command.args(arguments).env("TLS_DIR", tls);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
-        let output = Arc::new(Mutex::new(String::new()));
-        for pipe in [
-            Box::new(child.stdout.take().unwrap()) as Box<dyn Read + Send>,
-            Box::new(child.stderr.take().unwrap()) as Box<dyn Read + Send>,
-        ] {
-            let output = output.clone();
-            thread::spawn(move || {
-                let mut pipe = BufReader::new(pipe);
-                let mut bytes = Vec::new();
-                // A progress bar redraws itself without a newline, so its text is read only when its line ends.
-                while let Ok(1..) = pipe.read_until(b'\n', &mut bytes) {
-                    output.lock().write_str(&String::from_utf8_lossy(&bytes)).unwrap();
-                    bytes.clear();
-                }
-            });
-        }
-        let stdin = child.stdin.take();
-        Process { child, stdin, output }
-    }
-
-    fn output(&self) -> String {
-        self.output.lock().clone()
-    }
-
-    fn wait_for(&self, what: &str) {
-        eventually(&format!("{what:?}"), || self.output().contains(what), || self.output());
-    }
-
-    /// Returns the word that follows `before` in the output.
-    fn word_after(&self, before: &str) -> String {
-        self.wait_for(before);
-        let output = self.output();
-        let (_, rest) = output.split_once(before).unwrap();
-        rest.split_whitespace().next().unwrap().to_owned()
-    }
-
-    fn type_line(&mut self, line: &str) {
-        writeln!(self.stdin.as_mut().unwrap(), "{line}").unwrap();
-    }
-
-    fn end_of_input(&mut self) {
-        self.stdin = None;
-    }
-
-    fn interrupt(&self) {
-        let killed = Command::new("kill").arg("-INT").arg(self.child.id().to_string()).status().unwrap();
-        assert!(killed.success());
-    }
-
-    fn exit(&mut self) -> ExitStatus {
-        let output = self.output.clone();
-        let mut status = None;
-        let child = &mut self.child;
-        let ended = || {
-            status = child.try_wait().unwrap();
-            status.is_some()
-        };
-        eventually("the end of the process", ended, || output.lock().clone());
-        status.unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may already have exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn eventually(what: &str, mut condition: impl FnMut() -> bool, output: impl Fn() -> String) {
-    let deadline = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what} after {DEADLINE:?}; output:\n{}", output());
-        thread::sleep(Duration::from_millis(5));
-    }
+fn run(name: &str, tls: &Path, arguments: &[&str]) -> Process {
+    let mut command = Command::new(example(name));
+    command.args(arguments).env("TLS_DIR", tls);
+    Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))
 }
 
 #[test]
 fn echo_answers_all_its_calls() {
     let dir = tempfile::tempdir().unwrap();
-    let mut echo = Process::start("echo", dir.path(), &[]);
-    assert!(echo.exit().success());
-    echo.wait_for("51200 calls in ");
+    let mut echo = run("echo", dir.path(), &[]);
+    assert!(echo.wait(DEADLINE).success());
+    echo.wait_for("51200 calls in ", DEADLINE);
 }
 
 #[test]
@@ -137,32 +27,32 @@ fn chat_shows_lines_joins_and_leaves_between_three_processes_and_works_when_pipe
     let start = |name: &str, others: &[String]| {
         let mut arguments = vec![name, "127.0.0.1:0"];
         arguments.extend(others.iter().map(String::as_str));
-        Process::start("peer_chat", dir.path(), &arguments)
+        run("peer_chat", dir.path(), &arguments)
     };
     let mut n1 = start("n1", &[]);
-    let first = n1.word_after("listens on ");
+    let first = n1.wait_for("listens on ", DEADLINE);
     let mut n2 = start("n2", std::slice::from_ref(&first));
-    let second = n2.word_after("listens on ");
-    n1.wait_for("* n2 has joined");
+    let second = n2.wait_for("listens on ", DEADLINE);
+    n1.wait_for("* n2 has joined", DEADLINE);
     // Write all input before the chat has started, as a pipe would.
     let mut n3 = start("n3", &[first, second]);
-    n3.type_line("hello from the pipe");
-    n3.end_of_input();
-    assert!(n3.exit().success(), "{}", n3.output());
+    n3.write_line("hello from the pipe");
+    n3.close_input();
+    assert!(n3.wait(DEADLINE).success(), "{}", n3.output());
     for process in [&n1, &n2] {
-        process.wait_for("* n3 has joined");
-        process.wait_for("n3: hello from the pipe");
-        process.wait_for("* n3 has left");
+        process.wait_for("* n3 has joined", DEADLINE);
+        process.wait_for("n3: hello from the pipe", DEADLINE);
+        process.wait_for("* n3 has left", DEADLINE);
     }
-    n1.type_line("one");
-    n2.wait_for("n1: one");
-    n2.type_line("two");
-    n1.wait_for("n2: two");
-    n2.interrupt();
-    assert!(n2.exit().success());
-    n1.wait_for("* n2 has left");
-    n1.end_of_input();
-    assert!(n1.exit().success());
+    n1.write_line("one");
+    n2.wait_for("n1: one", DEADLINE);
+    n2.write_line("two");
+    n1.wait_for("n2: two", DEADLINE);
+    n2.signal("INT");
+    assert!(n2.wait(DEADLINE).success());
+    n1.wait_for("* n2 has left", DEADLINE);
+    n1.close_input();
+    assert!(n1.wait(DEADLINE).success());
 }
 
 struct Files {
@@ -196,13 +86,13 @@ impl Files {
     fn receiver(&self) -> (Process, String) {
         let there = self.there();
         let arguments = ["receive", "127.0.0.1:0", there.to_str().unwrap()];
-        let receiver = Process::start("file_transfer", self.dir.path(), &arguments);
-        let address = receiver.word_after("listens on ");
+        let receiver = run("file_transfer", self.dir.path(), &arguments);
+        let address = receiver.wait_for("listens on ", DEADLINE);
         (receiver, address)
     }
 
     fn sender(&self, arguments: &[&str]) -> Process {
-        Process::start("file_transfer", self.dir.path(), &[&["send"], arguments].concat())
+        run("file_transfer", self.dir.path(), &[&["send"], arguments].concat())
     }
 }
 
@@ -213,19 +103,19 @@ fn file_transfer_copies_whole_files_and_shows_progress() {
     for (name, bytes) in [("large", 20 * 1024 * 1024 + 17), ("empty", 0)] {
         let (path, content) = files.source(name, bytes);
         let mut sender = files.sender(&[&path, &address]);
-        assert!(sender.exit().success(), "{}", sender.output());
+        assert!(sender.wait(DEADLINE).success(), "{}", sender.output());
         assert!(std::fs::read(files.there().join(name)).unwrap() == content);
-        receiver.wait_for(&format!("/there/{name}"));
+        receiver.wait_for(&format!("/there/{name}"), DEADLINE);
         if bytes > 0 {
-            sender.wait_for("[##############################] 100% 20.0 of 20.0 MiB, ");
-            receiver.wait_for("[##############################] 100% 20.0 of 20.0 MiB, ");
+            sender.wait_for("[##############################] 100% 20.0 of 20.0 MiB, ", DEADLINE);
+            receiver.wait_for("[##############################] 100% 20.0 of 20.0 MiB, ", DEADLINE);
         }
     }
     assert_eq!(files.arrived().len(), 2);
     let (path, _) = files.source("large", 5);
     let mut sender = files.sender(&[&path, &address]);
-    assert!(!sender.exit().success());
-    sender.wait_for("large exists already");
+    assert!(!sender.wait(DEADLINE).success());
+    sender.wait_for("large exists already", DEADLINE);
 }
 
 #[test]
@@ -236,26 +126,28 @@ fn file_transfer_is_cancelled_by_an_interrupt_on_either_side_and_leaves_nothing_
     // Limit the speed, so that the transfer can be interrupted before its end.
     let begin = || {
         let sender = files.sender(&[&path, &address, "2"]);
-        eventually("the transfer to begin", || files.arrived() == [".large.part"], || sender.output());
+        until(DEADLINE, "the transfer to begin", || {
+            (files.arrived() == [".large.part"]).then_some(()).ok_or(sender.output())
+        });
         sender
     };
     let mut sender = begin();
-    sender.interrupt();
-    assert!(!sender.exit().success());
-    sender.wait_for("error: cancelled");
-    receiver.wait_for("not received: ");
-    eventually("the partial file's removal", || files.arrived().is_empty(), || receiver.output());
+    sender.signal("INT");
+    assert!(!sender.wait(DEADLINE).success());
+    sender.wait_for("error: cancelled", DEADLINE);
+    receiver.wait_for("not received: ", DEADLINE);
+    until(DEADLINE, "the partial file's removal", || files.arrived().is_empty().then_some(()).ok_or(receiver.output()));
     // The receiver is still running. This time, interrupt the receiver instead of the sender.
     let mut sender = begin();
-    receiver.interrupt();
-    assert!(receiver.exit().success());
-    assert!(!sender.exit().success(), "{}", sender.output());
-    sender.wait_for("error: the ");
+    receiver.signal("INT");
+    assert!(receiver.wait(DEADLINE).success());
+    assert!(!sender.wait(DEADLINE).success(), "{}", sender.output());
+    sender.wait_for("error: the ", DEADLINE);
     assert!(files.arrived().is_empty(), "{:?}", files.arrived());
     let (receiver, address) = files.receiver();
     let mut sender = files.sender(&[&path, &address]);
-    assert!(sender.exit().success(), "{}", sender.output());
-    receiver.wait_for("received ");
+    assert!(sender.wait(DEADLINE).success(), "{}", sender.output());
+    receiver.wait_for("received ", DEADLINE);
     assert!(std::fs::read(files.there().join("large")).unwrap() == content);
 }
 
@@ -264,9 +156,9 @@ fn file_transfer_is_cancelled_by_an_interrupt_on_either_side_and_leaves_nothing_
 fn a_short_soak_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     // Seven seconds are enough for the example to break a connection in each of its three ways.
-    let mut soak = Process::start("soak", dir.path(), &["7"]);
-    let status = soak.exit();
+    let mut soak = run("soak", dir.path(), &["7"]);
+    let status = soak.wait(DEADLINE);
     assert!(status.success(), "{}", soak.output());
-    soak.wait_for("3 connections lost on purpose and made again");
-    soak.wait_for("ok: 0 pending calls");
+    soak.wait_for("3 connections lost on purpose and made again", DEADLINE);
+    soak.wait_for("ok: 0 pending calls", DEADLINE);
 }

@@ -1,63 +1,21 @@
 //! Checks that every metric changes when the events that it counts happen.
 
-use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use batched_comm::{CallError, Compression, Endpoint, EndpointConfig, stats};
-use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use parking_lot::Mutex;
 
 use crate::support::*;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// A recorder that keeps the values of metrics. Each test runs on one thread, and installs a `Recorded` as that
-/// thread's local recorder.
+/// The metrics of each peer. Each test runs on one thread, and installs that thread's local recorder.
 #[derive(Default)]
-struct Recorded {
-    numbers: Mutex<HashMap<Key, Arc<AtomicU64>>>,
-    samples: Mutex<HashMap<Key, Arc<Samples>>>,
-}
-
-#[derive(Default)]
-struct Samples(Mutex<Vec<f64>>);
-
-impl HistogramFn for Samples {
-    fn record(&self, value: f64) {
-        self.0.lock().push(value);
-    }
-}
-
-impl Recorder for Recorded {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.numbers.lock().entry(key.clone()).or_default().clone())
-    }
-
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.numbers.lock().entry(key.clone()).or_default().clone())
-    }
-
-    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::from_arc(self.samples.lock().entry(key.clone()).or_default().clone())
-    }
-}
+struct Recorded(testkit::recorder::Recorded);
 
 impl Recorded {
-    /// The value of the metric with exactly these labels.
-    fn number(&self, name: &'static str, labels: &[(&'static str, &'static str)]) -> Option<u64> {
-        let key = Key::from_parts(name, labels);
-        Some(self.numbers.lock().get(&key)?.load(Ordering::SeqCst))
-    }
-
     fn counter(&self, name: &'static str, peer: &'static str) -> u64 {
-        self.number(name, &[("peer", peer)]).unwrap_or_else(|| panic!("{name} of {peer} is not recorded"))
+        self.0.number(name, &[("peer", peer)]).unwrap_or_else(|| panic!("{name} of {peer} is not recorded"))
     }
 
     fn gauge(&self, name: &'static str, peer: &'static str) -> f64 {
@@ -66,17 +24,15 @@ impl Recorded {
 
     fn drops(&self, peer: &'static str, reason: &'static str) -> u64 {
         let labels = [("peer", peer), ("reason", reason)];
-        self.number(stats::MESSAGES_DROPPED, &labels).unwrap_or_else(|| panic!("drops for {reason} are not recorded"))
+        self.0.number(stats::MESSAGES_DROPPED, &labels).unwrap_or_else(|| panic!("drops for {reason} are not recorded"))
     }
 
     fn dials(&self, peer: &'static str, outcome: &'static str) -> u64 {
-        self.number(stats::DIALS, &[("peer", peer), ("outcome", outcome)]).unwrap()
+        self.0.number(stats::DIALS, &[("peer", peer), ("outcome", outcome)]).unwrap()
     }
 
     fn samples(&self, name: &'static str, peer: &'static str) -> Vec<f64> {
-        let key = Key::from_parts(name, &[("peer", peer)]);
-        let samples = self.samples.lock();
-        samples[&key].0.lock().clone()
+        self.0.samples(name, &[("peer", peer)]).unwrap()
     }
 }
 
@@ -93,7 +49,7 @@ async fn bind_slow_liveness(ca: &batched_comm::MemoryCa, name: &str) -> Endpoint
 #[tokio::test]
 async fn traffic_connections_and_calls_are_recorded() {
     let recorded = Recorded::default();
-    let _recording = metrics::set_default_local_recorder(&recorded);
+    let _recording = metrics::set_default_local_recorder(&recorded.0);
     let ca = ca();
     let (a, b) = (bind_slow_liveness(&ca, "a").await, bind_slow_liveness(&ca, "b").await);
     a.set_batching(a.batching().with_compression(Compression::Lz4).unwrap());
@@ -138,7 +94,7 @@ async fn traffic_connections_and_calls_are_recorded() {
 #[tokio::test]
 async fn gauges_show_pending_calls_and_queued_messages() {
     let recorded = Recorded::default();
-    let _recording = metrics::set_default_local_recorder(&recorded);
+    let _recording = metrics::set_default_local_recorder(&recorded.0);
     let ca = ca();
     let (a, b) = (bind_slow_liveness(&ca, "a").await, bind_slow_liveness(&ca, "b").await);
     let relay = Relay::to(b.local_address()).await.unwrap();
@@ -178,7 +134,7 @@ async fn gauges_show_pending_calls_and_queued_messages() {
 #[tokio::test]
 async fn drops_are_recorded_by_their_reason() {
     let recorded = Recorded::default();
-    let _recording = metrics::set_default_local_recorder(&recorded);
+    let _recording = metrics::set_default_local_recorder(&recorded.0);
     let ca = ca();
     let (a, b) = (bind_slow_liveness(&ca, "a").await, bind_slow_liveness(&ca, "b").await);
     let (full, nobody) = (b.mailbox("full", 1).unwrap(), "nobody".parse().unwrap());

@@ -1,6 +1,5 @@
 //! Helpers for all tests: they create endpoints and messages, and wait for conditions.
 
-use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,12 +8,13 @@ use batched_comm::{
     rkyv,
 };
 use tokio::sync::broadcast;
-use tokio::time::{Instant, sleep, timeout};
 
+pub use self::within as soon;
 pub use crate::relay::Relay;
 
 /// The timeout for every wait in a test.
 pub const DEADLINE: Duration = Duration::from_secs(20);
+testkit::waits!(DEADLINE, interval_ms = 2);
 
 #[derive(Debug, Clone, PartialEq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[rkyv(crate = rkyv)]
@@ -53,16 +53,11 @@ pub async fn bind_with(ca: &MemoryCa, name: &str, config: EndpointConfig) -> End
 
 /// Binds an endpoint to `address`. Retries while an earlier socket still occupies the port.
 pub async fn bind_again(address: SocketAddr, identity: &Identity) -> Endpoint {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        match Endpoint::bind(address, identity.clone()).await {
-            Ok(endpoint) => return endpoint,
-            Err(BindError::AddressInUse { .. }) if Instant::now() < deadline => {
-                sleep(Duration::from_millis(2)).await;
-            }
-            Err(error) => panic!("{error}"),
-        }
-    }
+    let bind = async || match Endpoint::bind(address, identity.clone()).await {
+        Err(BindError::AddressInUse { .. }) => None,
+        bound => Some(bound.unwrap()),
+    };
+    WAIT.until("the address is free", bind).await
 }
 
 /// Creates two connected endpoints, "a" and "b". Only "a" knows the other's address.
@@ -85,20 +80,6 @@ pub fn is_up(endpoint: &Endpoint, peer: &Endpoint) -> bool {
 
 pub fn at(endpoint: &Endpoint, mailbox: &str) -> Address {
     Address::new(endpoint.name(), mailbox).unwrap()
-}
-
-/// Waits until `condition` holds.
-pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what} after {DEADLINE:?}");
-        sleep(Duration::from_millis(2)).await;
-    }
-}
-
-/// Returns the result of `future`. Panics if it takes longer than `DEADLINE`.
-pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what} after {DEADLINE:?}"))
 }
 
 /// Waits for the next event for which `wanted` returns a value, and returns that value.

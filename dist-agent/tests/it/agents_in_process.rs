@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dist_agent::{Agent, AgentError, AgentId, IdempotencyKey, OnTick, Outcome, messages};
 
-use crate::in_process::{self, Site};
+use crate::in_process::{self, Site, stop_all};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -127,9 +127,7 @@ async fn agents_are_commanded_read_woken_and_ended_from_any_node() {
     let page = nodes[2].agents.list("acme", Some("room"), None, 100, Duration::from_secs(5)).await.unwrap();
     assert_eq!(page.agents.iter().map(AgentId::key).collect::<Vec<_>>(), ["lobby", "once", "tower"]);
     assert_eq!(page.next, None);
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,9 +155,7 @@ async fn agents_of_a_full_quota_survive_a_lost_node_and_queries_see_an_activatio
     }
     let refused = say(&room(&nodes[1], LIMIT)).await;
     assert!(matches!(refused, Err(AgentError::QuotaLimitReached { limit: LIMIT, .. })), "{refused:?}");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// A node reserves a slot of the quota before it creates an agent. The agent's shard must then promptly report the slot
@@ -177,9 +173,7 @@ async fn slots_in_empty_shards_are_granted_immediately() {
             assert_eq!(said, Ok(1), "room {number} of {quota}");
         }
     }
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,9 +189,7 @@ async fn the_last_slot_is_granted_even_if_nodes_hold_unused_slots() {
     }
     let refused = agents.agent::<Room>("acme", "one-more").unwrap().command(say()).await.unwrap_err();
     assert!(matches!(refused, AgentError::QuotaLimitReached { limit: 40, used: 40, .. }), "{refused:?}");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,7 +209,5 @@ async fn a_reply_that_no_message_can_carry_is_lost_at_every_node_and_its_command
         let unnamed = verbose.command(8 << 20).timeout(TIMEOUT).await.unwrap_err();
         assert!(unnamed.is_unknown() && unnamed.to_string().starts_with("the request ran, and its reply"), "{unnamed}");
     }
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use dist_agent::{Agent, AgentError, AgentHandle, AgentId, Agents, Moment, OnTick, Outcome, messages};
-use raft_kv::{Kv, Policy};
+use raft_kv::Kv;
 use tokio::time::Instant;
 
-use crate::in_process;
+use crate::in_process::{self, set_shards, stop_all, wait_for_shards};
 
 messages! {
     /// Counts its commands, the timeouts that it has set (`asked`), and the timeouts that have fired (`woken`).
@@ -128,13 +128,8 @@ async fn come_and_go(agents: Agents, name: String, present: Arc<AtomicU64>, stop
 }
 
 async fn reshape(kv: &Kv, shards: u32) {
-    let policy = Policy::new().with_shards(shards..=shards).unwrap();
-    kv.set_policy("agents", policy).timeout(TIMEOUT).await.unwrap();
-    let deadline = Instant::now() + TIMEOUT;
-    while !kv.keyspace_info("agents").await.is_ok_and(|info| info.shards == shards && info.moves == 0) {
-        assert!(Instant::now() < deadline, "the keyspace did not reach {shards} shards in time");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    set_shards(kv, shards, TIMEOUT).await.unwrap();
+    wait_for_shards(kv, shards).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,9 +149,7 @@ async fn the_shards_of_agents_split_and_merge_while_an_upgrade_can_be_taken_back
     }
     let forms = nodes.iter().map(|node| node.kv.fleet().upgrade().forms);
     assert_eq!(forms.collect::<Vec<_>>(), [1; 3], "the data format must not change before the release");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,7 +193,5 @@ async fn counts_timeouts_and_slots_are_exact_while_the_shards_of_agents_split_an
     assert_eq!(refused, Err(AgentError::QuotaLimitReached { quota: "limited".into(), limit: LIMIT, used: LIMIT }));
     assert_eq!(quotas.get("limited", TIMEOUT).await.unwrap().count, LIMIT);
     assert_eq!(quotas.get("free", TIMEOUT).await.unwrap().count, CLIENTS as u64);
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

@@ -6,13 +6,13 @@
 //! answered, so that the answer may or may not be stored.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, Response, command_of, example, number_from, run_command, until};
+use crate::support::{Cluster, Response, command_of, example, number_from, read_request, run_command, until};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 const SESSION: &str = "/v1/agents/default/assistant/ann";
@@ -35,21 +35,11 @@ impl Call {
     fn read(socket: TcpStream) -> Option<Self> {
         socket.set_nonblocking(false).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut reader = BufReader::new(&socket);
-        let mut head = Vec::new();
-        while head.last().is_none_or(|line: &String| !line.is_empty()) {
-            head.push((&mut reader).lines().next()?.ok()?);
-        }
-        let header = |name: &str| {
-            let mut headers = head.iter().filter_map(|line| line.split_once(": "));
-            headers.find(|(found, _)| found.eq_ignore_ascii_case(name)).unwrap().1.to_owned()
-        };
-        let mut body = vec![0; header("Content-Length").parse().unwrap()];
-        reader.read_exact(&mut body).ok()?;
-        assert_eq!(header("X-Agent"), "default/assistant/ann");
+        let (head, body) = read_request(&mut BufReader::new(&socket))?;
+        assert_eq!(head["X-Agent"], "default/assistant/ann");
         // The request begins with "POST /SINK/NODE".
-        let words: Vec<&str> = head[0].split([' ', '/']).collect();
-        let (sink, node, key) = (words[2].to_owned(), words[3].parse().unwrap(), header("Idempotency-Key"));
+        let words: Vec<&str> = head[""].split([' ', '/']).collect();
+        let (sink, node, key) = (words[2].to_owned(), words[3].parse().unwrap(), head["Idempotency-Key"].clone());
         Some(Self { socket, node, sink, key, body: serde_json::from_slice(&body).unwrap() })
     }
 

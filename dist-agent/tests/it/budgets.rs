@@ -10,8 +10,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::decided::stop_all;
-use crate::in_process::{Site, cluster, eventually, registry};
+use crate::in_process::{Site, cluster, eventually, registry, stop_all};
 use crate::support::{Cluster, START, until};
 
 const BUDGET: &str = "/v1/agents/default/budget/acme";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dist_agent::{Agent, AgentError, AgentId, Agents, OnTick, Outcome, messages};
 use raft_kv::Policy;
 
-use crate::in_process::{self, Site, eventually};
+use crate::in_process::{self, Site, eventually, stop_all};
 
 const LIMIT: u64 = 30;
 
@@ -103,9 +103,7 @@ async fn a_client_commands_reads_and_watches_agents_and_harms_none_with_a_module
     assert_eq!(clock.command(()).timeout(Duration::from_secs(20)).await, Ok(2), "the client must fail over");
     client.shutdown().await;
     assert!(clock.command(()).timeout(Duration::from_millis(200)).await.is_err());
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// A client requests a slot of a quota, cancels the request, and shuts down. The slot must be free immediately.
@@ -133,9 +131,7 @@ async fn slots_that_a_client_requests_during_its_shutdown_are_freed_immediately(
         }
     }
     assert!((1..10).contains(&left), "the timeout cancelled {left} of ten commands");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,7 +163,5 @@ async fn clients_and_nodes_together_fill_a_quota_exactly_while_shards_split() {
     for client in clients {
         client.shutdown().await;
     }
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

@@ -8,7 +8,7 @@ use dist_agent::modules::{Counter, CounterCommand};
 use dist_agent::{AGENTS_KEYSPACE, Agents};
 use raft_kv::Policy;
 
-use crate::in_process::{Node, Site, eventually, registry};
+use crate::in_process::{Node, Site, eventually, registry, stop_all};
 
 /// The limits for 1,000 commands. Each tuple contains the name of a counter, its maximum in each of the [`CASES`], and
 /// the probable cause if a maximum is exceeded.
@@ -119,7 +119,7 @@ fn totals(site: &Site, nodes: &[Node]) -> [u64; AT_MOST.len()] {
         average(logs.iter().map(|log| log.bytes).sum()),
         clients.iter().map(|peer| peer.traffic.messages_received).sum(),
         others.iter().map(|peer| peer.traffic.messages_sent).sum(),
-        site.net().traffic().sent,
+        site.world.net().traffic().sent,
     ]
 }
 
@@ -140,9 +140,7 @@ async fn warm_cluster(shards: u32) -> (Site, Vec<Node>, Agents) {
 
 async fn stop(agents: Agents, nodes: Vec<Node>) {
     agents.shutdown().await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// Measures one of the [`CASES`], and compares the result with its column of [`AT_MOST`].

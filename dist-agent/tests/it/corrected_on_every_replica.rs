@@ -6,8 +6,8 @@ use dist_agent::errors::UpgradeError;
 use dist_agent::wire::decode;
 use dist_agent::{Agent, AgentError, AgentId, OnTick, Outcome, messages};
 
-use crate::decided::{equal_states, stop_all};
-use crate::in_process::{Site, eventually, registry};
+use crate::decided::equal_states;
+use crate::in_process::{Site, eventually, registry, stop_all};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const EACH_TICK: OnTick = OnTick::Timeout { ticks: 1 };

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use dist_agent::{Agent, AgentError, AgentId, Agents, IdempotencyKey, Moment, OnTick, Outcome, messages};
 use rafted_value::{Forms, LogTime};
 
-use crate::in_process::{Node, Site, eventually, registry};
+use crate::in_process::{Node, Site, eventually, registry, stop_all};
 
 const QUOTA: &str = "q";
 /// The request timeout. It is much longer than any request takes, so that no request ends with an unknown outcome.
@@ -131,12 +131,6 @@ pub async fn equal_states<A: Agent<Query = (), Answer: PartialEq + std::fmt::Deb
         first.get_or_insert(states);
     }
     first.unwrap()
-}
-
-pub async fn stop_all(nodes: Vec<Node>) {
-    for node in nodes {
-        node.stop().await;
-    }
 }
 
 fn keys(count: usize) -> Vec<String> {

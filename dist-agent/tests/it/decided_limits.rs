@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use dist_agent::{Agent, AgentError, AgentId, Outcome, UpgradeError, messages};
 use rafted_value::{decode, encode};
 
-use crate::decided::{equal_states, lead, stop_all};
-use crate::in_process::{Node, Site, eventually, registry};
+use crate::decided::{equal_states, lead};
+use crate::in_process::{Node, Site, eventually, registry, stop_all};
 
 const QUOTA: &str = "q";
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use dist_agent::{Agent, AgentError, Agents};
 
-use crate::decided::{equal_states, lead, stop_all};
-use crate::in_process::{Site, registry};
+use crate::decided::{equal_states, lead};
+use crate::in_process::{Site, registry, stop_all};
 
 const QUOTA: &str = "q";
 const TIMEOUT: Duration = Duration::from_secs(60);

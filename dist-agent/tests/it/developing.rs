@@ -1,7 +1,7 @@
 //! Tests the command `dev`, which starts a local cluster from the current executable and opens a console.
 
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 
-use crate::support::{Client, Process, program, run, until};
+use crate::support::{Client, Process, START, program, run, until};
 
 #[test]
 fn a_script_runs_on_nodes_of_this_program() {
@@ -37,19 +37,16 @@ fn without_a_line_the_nodes_run_until_a_signal_comes_and_none_outlives_the_conso
         if end == "end of input" {
             command.stdin(Stdio::piped());
         }
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let input = child.stdin.take();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-        let mut console = Process::adopt(child);
-        let line = lines.find(|line| line.contains("http://")).unwrap();
+        let mut console = Process::spawn(command.stdout(Stdio::piped()));
+        let line = console.line_with("http://", START);
         let address = line.split("http://").nth(1).unwrap().trim_end_matches('/');
         let node = Client::new(address.parse().unwrap());
         // Wait for the last line that the console prints before it reads its input. The input is empty.
-        lines.find(|line| line.contains("`quit`")).unwrap();
+        console.line_with("`quit`", START);
         node.get("/readyz").expect(200);
-        match input {
-            Some(input) => drop(input),
-            None => console.signal(end),
+        match end {
+            "end of input" => console.close_input(),
+            _ => console.signal(end),
         }
         assert_eq!(console.wait(Duration::from_secs(15)).code(), expected, "{end}");
         until(Duration::from_secs(15), "the node has exited", || node.try_get("/healthz").is_none().then_some(()));
@@ -61,14 +58,11 @@ fn nohup_keeps_it_running() {
     let mut command = Command::new("sh");
     command.args(["-c", "trap '' HUP; exec \"$0\" \"$@\""]).arg(program().get_program());
     command.args(["dev", "--nodes", "1", "--memory", "--base-port", "0"]);
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut input = child.stdin.take().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let mut console = Process::adopt(child);
-    lines.find(|line| line.contains("`quit`")).unwrap();
+    let mut console = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    console.line_with("`quit`", START);
     console.signal("HUP");
-    input.write_all(b"command default counter c1 {\"add\": 7}\nquit\n").unwrap();
-    assert_eq!(lines.next().unwrap(), "7");
+    console.write_line("command default counter c1 {\"add\": 7}\nquit");
+    assert_eq!(console.next_line(START), "7");
     assert_eq!(console.wait(Duration::from_secs(15)).code(), Some(0));
 }
 
@@ -124,7 +118,7 @@ fn in_a_terminal_a_line_comes_back_with_an_arrow_key_and_names_are_completed() {
         command.env("TERM", "xterm");
         let ends = [(); 3].map(|()| Stdio::from(theirs.try_clone().unwrap()));
         let [input, output, errors] = ends;
-        let mut console = Process::adopt(command.stdin(input).stdout(output).stderr(errors).spawn().unwrap());
+        let mut console = Process::spawn(command.stdin(input).stdout(output).stderr(errors));
         let (seen, mut screen) = (Arc::new(Mutex::new(String::new())), keys.try_clone().unwrap());
         let all = seen.clone();
         std::thread::spawn(move || {

@@ -14,7 +14,7 @@ use dist_agent::{
 };
 use parking_lot::Mutex;
 
-use crate::in_process::{Node, Site, eventually};
+use crate::in_process::{Node, Site, eventually, stop_all};
 
 messages! {
     /// An account that can send money to other accounts. It sends a mail when it is closed.
@@ -155,9 +155,7 @@ async fn money_that_is_sent_arrives_once_though_a_node_is_lost() {
         found
     })
     .await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,9 +196,7 @@ async fn effects_of_an_ended_agent_run_and_impossible_ones_become_dead_letters()
 
     command(node, "ping", AccountCommand::PingPong { other: "pong".into() }).await.unwrap();
     eventually("32 chained effects run", 33, async || balance(node, "ping").await + balance(node, "pong").await).await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,9 +213,7 @@ async fn an_effect_that_waits_for_long_is_done_though_nobody_writes_its_shard() 
     quotas.put("small", Some(1), Duration::from_secs(10)).await.unwrap();
     let small = nodes[1].agents.agent::<Account>("small", "k").unwrap();
     eventually("the effect is carried out", Some(1), async || small.query(()).await.ok()).await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// This test runs in real time, because rate limits use the machine's clock.
@@ -257,9 +251,7 @@ async fn an_agent_is_watched_from_any_node_and_answers_no_faster_than_its_rate()
         account.query(()).rate_limit(faster).await.map_err(|_| ())
     })
     .await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 messages! { pub struct Heartbeat { beats: u64 } }
@@ -328,9 +320,7 @@ async fn a_watch_answers_when_the_answer_has_changed_and_not_after_other_writes(
     assert!(unchanged.is_err(), "{unchanged:?}");
     command(&nodes[0], "a", AccountCommand::Deposit(1)).await.unwrap();
     assert_eq!(watch.next().await, Ok(Some(6)));
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// If an agent is removed and created again, the numbers of its effects restart at 1. The new effects must not be

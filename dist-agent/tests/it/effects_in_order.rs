@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use dist_agent::{AGENTS_KEYSPACE, Agent, AgentId, Effect, Outcome, messages};
-use raft_kv::Policy;
+use dist_agent::{Agent, AgentId, Effect, Outcome, messages};
 
-use crate::in_process::{self, Node, eventually};
+use crate::in_process::{self, eventually, set_shards, stop_all};
 
 messages! {
     /// An agent that sends consecutive numbers, and stores the numbers that it receives.
@@ -45,11 +44,6 @@ impl Agent for Post {
     }
 }
 
-async fn reshape(node: &Node, shards: u32) {
-    let policy = Policy::new().with_shards(shards..=shards).unwrap();
-    node.kv.set_policy(AGENTS_KEYSPACE, policy).timeout(TIMEOUT).await.unwrap();
-}
-
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn effects_arrive_once_and_in_order_while_shards_change_and_a_node_crashes() {
@@ -57,9 +51,9 @@ async fn effects_arrive_once_and_in_order_while_shards_change_and_a_node_crashes
     nodes[0].agents.quotas().put("q", None, TIMEOUT).await.unwrap();
     for letter in 1..=LETTERS {
         match letter {
-            10 => reshape(&nodes[0], 8).await,
+            10 => set_shards(&nodes[0].kv, 8, TIMEOUT).await.unwrap(),
             30 => nodes.remove(0).crash().await,
-            40 => reshape(&nodes[0], 1).await,
+            40 => set_shards(&nodes[0].kv, 1, TIMEOUT).await.unwrap(),
             _ => {}
         }
         for pair in 0..PAIRS {
@@ -74,7 +68,5 @@ async fn effects_arrive_once_and_in_order_while_shards_change_and_a_node_crashes
         eventually("all numbers have arrived", expected.clone(), async || target.query(()).await.unwrap_or_default())
             .await;
     }
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

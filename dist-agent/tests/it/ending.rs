@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::decided::{lead, stop_all};
-use crate::in_process::{Site, eventually};
+use crate::decided::lead;
+use crate::in_process::{Site, eventually, stop_all};
 
 const QUOTA: &str = "q";
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,16 +4,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::{Client, Cluster, Response, run, until};
+use crate::support::{Client, Cluster, Response, ctl, until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const EXPIRES: &str = "X-Expires-In-Ms";
-
-/// Runs `ctl`. Returns its exit code and its output.
-fn ctl(client: &Client, line: &str) -> (i32, String) {
-    let address = client.address.to_string();
-    run(&["ctl", "--http", &address].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
-}
 
 #[track_caller]
 fn expect_ctl(client: &Client, line: &str, code: i32, text: &str) {

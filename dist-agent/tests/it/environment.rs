@@ -1,11 +1,11 @@
 //! Tests that settings in environment variables are accepted in their common spellings, and that empty variables and
 //! proxy variables have no effect.
 
-use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
+use std::io::{BufReader, ErrorKind, Write as _};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use crate::support::{Cluster, free_tcp, program, run, run_command};
+use crate::support::{Cluster, free_tcp, program, read_request, run, run_command};
 
 #[test]
 fn settings_are_taken_as_people_write_them() {
@@ -105,10 +105,8 @@ fn ctl_follows_no_redirect_and_prints_its_target() {
     let (address, target) = (proxy.local_addr().unwrap().to_string(), node.address);
     std::thread::spawn(move || {
         for mut connection in proxy.incoming().map_while(Result::ok) {
-            let mut lines = BufReader::new(connection.try_clone().unwrap()).lines().map_while(Result::ok);
-            let first = lines.next().unwrap_or_default();
-            lines.take_while(|line| !line.is_empty()).for_each(drop);
-            let path = first.split(' ').nth(1).unwrap_or_default();
+            let Some((request, _)) = read_request(&mut BufReader::new(&connection)) else { continue };
+            let path = request[""].split(' ').nth(1).unwrap_or_default();
             let head = "HTTP/1.1 301 Moved Permanently\r\nContent-Length: 0\r\nConnection: close\r\n";
             let _ = write!(connection, "{head}Location: http://{target}{path}\r\n\r\n");
         }

@@ -131,21 +131,14 @@ fn streams_are_bounded_and_one_that_nobody_reads_costs_the_others_nothing() {
         stream.write_all(b"GET /v1/events HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
         let mut start = [0; 12];
         stream.read_exact(&mut start).unwrap();
-        assert_eq!(&start, b"HTTP/1.1 200");
-        stream
+        (&start == b"HTTP/1.1 200").then_some(stream)
     };
-    let mut streams: Vec<TcpStream> = (0..100).map(|_| open()).collect();
+    let mut streams: Vec<TcpStream> = (0..100).map(|_| open().expect("status 200")).collect();
     streams[0].set_read_timeout(Some(TIMEOUT)).unwrap();
     client.get("/v1/events").expect_error(429, "overloaded");
     client.get("/readyz").expect(200);
     streams.pop();
-    until(TIMEOUT, "the node accepts another stream", || {
-        let mut stream = TcpStream::connect(client.address).unwrap();
-        stream.write_all(b"GET /v1/events HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
-        let mut start = [0; 12];
-        stream.read_exact(&mut start).unwrap();
-        (&start == b"HTTP/1.1 200").then_some(())
-    });
+    until(TIMEOUT, "the node accepts another stream", open);
 
     // Without events, the stream stays open, and the node sends keep-alive comments.
     let mut read = String::new();
@@ -164,23 +157,19 @@ fn ctl_prints_events_as_they_come_and_reconnects_to_another_node() {
     let mut readers = Vec::new();
     for output in ["table", "json"] {
         let mut command = program();
-        let mut child = command.args(["ctl", "--http", &url, "--output", output, "events"]);
-        child = child.stdout(Stdio::piped()).stderr(Stdio::inherit());
-        let mut child = child.spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let process = Process::adopt(child);
-        assert!(lines.next().unwrap().unwrap().contains("listening"));
-        readers.push((lines, process));
+        command.args(["ctl", "--http", &url, "--output", output, "events"]);
+        let reader = Process::spawn(command.stdout(Stdio::piped()));
+        assert!(reader.next_line(TIMEOUT).contains("listening"));
+        readers.push(reader);
     }
     let slow = [("X-Timeout-Ms", "30000")];
     cluster.client(1).send("PUT", "/v1/keyspaces/demo", &slow, Some(b"{\"max_shards\": 1}")).expect(201);
-    let mut line = |at: usize| readers[at].0.find(|line| line.as_ref().unwrap().contains("keyspace_created")).unwrap();
-    let (row, object) = (line(0).unwrap(), line(1).unwrap());
+    let [row, object] = [0, 1].map(|at| readers[at].line_with("keyspace_created", TIMEOUT));
     assert!(row.contains("Z  keyspace_created  keyspace=demo shards=1"), "{row}");
     assert_eq!(serde_json::from_str::<Value>(&object).unwrap()["keyspace"], "demo");
     cluster.nodes[0].kill();
-    for (lines, _) in &mut readers {
-        let line = lines.find(|line| line.as_ref().unwrap().contains("listening")).unwrap().unwrap();
+    for reader in &readers {
+        let line = reader.line_with("listening", TIMEOUT);
         assert!(line.contains("n2"), "{line}");
     }
 }

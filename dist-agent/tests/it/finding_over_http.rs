@@ -50,12 +50,10 @@ fn budgets_are_listed_and_ranked() {
 #[test]
 #[cfg(target_os = "linux")]
 fn a_ranking_ends_when_its_output_is_closed() {
-    use crate::support::{Process, START, program};
+    use crate::support::{START, head, program};
     // This server never answers, so `ctl` has nothing to print, and would fail after its timeout.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let arguments = ["ctl", "--http", &address, "query-all", "q", "counter", "get", "--top", "1"];
-    let mut child = program().args(arguments).stdout(std::process::Stdio::piped()).spawn().unwrap();
-    drop(child.stdout.take());
-    assert!(Process::adopt(child).wait(START).success());
+    assert!(head(program().args(arguments), 0).wait(START).success());
 }

@@ -1,13 +1,13 @@
 //! Tests the first steps of a new user: using agents and keys with `ctl`, with input from arguments, files and standard
 //! input.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::{Client, Cluster, Process, program, until};
+use crate::support::{Client, Cluster, START, head, program, until};
 
 /// Runs `ctl` with `input` as its standard input. Returns its exit code, its standard output, and its standard error.
 fn ctl(client: &Client, arguments: &[&str], input: &[u8]) -> (i32, Vec<u8>, String) {
@@ -112,21 +112,16 @@ fn ctl_prints_what_an_agent_answers_after_each_change() {
     let mut cluster = Cluster::start(3, true, &[]);
     let (url, client) =
         ([0, 1, 2].map(|at| cluster.client(at).address.to_string()).join(","), cluster.client(1).clone());
-    let mut command = program();
-    command.args(["ctl", "--http", &url, "watch", "default", "counter", "c1", "get"]).stdout(Stdio::piped());
-    let mut child = command.stderr(Stdio::inherit()).spawn().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let mut watching = Process::adopt(child);
-    assert_eq!(lines.next().unwrap(), "not active");
+    let mut watching = head(program().args(["ctl", "--http", &url, "watch", "default", "counter", "c1", "get"]), 4);
+    assert_eq!(watching.next_line(START), "not active");
     let add = || client.post("/v1/agents/default/counter/c1/command", "{\"add\": 1}").expect(200);
     add();
-    assert_eq!(lines.next().unwrap(), "1");
+    assert_eq!(watching.next_line(START), "1");
     add();
-    assert_eq!(lines.next().unwrap(), "2");
+    assert_eq!(watching.next_line(START), "2");
     cluster.nodes[0].process().signal("TERM");
     add();
-    assert_eq!(lines.next().unwrap(), "3", "the watch resumes on another node without repeating answers");
-    drop(lines);
+    assert_eq!(watching.next_line(START), "3", "the watch resumes on another node without repeating answers");
     assert!(watching.wait(Duration::from_secs(10)).success(), "`ctl watch` exits when its output is closed");
 }
 

@@ -4,9 +4,8 @@
 mod services;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -17,7 +16,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_rustls::rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::support::{Cluster, Process, START, program, run, run_command, until};
+use crate::support::{Cluster, START, ctl, head, program, read_request, run, run_command, until};
 
 /// A request that a sink has received.
 #[derive(Debug, Clone)]
@@ -78,17 +77,13 @@ impl Drop for Sink {
 fn serve(stream: impl Read + Write, connection: usize, calls: &Mutex<Vec<Call>>) -> Option<()> {
     let mut stream = BufReader::new(stream);
     loop {
-        let lines = stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-        let split = |line: &str| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let head: BTreeMap<_, _> = lines.map(|line| split(&line).unwrap_or((String::new(), line))).collect();
-        let mut body = vec![0; head.get("Content-Length")?.parse().unwrap()];
-        stream.read_exact(&mut body).ok()?;
+        let (head, body) = read_request(&mut stream)?;
         let call = Call { connection, head, note: serde_json::from_slice(&body).unwrap(), received: Instant::now() };
         let earlier = calls.lock().iter().filter(|other| other.head["X-Agent"] == call.head["X-Agent"]).count();
         let answer = call.note[earlier].clone();
         calls.lock().push(call);
         match answer.as_str() {
-            Some("hang") => return stream.read_to_end(&mut body).ok().map(drop),
+            Some("hang") => return stream.read_to_end(&mut Vec::new()).ok().map(drop),
             Some(raw) if raw.starts_with("HTTP/") => return stream.get_mut().write_all(raw.as_bytes()).ok(),
             Some(_) => return None,
             None => {}
@@ -128,11 +123,6 @@ fn wait_for_timers(cluster: &Cluster, keys: &[&str]) {
         keys.sort_by_key(Value::to_string);
         (keys == expected).then_some(())
     });
-}
-
-fn ctl(cluster: &Cluster, line: &str) -> (i32, String) {
-    let address = cluster.client(0).address.to_string();
-    run_command(program().args(["ctl", "--http", &address]).args(line.split(' ')))
 }
 
 #[test]
@@ -176,17 +166,17 @@ fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
     assert!(log.contains("a sink has failed"), "{log}");
     assert!(["s3cr", "hush-hush"].iter().all(|secret| !log.contains(secret)), "{log}");
 
-    let (_, list) = ctl(&cluster, "dead-letters q --module timer");
+    let (_, list) = ctl(cluster.client(0), "dead-letters q --module timer");
     assert!(list.starts_with("MODULE  KEY  LETTERS  LAST_REASON\n") && list.lines().count() == 5, "{list}");
-    assert_eq!(ctl(&cluster, "dead-letters q counter --drop"), (0, "0 dead letters are dropped\n".to_owned()));
-    assert!(ctl(&cluster, "dead-letters q timer 410").1.contains("the sink answered 410 Gone"));
-    assert_eq!(ctl(&cluster, "dead-letters q timer 410 --drop"), (0, "1 dead letter is dropped\n".to_owned()));
-    assert_eq!(ctl(&cluster, "dead-letters q --send"), (0, "3 dead letters are sent again\n".to_owned()));
+    assert_eq!(ctl(cluster.client(0), "dead-letters q counter --drop"), (0, "0 dead letters are dropped\n".to_owned()));
+    assert!(ctl(cluster.client(0), "dead-letters q timer 410").1.contains("the sink answered 410 Gone"));
+    assert_eq!(ctl(cluster.client(0), "dead-letters q timer 410 --drop"), (0, "1 dead letter is dropped\n".to_owned()));
+    assert_eq!(ctl(cluster.client(0), "dead-letters q --send"), (0, "3 dead letters are sent again\n".to_owned()));
     wait_for_timers(&cluster, &[]);
     assert_eq!([sink.calls("400", 2).len(), sink.calls("410", 1).len()], [2, 1]);
-    assert_eq!(ctl(&cluster, "dead-letters q --send --drop").0, 2);
+    assert_eq!(ctl(cluster.client(0), "dead-letters q --send --drop").0, 2);
     for unknown in ["nobody", "q timers", "q timers t --send"] {
-        assert_eq!(ctl(&cluster, &format!("dead-letters {unknown}")).0, 1, "{unknown}");
+        assert_eq!(ctl(cluster.client(0), &format!("dead-letters {unknown}")).0, 1, "{unknown}");
     }
 }
 
@@ -352,21 +342,14 @@ fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
     cluster.client(2).put_quota("q", "null");
     let nodes: Vec<String> = (0..3).map(|node| cluster.client(node).address.to_string()).collect();
     let listen = |count: usize, flags: &[&str]| {
-        let mut command = program();
-        command.args(["ctl", "--http", &nodes.join(","), "listen", "q", "topic", "l"]).args(flags);
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        // A thread reads the first `count` lines, then closes the pipe. The test waits for each line with a deadline.
-        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), std::sync::mpsc::channel());
-        thread::spawn(move || output.lines().map_while(Result::ok).take(count).try_for_each(|line| sender.send(line)));
-        let next = move || lines.recv_timeout(START).expect("a line from `ctl listen`");
-        (std::iter::repeat_with(next), Process::adopt(child))
+        head(program().args(["ctl", "--http", &nodes.join(","), "listen", "q", "topic", "l"]).args(flags), count)
     };
     for entry in ["1", "1"] {
         cluster.client(2).command("topic/l", &format!(r#"{{"publish": {entry}}}"#)).expect(200);
     }
     let entry = |index: u64, value: u64| json!({"index": index, "value": value}).to_string();
-    let (mut lines, mut process) = listen(3, &["--after", "0"]);
-    assert_eq!([lines.next().unwrap(), lines.next().unwrap()], [entry(0, 1), entry(1, 1)]);
+    let mut process = listen(3, &["--after", "0"]);
+    assert_eq!([process.next_line(START), process.next_line(START)], [entry(0, 1), entry(1, 1)]);
     cluster.nodes[0].kill();
     let publish = || {
         cluster.client(2).send(
@@ -377,11 +360,12 @@ fn ctl_listen_continues_on_another_node_and_ends_with_its_output() {
         )
     };
     until(START, "the cluster has a leader", || (publish().status == 200).then_some(()));
-    assert_eq!(lines.next().unwrap(), entry(2, 2));
+    assert_eq!(process.next_line(START), entry(2, 2));
     assert!(process.wait(START).success());
 
-    let (mut lines, _process) = listen(2, &["--after", "0", "--output", "json"]);
-    let second: Value = serde_json::from_str(&lines.nth(1).unwrap()).unwrap();
-    let (mut lines, _process) = listen(1, &["--after", second["id"].as_str().unwrap()]);
-    assert_eq!([second["message"].to_string(), lines.next().unwrap()], [entry(1, 1), entry(2, 2)]);
+    let process = listen(2, &["--after", "0", "--output", "json"]);
+    process.next_line(START);
+    let second: Value = serde_json::from_str(&process.next_line(START)).unwrap();
+    let process = listen(1, &["--after", second["id"].as_str().unwrap()]);
+    assert_eq!([second["message"].to_string(), process.next_line(START)], [entry(1, 1), entry(2, 2)]);
 }

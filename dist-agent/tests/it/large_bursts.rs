@@ -8,8 +8,7 @@ use dist_agent::modules::{Register, RegisterCommand};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::decided::stop_all;
-use crate::in_process::{Site, registry};
+use crate::in_process::{Site, registry, stop_all};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const DELAY: Duration = Duration::from_millis(150);
@@ -20,7 +19,7 @@ const BYTES: usize = 900_000;
 #[ignore = "long"]
 async fn large_commands_that_wait_long_for_new_agents_are_logged_once() {
     let site = Site::new(1, 1).on_disk();
-    site.net().set_default_link(Link::with_delay(DELAY..DELAY));
+    site.world.net().set_default_link(Link::with_delay(DELAY..DELAY));
     let nodes = site.start_all(|_| registry::<Register>()).await;
     nodes[0].agents.quotas().put("acme", None, TIMEOUT).await.unwrap();
     let client = site.client("far").await;

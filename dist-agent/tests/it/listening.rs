@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use raft_kv::{KvError, Policy};
 use rafted_value::NotHappened;
 
-use crate::in_process::{Node, Site, cluster, eventually, registry};
+use crate::in_process::{Node, Site, cluster, eventually, registry, stop_all};
 use crate::support::{Cluster, until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -99,9 +99,7 @@ async fn listeners_get_each_message_once_while_shards_split_and_the_leader_dies(
     }
     following.await.unwrap();
     client.shutdown().await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,9 +122,7 @@ async fn listeners_that_join_a_quiet_agent_do_not_delay_its_next_message() {
     assert_eq!(next(&mut listener).await, Received::Message(1));
     assert!(told.elapsed() < Duration::from_millis(100), "{:?}", told.elapsed());
     client.shutdown().await;
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,9 +153,7 @@ async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_en
     }
     let no_quota = node.agents.agent::<Crier>("none", "k").unwrap().listen(None).await;
     assert!(matches!(no_quota, Err(AgentError::QuotaNotFound { .. })), "{no_quota:?}");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,9 +173,7 @@ async fn after_an_upgrade_listening_is_refused_until_the_shard_stores_messages()
     let mut listener = crier(&nodes[0]).listen(None).await.unwrap();
     cry(&nodes[1], 1).await;
     assert_eq!(next(&mut listener).await, Received::Message(2));
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,9 +193,7 @@ async fn switching_the_format_waits_for_all_replicas_and_then_outlasts_the_loss_
     // Only a shard in the newest format accepts listeners.
     crier(&nodes[0]).listen(None).timeout(TIMEOUT).await.unwrap();
     nodes[0].kv.switch_format(AGENTS_KEYSPACE).timeout(TIMEOUT).await.unwrap();
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,9 +265,7 @@ async fn a_burst_that_is_larger_than_the_feed_reaches_each_listener_whole() {
             assert!(matches!(received, Received::Message(published) if published.index == index), "message {index}");
         }
     }
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[test]

@@ -7,8 +7,8 @@ use dist_agent::{AgentError, Agents};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::decided::{lead, stop_all};
-use crate::in_process::{Site, eventually, registry};
+use crate::decided::lead;
+use crate::in_process::{Site, eventually, registry, stop_all};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -57,7 +57,7 @@ async fn without_a_majority_queries_continue_for_half_of_the_age_and_then_fail()
         assert_eq!(read_all().await, vec![Ok(1); readers.len()]);
     }
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.kv.fleet().endpoint().local_address()).collect();
-    (0..3).for_each(|at| site.net().cut(addresses[at], addresses[(at + 1) % 3]));
+    (0..3).for_each(|at| site.world.net().cut(addresses[at], addresses[(at + 1) % 3]));
     let lost = Instant::now();
     while lost.elapsed() < MAX_AGE * 5 / 4 {
         ticks.tick().await;
@@ -70,7 +70,7 @@ async fn without_a_majority_queries_continue_for_half_of_the_age_and_then_fail()
             }
         }
     }
-    site.net().heal_all();
+    site.world.net().heal_all();
     client.shutdown().await;
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
@@ -88,12 +88,12 @@ async fn nodes_that_got_no_reads_before_answer_without_a_majority() {
     assert_eq!(read_within(&nodes[0], 15).await, Ok(7));
     tokio::time::sleep(Duration::from_secs(1)).await;
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.kv.fleet().endpoint().local_address()).collect();
-    (0..3).for_each(|at| site.net().cut(addresses[at], addresses[(at + 1) % 3]));
+    (0..3).for_each(|at| site.world.net().cut(addresses[at], addresses[(at + 1) % 3]));
     assert_eq!(join_all(nodes.iter().map(|node| read_within(node, 15))).await, vec![Ok(7); 3]);
     for too_old in join_all(nodes.iter().map(|node| read_within(node, 1))).await {
         assert!(matches!(too_old, Err(AgentError::NotHappened { .. })), "{too_old:?}");
     }
-    site.net().heal_all();
+    site.world.net().heal_all();
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
 

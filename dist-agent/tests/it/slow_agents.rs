@@ -7,7 +7,7 @@ use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Effect, OnTick, Ou
 use raft_fleet::GroupState;
 use tokio::time::Instant;
 
-use crate::in_process::{self, Node, Site, eventually};
+use crate::in_process::{self, Node, Site, eventually, stop_all};
 
 messages! {
     /// An agent that counts its commands and timeouts. The command `Work` blocks the handler.
@@ -85,9 +85,7 @@ async fn a_slow_handler_gives_an_unknown_outcome_in_time_and_other_shards_contin
     // The command that timed out takes effect at most once.
     let count = slow.command(WorkerCommand::Count).timeout(TIMEOUT).await;
     assert!(matches!(count, Ok(2 | 3)), "{count:?}");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// The cluster has only one node, so both shards have the same leader.
@@ -104,9 +102,7 @@ async fn effects_are_carried_out_while_an_agent_of_another_shard_works() {
     assert!(begun.elapsed() < LONGEST_WORK / 2, "the effect waited for the slow agent: {:?}", begun.elapsed());
     WORKS[1].store(false, Ordering::SeqCst);
     assert_eq!(work.await.unwrap(), Ok(1));
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +134,5 @@ async fn shards_sleep_while_no_agent_is_due_and_wake_for_one_that_is() {
     assert!(begun.elapsed() < Duration::from_secs(25), "the timeout must not be due yet");
     eventually("the timeout runs", Ok((1, 1)), async || worker.query(()).await).await;
     assert!(begun.elapsed() >= Duration::from_secs(24), "{:?}", begun.elapsed());
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

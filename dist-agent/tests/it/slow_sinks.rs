@@ -11,7 +11,7 @@ use dist_agent::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::in_process::{Node, Site, eventually};
+use crate::in_process::{Node, Site, eventually, stop_all};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -132,12 +132,6 @@ fn leader(node: &Node) -> (String, Option<usize>) {
     (group, leader.map(|name| name.as_str()[1..].parse::<usize>().unwrap() - 1))
 }
 
-async fn stop(nodes: Vec<Node>) {
-    for node in nodes {
-        node.stop().await;
-    }
-}
-
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
@@ -157,7 +151,7 @@ async fn a_sink_that_is_down_or_hangs_delays_no_effect_to_an_agent() {
         }
         assert_eq!(notes(&nodes[0], "healthy").await[0], "x from the agent default/clerk/boss");
         assert!(takes.is_zero() || model.calls().len() == 256, "{} calls", model.calls().len());
-        stop(nodes).await;
+        stop_all(nodes).await;
     }
 }
 
@@ -189,7 +183,7 @@ async fn a_slow_call_is_repeated_only_after_its_node_has_died() {
     let expected = ["one", "two"].map(|text| format!("{text} from the sink \"model\""));
     eventually("both answers arrive", expected.to_vec(), async || notes(&nodes[0], "ann").await).await;
     assert_eq!(model.calls()[2..].iter().map(|(_, id)| id).collect::<Vec<_>>(), [&calls[1].1]);
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,13 +195,13 @@ async fn if_a_node_is_cut_off_during_its_call_two_answers_arrive_and_one_runs() 
     eventually("the sink is called", 1, async || model.calls().len()).await;
     let mut others: Vec<_> = nodes.iter().map(|node| node.kv.fleet().address()).collect();
     let calling = others.remove(model.calls()[0].0);
-    site.net().partition(&[&[calling], &others]);
+    site.world.net().partition(&[&[calling], &others]);
     eventually("the call is repeated", 2, async || model.calls().len()).await;
-    site.net().heal_all();
+    site.world.net().heal_all();
     // By the end of this pause, both calls have returned.
     sleep(model.takes + Duration::from_secs(2)).await;
     assert_eq!((notes(&nodes[0], "ann").await.len(), model.calls().len()), (1, 2));
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,7 +221,7 @@ async fn an_answer_whose_effects_never_fit_becomes_a_dead_letter() {
     ask(&nodes[0], "bob", &["flood"], None).await;
     eventually("the sink is called again", 4, async || model.calls().len()).await;
     assert_eq!(nodes[0].agents.dead_letters(clerk(&nodes[0], "bob").id(), TIMEOUT).await, Ok(vec![]));
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,7 +240,7 @@ async fn an_answer_does_not_revive_an_ended_agent_and_one_that_fails_makes_a_dea
 
     let refused = clerk(node, "ann").command(ClerkCommand::Note("forged".into())).await.unwrap_err();
     assert!(refused.is_forbidden() && refused.to_string().contains("the program may not"), "{refused}");
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,7 +276,7 @@ async fn the_dead_letters_of_an_ended_agent_are_listed_and_sent_once_while_its_l
     eventually("each letter arrives once", Some(expected), async || target.query(()).await.ok()).await;
     let all = async || nodes[0].agents.list("default", None, None, 10, TIMEOUT).await.unwrap().agents;
     eventually("nothing is left of the ended agents", vec![], all).await;
-    stop(nodes).await;
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -300,5 +294,5 @@ async fn before_an_upgrade_is_released_callers_are_checked_and_answers_wait() {
     node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
     let both = async || (notes(node, "ann").await.len(), notes(node, "bob").await.len());
     eventually("the answer and the note arrive", (1, 1), both).await;
-    stop(nodes).await;
+    stop_all(nodes).await;
 }

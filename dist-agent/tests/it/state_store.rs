@@ -5,7 +5,7 @@ use std::time::Duration;
 use dist_agent::fleet_workers::{MAX_SAVED_BYTES, Saved, StateStore, StateStoreError};
 use dist_agent::{AgentStateStore, Registry, encode};
 
-use crate::in_process::{Node, Site};
+use crate::in_process::{Node, Site, stop_all};
 
 fn registry() -> Registry {
     let mut registry = Registry::new();
@@ -53,9 +53,7 @@ async fn a_saved_state_outlives_its_node_and_an_older_start_is_refused() {
     let deleted = third.save("devices#new", 1, vec![]).await;
     assert!(matches!(deleted, Err(StateStoreError::NotDone(_))), "{deleted:?}");
     assert_eq!(third.save("devices#new", 1, vec![]).await, Ok(()), "the quota is created again");
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,7 +66,5 @@ async fn names_beyond_a_page_are_listed_too() {
     assert!(saved.iter().all(Result::is_ok));
     expected.sort();
     assert_eq!(state_store.names("devices").await, Ok(expected));
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

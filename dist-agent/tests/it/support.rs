@@ -1,17 +1,17 @@
 //! Test support: clusters of real processes on loopback, and a small HTTP client. All processes end with the test, even
 //! if it fails.
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read as _;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::ops::Range;
+use std::io::BufRead;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+pub use testkit::{Process, example, free_tcp, free_udp, number_from, wait::until};
 
 /// The timeout for a cluster to become ready.
 pub const START: Duration = Duration::from_secs(40);
@@ -22,19 +22,6 @@ pub fn program() -> Command {
 }
 
 const NODE: &str = env!("CARGO_BIN_EXE_dist-agent");
-
-/// Returns the path of an example that `cargo test` builds with the tests.
-pub fn example(name: &str) -> PathBuf {
-    // The test executable is in the folder `deps`, and `examples` is a sibling of that folder.
-    let tests = std::env::current_exe().unwrap();
-    let program = tests.parent().unwrap().with_file_name("examples").join(name);
-    assert!(
-        program.exists(),
-        "{} is not built; if you select targets for `cargo test`, add `--example {name}`",
-        program.display()
-    );
-    program
-}
 
 /// Returns a command for another executable, without the variables of the caller that would configure it.
 pub fn command_of(program: &Path) -> Command {
@@ -53,105 +40,35 @@ pub fn run(arguments: &[&str]) -> (i32, String) {
 
 /// Like [`run`], but takes a prepared command.
 pub fn run_command(command: &mut Command) -> (i32, String) {
-    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-    let (mut errors, mut output) = (child.stderr.take().unwrap(), child.stdout.take().unwrap());
-    let mut process = Process::adopt(child);
+    let mut process = Process::spawn(command.stdout(Stdio::piped()));
     let code = process.wait(Duration::from_secs(20)).code().unwrap();
-    let mut text = String::new();
-    errors.read_to_string(&mut text).unwrap();
-    output.read_to_string(&mut text).unwrap();
+    let text = process.read_to_end();
     assert!(!text.contains("panicked"), "{text}");
     (code, text)
 }
 
-/// Returns a UDP port that is not in use.
-pub fn free_udp() -> SocketAddr {
-    free_port(|address| UdpSocket::bind(address).is_ok())
+/// Runs `ctl` on the client's node, like [`run`]. The arguments in `line` are separated by spaces.
+pub fn ctl(client: &Client, line: &str) -> (i32, String) {
+    run_command(program().args(["ctl", "--http", &client.address.to_string()]).args(line.split(' ')))
 }
 
-/// Returns a TCP port that is not in use.
-pub fn free_tcp() -> SocketAddr {
-    free_port(|address| TcpListener::bind(address).is_ok())
+/// Starts a process, and closes its standard output after `count` lines.
+pub fn head(command: &mut Command, count: usize) -> Process {
+    Process::spawn_filtered(command.stdout(Stdio::piped()), &|lines| Box::new(lines.take(count)))
 }
 
-/// The ports that tests use. They are below the ephemeral range, because the operating system could assign an ephemeral
-/// port to another socket before the node binds it.
-const PORTS: Range<u16> = 10_000..32_000;
-
-/// Returns a loopback address with a free port, and a different port on each call. Test processes that run at the same
-/// time begin at different ports.
-fn free_port(is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    let first = std::process::id().wrapping_mul(7_919);
-    let next = || first.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
-    let address = |offset: u32| SocketAddr::from((Ipv4Addr::LOCALHOST, PORTS.start + offset as u16));
-    PORTS.map(|_| address(next())).find(|&address| is_free(address)).expect("a free port")
-}
-
-/// A process that is killed when it is dropped.
-pub struct Process(Child);
-
-impl Process {
-    pub fn spawn(command: &mut Command) -> Self {
-        Self(command.spawn().unwrap())
+/// Reads an HTTP request. Returns its headers, with the request line under the name "", and its body. Returns `None` if
+/// the connection ends before the request.
+pub fn read_request(stream: &mut dyn BufRead) -> Option<(BTreeMap<String, String>, Vec<u8>)> {
+    let mut head = BTreeMap::new();
+    while let Some(line) = Some(stream.lines().next()?.ok()?).filter(|line| !line.is_empty()) {
+        let (name, value) = line.split_once(": ").unwrap_or(("", &line));
+        head.insert(name.to_owned(), value.to_owned());
     }
-
-    pub fn adopt(child: Child) -> Self {
-        Self(child)
-    }
-
-    pub fn id(&self) -> u32 {
-        self.0.id()
-    }
-
-    pub fn kill(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-
-    /// Returns the resident memory of the process.
-    #[cfg(unix)]
-    pub fn resident_bytes(&self) -> u64 {
-        let printed = Command::new("ps").args(["-o", "rss=", "-p", &self.0.id().to_string()]).output().unwrap();
-        String::from_utf8_lossy(&printed.stdout).trim().parse::<u64>().unwrap() << 10
-    }
-
-    /// Sends a signal by its name.
-    pub fn signal(&self, name: &str) {
-        let sent = Command::new("kill").args(["-s", name, &self.id().to_string()]).status().unwrap();
-        assert!(sent.success());
-    }
-
-    /// Waits until the process ends.
-    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
-        until(timeout, "the process ends", || self.0.try_wait().unwrap())
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-/// Polls `ask` until it returns `Some`. Panics if that takes longer than `timeout`.
-pub fn until<T>(timeout: Duration, what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(found) = ask() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// Returns the number in an environment variable. If the variable is missing or empty, returns `default`.
-pub fn number_from(variable: &str, default: usize) -> usize {
-    match std::env::var(variable).unwrap_or_default().trim() {
-        "" => default,
-        given => given.parse().unwrap_or_else(|_| panic!("{variable} is {given:?}: give a whole number, such as 100")),
-    }
+    let length = head.iter().find(|(name, _)| name.eq_ignore_ascii_case("Content-Length"));
+    let mut body = vec![0; length.map_or(0, |(_, length)| length.parse().unwrap())];
+    stream.read_exact(&mut body).ok()?;
+    Some((head, body))
 }
 
 /// One node of a cluster.
@@ -205,7 +122,7 @@ impl NodeProcess {
     /// Waits until the node answers.
     fn wait_until_it_serves(&mut self) {
         until(START, "the node answers", || {
-            let ended = self.process().0.try_wait().unwrap();
+            let ended = self.process().status();
             assert!(ended.is_none(), "{} ended ({ended:?}); its log:\n{}", self.name, self.logged());
             self.client.try_get("/healthz")
         });
@@ -213,11 +130,7 @@ impl NodeProcess {
 
     pub fn wait_until_ready(&self) {
         let ready = || self.client.try_get("/readyz").filter(|response| response.status == 200);
-        let deadline = Instant::now() + START;
-        while ready().is_none() {
-            assert!(Instant::now() < deadline, "{} is not ready; its log:\n{}", self.name, self.logged());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        until(START, &format!("{} is ready", self.name), || ready().ok_or_else(|| self.logged()));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests that the spans of a request are sent to an OpenTelemetry collector.
 
-use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
+use std::io::{BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 
-use crate::support::{Client, Process, START, free_tcp, program, until};
+use crate::support::{Client, Process, START, free_tcp, program, read_request, until};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00f067aa0ba902b7";
@@ -20,25 +20,8 @@ const HANDSHAKE: u8 = 22;
 fn collect(stream: TcpStream, received: &Sender<ExportTraceServiceRequest>) -> Option<()> {
     let mut stream = BufReader::new(stream);
     loop {
-        let mut length = 0;
-        let mut first = None;
-        loop {
-            let mut line = String::new();
-            if stream.read_line(&mut line).ok()? == 0 {
-                return None;
-            }
-            let line = line.trim().to_ascii_lowercase();
-            if let Some(value) = line.strip_prefix("content-length:") {
-                length = value.trim().parse().unwrap();
-            }
-            if line.is_empty() {
-                break;
-            }
-            first.get_or_insert(line);
-        }
-        assert!(first.unwrap().starts_with("post /v1/traces "));
-        let mut body = vec![0; length];
-        stream.read_exact(&mut body).ok()?;
+        let (head, body) = read_request(&mut stream)?;
+        assert!(head[""].starts_with("POST /v1/traces "));
         received.send(ExportTraceServiceRequest::decode(body.as_slice()).unwrap()).ok()?;
         stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").ok()?;
     }

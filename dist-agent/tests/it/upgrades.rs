@@ -8,7 +8,7 @@ use raft_fleet::ReplicaProblem;
 use raft_kv::Policy;
 use rafted_value::{decode, encode};
 
-use crate::in_process::{Node, Site, eventually, registry};
+use crate::in_process::{Node, Site, eventually, registry, stop_all};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -181,9 +181,7 @@ async fn a_command_that_an_older_node_cannot_run_waits_for_its_upgrade() {
         let end = format!("node n1 {why}: upgrade that node first, or see `ctl upgrade status`");
         assert!(matches!(&refused, Err(AgentError::NotHappened { reason }) if reason.ends_with(&end)), "{refused:?}");
     }
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// Upgrades `Pile` to `Next` with the upgrade on hold, and then rolls back. Returns whether the upgraded node kept its
@@ -290,9 +288,7 @@ async fn commands_outlive_an_upgrade_of_their_module_and_go_in_the_form_that_all
     let new = nodes[0].agents.agent::<LongTally>("q", "t").unwrap();
     total += 1;
     assert_eq!(new.command(LongCommand::Add(1)).timeout(TIMEOUT).await, Ok(total));
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }
 
 /// The node must report its stopped replicas immediately, because the leaders notice them only after a while. In the
@@ -320,7 +316,5 @@ async fn a_node_whose_program_is_too_old_for_the_log_reports_it_immediately_and_
     nodes.remove(2).stop().await;
     nodes.push(site.start(2, registry::<LongTally>()).await.unwrap());
     assert_eq!(nodes[2].kv.fleet().stopped_replicas(), []);
-    for node in nodes {
-        node.stop().await;
-    }
+    stop_all(nodes).await;
 }

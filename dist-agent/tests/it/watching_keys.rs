@@ -2,7 +2,6 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
-use std::sync::mpsc;
 
 use serde_json::{Value, json};
 
@@ -63,11 +62,8 @@ fn ctl_prints_only_the_differences_after_a_break() {
     client.put("/v1/keyspaces/orders", "");
     let second = put(&client, "o-2");
     let arguments = ["ctl", "--http", &client.address.to_string(), "watch-keys", "orders", "o-"];
-    let mut child = program().args(arguments).stdout(Stdio::piped()).spawn().unwrap();
-    let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), mpsc::channel());
-    let ctl = Process::adopt(child);
-    std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-    let expect = |line: &str| assert_eq!(lines.recv_timeout(START).as_deref(), Ok(line));
+    let ctl = Process::spawn(program().args(arguments).stdout(Stdio::piped()));
+    let expect = |line: &str| assert_eq!(ctl.next_line(START), line);
     expect(&format!("put\to-2\t{second}"));
     expect("ready");
     // After the reconnect below, the node first sends this event again. `ctl` must not print it a second time.

@@ -1,6 +1,8 @@
 //! Tests the ledger with tables of cases, and with holders whose reports arrive late, out of order or never.
 #![allow(clippy::unwrap_used)]
 
+use testkit::Random;
+
 use super::*;
 
 const USE_BY: Duration = Duration::from_secs(10);
@@ -134,16 +136,6 @@ impl Holder {
     fn report(&self, now: Duration) -> Report {
         let spent = self.open.iter().map(|(id, _, filled, _)| (*id, *filled)).collect();
         Report { index: self.index, time: now, used: self.used, spent }
-    }
-}
-
-/// A small random number generator. A failing test prints the seed, so that the run can be reproduced.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % bound
     }
 }
 

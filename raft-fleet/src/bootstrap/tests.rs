@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use testkit::Random;
+
 use super::*;
-use crate::random::Random;
 
 fn tag(id: u128) -> ClusterKey {
     ClusterKey { id, generation: 0 }
@@ -108,7 +109,7 @@ impl Model {
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        self.random.below(bound as u64) as usize
+        self.random.below(bound)
     }
 
     fn event(&mut self, node: usize, event: Event) {

@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::cluster::replica_report::{LogEnd, MemberRecord, Survivor};
-use crate::random::Random;
 use rafted_value::LogTime;
+use testkit::Random;
 
 /// A cluster state, and the log index of the last command that was applied to it.
 #[derive(Default)]
@@ -606,29 +606,27 @@ fn the_number_of_voters_is_odd_where_that_helps() {
     assert!(!run.cluster.voters(5).contains(&"n1"));
 }
 
-impl Random {
-    fn command(&mut self, cluster: &Cluster) -> Command {
-        let node = 1 + self.below(4);
-        let (name, node_id) = (format!("n{node}"), 100 + node + 10 * self.below(2));
-        let group = format!("g{}", self.below(4));
-        let incarnation = cluster.group(&group).map_or(0, |group| group.incarnation);
-        match self.below(11) {
-            0 => register(&name, node_id, self.below(50)),
-            1 => replacing(&name, node_id),
-            2 => reachable(&name, node_id, false),
-            3 => reachable(&name, node_id, true),
-            4 => purge(&name, node_id),
-            5 => Command::RemoveNode { node: name },
-            6 => add(&group, 2),
-            7 => Command::Reform { group, incarnation, without: vec![name] },
-            8 => remove(&group),
-            9 => {
-                let removed: Vec<_> =
-                    cluster.removed().map(|(name, group)| (name.clone(), group.incarnation)).collect();
-                Command::CleanedUp { node: name, groups: removed }
-            }
-            _ => Command::Drain { node: name },
+fn random_command(random: &mut Random, cluster: &Cluster) -> Command {
+    let mut below = |end| random.below(end) as u64;
+    let node = 1 + below(4);
+    let (name, node_id) = (format!("n{node}"), 100 + node + 10 * below(2));
+    let group = format!("g{}", below(4));
+    let incarnation = cluster.group(&group).map_or(0, |group| group.incarnation);
+    match below(11) {
+        0 => register(&name, node_id, below(50)),
+        1 => replacing(&name, node_id),
+        2 => reachable(&name, node_id, false),
+        3 => reachable(&name, node_id, true),
+        4 => purge(&name, node_id),
+        5 => Command::RemoveNode { node: name },
+        6 => add(&group, 2),
+        7 => Command::Reform { group, incarnation, without: vec![name] },
+        8 => remove(&group),
+        9 => {
+            let removed: Vec<_> = cluster.removed().map(|(name, group)| (name.clone(), group.incarnation)).collect();
+            Command::CleanedUp { node: name, groups: removed }
         }
+        _ => Command::Drain { node: name },
     }
 }
 
@@ -639,9 +637,9 @@ fn a_copy_that_is_updated_at_random_times_matches_the_state() {
         let mut run = Run::default();
         let mut copies = [Cluster::default(), Cluster::default(), Cluster::default()];
         for _ in 0..random.below(400) {
-            let command = random.command(&run.cluster);
+            let command = random_command(&mut random, &run.cluster);
             run.reply(command);
-            let which = random.below(30) as usize;
+            let which = random.below(30);
             let Some(copy) = copies.get_mut(which) else {
                 continue;
             };

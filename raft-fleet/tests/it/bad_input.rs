@@ -4,11 +4,11 @@ use raft_fleet::batched_comm::BindError;
 use raft_fleet::rafted_value::StoreError;
 use raft_fleet::{Fleet, FleetError, NodeFailure};
 
-use crate::harness::{World, copy_directory, refused, shutdown_all, start, within};
+use crate::harness::{copy_directory, real, refused, shutdown_all, start, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_port_in_use_a_foreign_certificate_and_missing_settings_fail_immediately() {
-    let world = World::real(1, 1);
+    let world = real(1, 1);
     let fleets = world.start_all(0..1).await;
     let error = refused(world.builder(0)).await;
     assert!(matches!(error, FleetError::Bind(BindError::AddressInUse { .. })), "{error}");
@@ -23,7 +23,7 @@ async fn a_port_in_use_a_foreign_certificate_and_missing_settings_fail_immediate
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_in_use_and_one_of_another_node_are_refused() {
-    let world = World::real(1, 2).on_disk();
+    let world = real(1, 2).on_disk();
     let fleets = world.start_all(0..1).await;
     let error = refused(world.builder(1).data_dir(world.directory(0))).await;
     assert!(matches!(error, FleetError::Store(StoreError::Locked { .. })), "{error}");
@@ -34,8 +34,8 @@ async fn a_directory_in_use_and_one_of_another_node_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_of_another_cluster_is_refused() {
-    let first = World::real(1, 1).on_disk();
-    let second = World::real(2, 2).on_disk();
+    let first = real(1, 1).on_disk();
+    let second = real(2, 2).on_disk();
     let of_first = first.builder(0).identity(second.identity("n0")).start().await.unwrap();
     of_first.ready().await.unwrap();
     shutdown_all(vec![of_first]).await;
@@ -50,7 +50,7 @@ async fn a_directory_of_another_cluster_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_node_of_one_name_is_refused_and_the_first_goes_on() {
-    let world = World::real(2, 3);
+    let world = real(2, 3);
     let fleets = world.start_all(0..2).await;
     let double = world.builder(1).listen(world.address(2));
     let error = refused(double).await;
@@ -62,7 +62,7 @@ async fn a_second_node_of_one_name_is_refused_and_the_first_goes_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_was_rolled_back_is_refused() {
-    let world = World::real(3, 3).on_disk();
+    let world = real(3, 3).on_disk();
     let fleets = world.start_all(0..3).await;
     shutdown_all(fleets).await;
     let copy = tempfile::tempdir().unwrap();
@@ -71,7 +71,7 @@ async fn a_directory_that_was_rolled_back_is_refused() {
     fleets[2].shutdown().await;
     std::fs::remove_dir_all(world.directory(2)).unwrap();
     copy_directory(copy.path(), &world.directory(2));
-    let rolled_back = start(|| world.builder(2)).await;
+    let rolled_back = start(&|| world.builder(2)).await;
     let error = within("the node is refused", rolled_back.ready()).await.unwrap_err();
     shutdown_all(vec![rolled_back]).await;
     assert!(matches!(error, FleetError::Refused(NodeFailure::RolledBack { .. })), "{error}");
@@ -83,7 +83,7 @@ async fn a_directory_that_was_rolled_back_is_refused() {
 
 #[test]
 fn a_type_name_is_given_once() {
-    let world = World::real(1, 1);
+    let world = real(1, 1);
     // The harness's builder has registered "int" already.
     for name in ["int", "cluster", ""] {
         let refused = world.builder(0).register::<crate::removal::Blobs>(name).err();

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use futures_util::future::join_all;
 
-use crate::harness::{Int, World, eventually, increment, shutdown_all, value, within};
+use crate::harness::{Int, all_ready, eventually, increment, real, shutdown_all, simulated, value, within};
 
 fn clusters(fleets: &[raft_fleet::Fleet]) -> BTreeSet<u128> {
     fleets.iter().map(|fleet| fleet.store().node().cluster.unwrap().id).collect()
@@ -13,7 +13,7 @@ fn clusters(fleets: &[raft_fleet::Fleet]) -> BTreeSet<u128> {
 
 #[tokio::test(start_paused = true)]
 async fn one_node_alone_is_a_cluster() {
-    let world = World::new(1, 1);
+    let world = simulated(1, 1);
     let fleet = world
         .place(raft_fleet::Fleet::builder("n0"))
         .listen(world.address(0))
@@ -33,11 +33,11 @@ async fn one_node_alone_is_a_cluster() {
 #[tokio::test(start_paused = true)]
 async fn three_and_five_nodes_that_start_at_the_same_instant_are_one_cluster() {
     for count in [3, 5] {
-        let world = World::new(count, count as usize);
+        let world = simulated(count, count as usize);
         let fleets = world.start_all(0..count as usize).await;
         assert_eq!(clusters(&fleets).len(), 1);
         for fleet in &fleets {
-            eventually("all nodes are known", || (fleet.nodes().len() == count as usize).then_some(())).await;
+            eventually("all nodes are known", || fleet.nodes().len() == count as usize).await;
         }
         shutdown_all(fleets).await;
     }
@@ -47,14 +47,12 @@ async fn three_and_five_nodes_that_start_at_the_same_instant_are_one_cluster() {
 #[ignore = "long"]
 async fn twelve_nodes_that_join_at_the_same_instant_are_one_cluster() {
     for expect in [3, 12] {
-        let world = World::new(expect, 12).zones(3);
+        let world = simulated(expect, 12).zones(3);
         let fleets = join_all((0..12).map(|node| world.start(node))).await;
-        for fleet in &fleets {
-            within("ready", fleet.ready()).await.unwrap();
-        }
+        all_ready(&fleets).await;
         assert_eq!(clusters(&fleets).len(), 1);
         for fleet in &fleets {
-            eventually("all nodes are known", || (fleet.nodes().len() == 12).then_some(())).await;
+            eventually("all nodes are known", || fleet.nodes().len() == 12).await;
         }
         fleets[11].add_group::<Int>("g", 3).await.unwrap();
         assert_eq!(increment(&fleets[5], "g").await, 0);
@@ -65,7 +63,7 @@ async fn twelve_nodes_that_join_at_the_same_instant_are_one_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bootstrap_goes_on_where_a_crash_of_the_initiator_left_it() {
-    let world = World::real(3, 3).on_disk();
+    let world = real(3, 3).on_disk();
     let initiator = world.start(0).await;
     let other = world.start(1).await;
     let promised = || other.store().node().cluster;
@@ -90,7 +88,7 @@ async fn await_reason(fleet: &raft_fleet::Fleet, words: &[&str]) {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_nodes_report_missing_nodes_and_differing_settings() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let n0 = world.start(0).await;
     let n1 = world.start(1).await;
     let missing = ["creates the cluster when 3 nodes are there", "So far: n0, n1", "Start the others"];
@@ -108,7 +106,7 @@ async fn waiting_nodes_report_missing_nodes_and_differing_settings() {
     }
     shutdown_all(vec![n0, n1, n2]).await;
 
-    let world = World::new(2, 2);
+    let world = simulated(2, 2);
     let mut fleets = Vec::new();
     for node in 0..2 {
         fleets.push(world.builder(node).bootstrap_node("N0").start().await.unwrap());
@@ -119,7 +117,7 @@ async fn waiting_nodes_report_missing_nodes_and_differing_settings() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_restarts_says_which_nodes_its_cluster_lacks() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     shutdown_all(world.start_all(0..3).await).await;
     let alone = world.start(1).await;
     await_reason(&alone, &["waits for a majority of n0, n1, n2", "n0, n2 do not answer", "Start at least 1"]).await;
@@ -133,7 +131,7 @@ async fn a_node_that_restarts_says_which_nodes_its_cluster_lacks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_seed_may_be_another_address_of_its_machine() {
-    let world = World::real(2, 2);
+    let world = real(2, 2);
     let first = (Ipv4Addr::new(127, 0, 0, 2), world.address(0).port()).into();
     let mut fleets = Vec::new();
     for node in 0..2 {
@@ -141,9 +139,7 @@ async fn the_first_seed_may_be_another_address_of_its_machine() {
         let builder = builder.advertise(world.address(node)).seeds(vec![first, world.address(1)]);
         fleets.push(builder.start().await.unwrap());
     }
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    all_ready(&fleets).await;
     assert_eq!(clusters(&fleets).len(), 1);
     shutdown_all(fleets).await;
 }

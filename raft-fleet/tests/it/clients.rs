@@ -10,7 +10,9 @@ use raft_fleet::rafted_value::{CommandError, NotHappened};
 use raft_fleet::{Client, ClientError, Fleet, Group};
 use tokio::task::JoinHandle;
 
-use crate::harness::{DEADLINE, Int, IntCommand, World, crash, eventually, leader, shutdown_all, value, within};
+use crate::harness::{
+    DEADLINE, Int, IntCommand, World, crash, eventually, leader, shutdown_all, simulated, value, within,
+};
 
 async fn connect(world: &World, name: &str, seeds: &[usize]) -> Client {
     let seeds = seeds.iter().map(|seed| world.address(*seed)).collect();
@@ -50,7 +52,7 @@ fn clients_of(fleets: &[Fleet]) -> BTreeSet<String> {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn clients_count_once_while_a_leader_crashes_and_are_no_nodes() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     // The first client uses a node's own certificate, and the other two clients share the certificate `app`.
@@ -77,16 +79,16 @@ async fn clients_count_once_while_a_leader_crashes_and_are_no_nodes() {
     let [first, second, third] = clients;
     drop(first);
     within("shutdown", second.shutdown()).await;
-    eventually("two clients leave", || (clients_of(&fleets) == [third.name().to_string()].into()).then_some(())).await;
+    eventually("two clients leave", || clients_of(&fleets) == [third.name().to_string()].into()).await;
     drop(third);
-    eventually("the nodes forget the last client", || clients_of(&fleets).is_empty().then_some(())).await;
+    eventually("the nodes forget the last client", || clients_of(&fleets).is_empty()).await;
     shutdown_all(fleets).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_client_goes_on_when_all_seeds_have_left_and_others_have_come() {
-    let world = World::new(2, 5);
+    let world = simulated(2, 5);
     let mut old = world.start_all(0..2).await;
     old[0].add_group::<Int>("g", 3).await.unwrap();
     let client = connect(&world, "app", &[0, 1]).await;
@@ -111,7 +113,7 @@ async fn a_client_goes_on_when_all_seeds_have_left_and_others_have_come() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_comes_to_no_cluster_says_why_and_what_to_do() {
-    let (one, other) = (World::new(1, 2), World::new(1, 1));
+    let (one, other) = (simulated(1, 2), simulated(1, 1));
     let fleets = one.start_all([0]).await;
     let failed = async |identity: Identity, seeds, timeout| {
         let builder = one.client(identity).seeds(seeds).connect_timeout(timeout);
@@ -138,7 +140,7 @@ async fn a_client_that_comes_to_no_cluster_says_why_and_what_to_do() {
 #[tokio::test(start_paused = true)]
 async fn seeds_of_two_clusters_are_refused_and_a_missing_group_fails_immediately() {
     // Both clusters have the same CA, so only their ids tell them apart. Neither node learns of the other.
-    let world = World::new(1, 2);
+    let world = simulated(1, 2);
     let alone = async |node: usize| {
         let fleet = world.builder(node).seeds(vec![world.address(node)]).start().await.unwrap();
         within("ready", fleet.ready()).await.unwrap();
@@ -166,7 +168,7 @@ async fn seeds_of_two_clusters_are_refused_and_a_missing_group_fails_immediately
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_there_before_its_cluster_waits_for_it() {
-    let world = World::new(1, 1);
+    let world = simulated(1, 1);
     let connecting = world.client(world.identity("app")).seeds(vec![world.address(0)]).connect_timeout(DEADLINE);
     let (client, fleets) = tokio::join!(connecting.connect(), world.start_all([0]));
     let client = client.unwrap();

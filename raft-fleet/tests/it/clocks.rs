@@ -7,7 +7,7 @@ use raft_fleet::rafted_value::{Clock, TokioClock};
 use raft_fleet::{Fleet, NodeState};
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{World, crash, eventually, shutdown_all, start, within};
+use crate::harness::{crash, eventually, shutdown_all, simulated, start, start_each, within};
 
 const HOUR: i64 = 3_600_000;
 const WEEK: i64 = 7 * 24 * HOUR;
@@ -16,15 +16,9 @@ const WINDOW: Duration = Duration::from_secs(45);
 /// Shifts the cluster leader's clock by `ahead_millis`, and later crashes another node. Returns how long the cluster
 /// takes to declare that node dead, which makes it replace the node's replicas.
 async fn purged_after(ahead_millis: i64) -> Duration {
-    let world = World::new(3, 3).purge_after(WINDOW);
+    let world = simulated(3, 3).with_config(|config| config.with_purge_after(WINDOW));
     let clocks: Vec<TokioClock> = (0..3).map(|_| TokioClock::default()).collect();
-    let mut fleets = Vec::new();
-    for (node, clock) in clocks.iter().enumerate() {
-        fleets.push(start(|| world.builder(node).test_clock(clock.clone())).await);
-    }
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    let mut fleets = start_each(0..clocks.len(), &|node| world.builder(node).test_clock(clocks[node].clone())).await;
     let leader = eventually("a leader", || fleets.iter().position(raft_fleet::Fleet::leads_cluster)).await;
     clocks[leader].set_ahead(ahead_millis);
     // Wait long enough for the shifted clock to affect log time.
@@ -62,11 +56,11 @@ fn time_of(fleet: &Fleet) -> Duration {
 #[ignore = "long"]
 async fn time_goes_on_while_clocks_are_set_right_and_nodes_restart_one_by_one() {
     for ahead in [-WEEK, WEEK] {
-        let world = World::new(3, 3).on_disk();
+        let world = simulated(3, 3).on_disk();
         let clocks: Vec<TokioClock> = (0..3).map(|_| TokioClock::default()).collect();
         clocks.iter().for_each(|clock| clock.set_ahead(ahead));
         let open = async |node: usize| {
-            let fleet = start(|| world.builder(node).test_clock(clocks[node].clone())).await;
+            let fleet = start(&|| world.builder(node).test_clock(clocks[node].clone())).await;
             within("ready", fleet.ready()).await.unwrap();
             fleet
         };

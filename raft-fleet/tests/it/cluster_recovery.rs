@@ -7,7 +7,9 @@ use raft_fleet::{
     cluster_report, discard_set_aside, plan_cluster_recovery, recover_cluster,
 };
 
-use crate::harness::{Int, World, eventually, increment, members, places, shutdown_all, start, value, within};
+use crate::harness::{
+    Int, WAIT, World, eventually, increment, members, places, real, shutdown_all, start, value, within,
+};
 
 /// Returns the reports of stopped nodes. Each report is converted to text and back, as when an operator copies it.
 async fn reports(world: &World, nodes: &[usize]) -> Vec<ClusterReport> {
@@ -27,7 +29,7 @@ fn has_cluster_replica(fleet: &Fleet) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_keeps_its_groups() {
-    let world = World::real(3, 4).on_disk();
+    let world = real(3, 4).on_disk();
     let mut fleets = world.start_all(0..3).await;
     fleets.extend(world.start_all([3]).await);
     let voters = || {
@@ -37,7 +39,7 @@ async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_k
     };
     let voters = eventually("three voters on their assigned nodes", voters).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
-    eventually("placed", || (members(&fleets[0], "g") == places(&fleets[0], "g", 3)).then_some(())).await;
+    eventually("placed", || members(&fleets[0], "g") == places(&fleets[0], "g", 3)).await;
     for count in 0..5 {
         assert_eq!(increment(&fleets[0], "g").await, count);
     }
@@ -77,7 +79,7 @@ async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_k
         };
         within("removed", removed).await;
     }
-    eventually("the other node votes, too", || has_cluster_replica(&fleets[1]).then_some(())).await;
+    eventually("the other node votes, too", || has_cluster_replica(&fleets[1])).await;
     // The group `g` may still have a majority on the remaining nodes. If not, recover `g` through the cluster group,
     // which works again.
     let survivors = of_group.iter().filter(|name| left.iter().any(|&node| world.name(node) == **name)).count();
@@ -89,12 +91,12 @@ async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_k
     assert_eq!(value(&fleets[1], "g").await, 5);
     assert_eq!(increment(&fleets[0], "g").await, 5);
     // A node that was left out of the recovery is refused. After its directory is wiped, it can join as a new node.
-    let returned = start(|| world.builder(lost[0])).await;
+    let returned = start(&|| world.builder(lost[0])).await;
     let failure = within("refusal", returned.failed()).await;
     assert!(matches!(failure, NodeFailure::ForeignCluster { .. }), "{failure}");
     shutdown_all(vec![returned]).await;
     std::fs::remove_dir_all(world.directory(lost[0])).unwrap();
-    let returned = start(|| world.builder(lost[0])).await;
+    let returned = start(&|| world.builder(lost[0])).await;
     within("ready", returned.ready()).await.unwrap();
     fleets.push(returned);
     assert_eq!(increment(&fleets[2], "g").await, 6);
@@ -102,15 +104,8 @@ async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_k
 }
 
 async fn eventually_plan(fleet: &Fleet) -> raft_fleet::RecoveryPlan {
-    let deadline = tokio::time::Instant::now() + crate::harness::DEADLINE;
-    loop {
-        let plan = fleet.recovery_plan().await.unwrap();
-        if !plan.groups.is_empty() {
-            return plan;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "no plan: {plan}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    WAIT.until("a plan", async || Some(fleet.recovery_plan().await.unwrap()).filter(|plan| !plan.groups.is_empty()))
+        .await
 }
 
 fn copies(replicas: Vec<StoredReplica>) -> Vec<StoredReplica> {
@@ -120,10 +115,10 @@ fn copies(replicas: Vec<StoredReplica>) -> Vec<StoredReplica> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_copy_that_was_not_chosen_is_kept_and_not_used_until_it_is_discarded() {
-    let world = World::real(5, 5).on_disk();
+    let world = real(5, 5).on_disk();
     let fleets = world.start_all(0..5).await;
     fleets[0].add_group::<Int>("g", 1).await.unwrap();
-    eventually("five voters", || fleets.iter().all(has_cluster_replica).then_some(())).await;
+    eventually("five voters", || fleets.iter().all(has_cluster_replica)).await;
     shutdown_all(fleets).await;
     let (left, lost) = ([0, 1], ["n2", "n3", "n4"]);
     let plan = plan_cluster_recovery(&reports(&world, &left).await).unwrap();
@@ -170,7 +165,7 @@ async fn a_copy_that_was_not_chosen_is_kept_and_not_used_until_it_is_discarded()
 async fn a_directory_without_a_cluster_and_one_in_use_are_refused() {
     let empty = tempfile::tempdir().unwrap();
     assert!(cluster_report(empty.path()).await.is_err());
-    let world = World::real(1, 1).on_disk();
+    let world = real(1, 1).on_disk();
     let fleets = world.start_all(0..1).await;
     assert!(cluster_report(world.directory(0)).await.is_err(), "a running node's directory is refused");
     shutdown_all(fleets).await;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use raft_fleet::{DrainProgress, Fleet, FleetEvent, NodeError, NodeState};
 
-use crate::harness::{DEADLINE, Int, World, eventually, increment, members, places, shutdown_all, value, within};
+use crate::harness::{
+    DEADLINE, Int, World, eventually, increment, members, places, shutdown_all, simulated, state_of, value, within,
+};
 
 async fn with_groups(world: &World, nodes: usize, groups: usize) -> Vec<Fleet> {
     let fleets = world.start_all(0..nodes).await;
@@ -21,10 +23,6 @@ fn drain_of(fleet: &Fleet, node: &str) -> Option<DrainProgress> {
     fleet.nodes().into_iter().find(|info| info.name == node)?.drain
 }
 
-fn state_of(fleet: &Fleet, node: &str) -> Option<NodeState> {
-    fleet.nodes().into_iter().find(|info| info.name == node).map(|info| info.state)
-}
-
 /// Waits until a node leads the cluster group, and returns that node's index.
 async fn cluster_leader(fleets: &[Fleet]) -> usize {
     let leads = |fleet: &Fleet| {
@@ -36,7 +34,7 @@ async fn cluster_leader(fleets: &[Fleet]) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_is_seen_from_every_node_and_ends_with_nothing_left() {
-    let world = World::new(4, 4).on_disk();
+    let world = simulated(4, 4).on_disk();
     let mut fleets = with_groups(&world, 4, 4).await;
     let drained = cluster_leader(&fleets).await;
     let name = world.name(drained);
@@ -65,7 +63,7 @@ async fn a_drain_is_seen_from_every_node_and_ends_with_nothing_left() {
     assert!(gone.store().replicas().is_empty());
     within("the node knows that it has left", gone.failed()).await;
     for fleet in &fleets {
-        eventually("the drained node is removed", || state_of(fleet, &name).is_none().then_some(())).await;
+        eventually("the drained node is removed", || state_of(fleet, &name).is_none()).await;
         assert!(fleet.is_ready(), "the remaining nodes stay ready after the cluster shrinks");
         assert!(fleet.reaches_cluster(DEADLINE).await);
     }
@@ -81,7 +79,7 @@ async fn a_drain_is_seen_from_every_node_and_ends_with_nothing_left() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_that_is_cancelled_leaves_the_node_with_its_places() {
-    let world = World::new(4, 4);
+    let world = simulated(4, 4);
     let fleets = with_groups(&world, 4, 3).await;
     assert_eq!(fleets[1].activate("n3").await, Err(NodeError::AlreadyActive { name: "n3".into() }));
     assert_eq!(fleets[1].activate("n9").await, Err(NodeError::NotFound { name: "n9".into() }));
@@ -93,7 +91,7 @@ async fn a_drain_that_is_cancelled_leaves_the_node_with_its_places() {
     cancelled.unwrap();
     // `activate` succeeded, so the drain had not finished yet, and `drained` must report the cancellation.
     assert_eq!(waiting, Err(NodeError::Cancelled { name: "n3".into() }));
-    eventually("active", || (state_of(&fleets[2], "n3") == Some(NodeState::Active)).then_some(())).await;
+    eventually("active", || state_of(&fleets[2], "n3") == Some(NodeState::Active)).await;
     let activated = FleetEvent::NodeActivated { node: "n3".into() };
     within("the event arrives", async { while events.recv().await.unwrap() != activated {} }).await;
     assert_eq!(drain_of(&fleets[0], "n3"), None);
@@ -108,14 +106,14 @@ async fn a_drain_that_is_cancelled_leaves_the_node_with_its_places() {
 
 #[tokio::test(start_paused = true)]
 async fn two_nodes_drain_at_once_and_the_last_one_is_refused() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = with_groups(&world, 3, 2).await;
     let both = tokio::join!(fleets[0].drain("n1"), fleets[0].drain("n2"));
     assert_eq!(both, (Ok(()), Ok(())));
     assert_eq!(fleets[0].drain("n0").await, Err(NodeError::LastNode { name: "n0".into() }));
     let gone = fleets.split_off(1);
     for group in ["g0", "g1"] {
-        eventually("n0 is the only member", || (members(&fleets[0], group) == ["n0"]).then_some(())).await;
+        eventually("n0 is the only member", || members(&fleets[0], group) == ["n0"]).await;
         assert_eq!(increment(&fleets[0], group).await, 1);
     }
     shutdown_all(gone).await;
@@ -125,14 +123,14 @@ async fn two_nodes_drain_at_once_and_the_last_one_is_refused() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_node_that_dies_while_it_drains_is_removed_after_the_window() {
-    let world = World::new(4, 4).purge_after(Duration::from_secs(2));
+    let world = simulated(4, 4).with_config(|config| config.with_purge_after(Duration::from_secs(2)));
     let mut fleets = with_groups(&world, 4, 3).await;
     fleets[0].begin_drain("n3").await.unwrap();
     let gone = fleets.remove(3);
     within("shutdown", gone.shutdown()).await;
     within("drained", fleets[0].drained("n3")).await.unwrap();
     for group in ["g0", "g1", "g2"] {
-        eventually("n3 is replaced", || (members(&fleets[0], group) == ["n0", "n1", "n2"]).then_some(())).await;
+        eventually("n3 is replaced", || members(&fleets[0], group) == ["n0", "n1", "n2"]).await;
         assert_eq!(increment(&fleets[1], group).await, 1);
     }
     shutdown_all(fleets).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raft_fleet::{FleetEvent, NodeState};
 use tokio::sync::broadcast;
 
-use crate::harness::{Int, World, crash, eventually, increment, shutdown_all, within};
+use crate::harness::{Int, crash, eventually, increment, shutdown_all, simulated, within};
 
 /// Returns whether the test checks this event. It ignores the registration of the first three nodes, and leader
 /// changes, which may happen at any time.
@@ -19,7 +19,7 @@ fn is_expected(event: &FleetEvent) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_subscriber_receives_node_and_group_events_once_and_in_order() {
-    let world = World::new(3, 4).purge_after(Duration::from_secs(1));
+    let world = simulated(3, 4).with_config(|config| config.with_purge_after(Duration::from_secs(1)));
     let mut fleets = world.start_all(0..3).await;
     let mut events = fleets[0].events();
     let listening = tokio::spawn(async move {
@@ -39,9 +39,9 @@ async fn a_subscriber_receives_node_and_group_events_once_and_in_order() {
     fleets[1].add_group::<Int>("g", 4).await.unwrap();
     assert_eq!(increment(&fleets[2], "g").await, 0);
     crash(fleets.remove(3)).await;
-    eventually("dead", || (state(&fleets[0]) == Some(NodeState::Dead)).then_some(())).await;
+    eventually("dead", || state(&fleets[0]) == Some(NodeState::Dead)).await;
     fleets[2].remove_group("g").await.unwrap();
-    eventually("removed", || fleets[0].groups().is_empty().then_some(())).await;
+    eventually("removed", || fleets[0].groups().is_empty()).await;
     fleets[1].remove_node("n3").await.unwrap();
     let heard = within("the last event", listening).await.unwrap();
     let (node, group) = ("n3".to_owned(), "g".to_owned());
@@ -64,7 +64,7 @@ async fn await_event(events: &mut broadcast::Receiver<FleetEvent>, wanted: impl 
 
 #[tokio::test(start_paused = true)]
 async fn a_node_reports_when_it_gains_and_loses_a_leadership() {
-    let world = World::new(2, 2);
+    let world = simulated(2, 2);
     let fleets = world.start_all(0..2).await;
     let preferred = fleets[0].places("g", 2)[0].clone();
     let first = fleets.iter().position(|fleet| fleet.name().to_string() == preferred).unwrap();

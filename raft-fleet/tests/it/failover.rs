@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_fleet::Fleet;
 use tokio::time::Instant;
 
-use crate::harness::{Int, World, crash, eventually, increment, info, leader, shutdown_all};
+use crate::harness::{Int, crash, eventually, increment, info, leader, shutdown_all, simulated};
 
 const GROUPS: usize = 9;
 /// The minimum election timeout.
@@ -19,7 +19,7 @@ fn name(group: usize) -> String {
 /// Starts three nodes, adds the groups, and increments each group once. Returns the nodes, and the groups that the last
 /// node leads.
 async fn start() -> (Vec<Fleet>, Vec<usize>) {
-    let world = World::new(3, 3).awake().with_timing(Duration::from_millis(500), ELECTION, ELECTION * 2);
+    let world = simulated(3, 3).awake().with_timing(Duration::from_millis(500), ELECTION, ELECTION * 2);
     let fleets = world.start_all(0..3).await;
     for group in 0..GROUPS {
         fleets[0].add_group::<Int>(&name(group), 3).await.unwrap();
@@ -27,7 +27,7 @@ async fn start() -> (Vec<Fleet>, Vec<usize>) {
     }
     let is_placed =
         |group: usize| leader(&fleets[0], &name(group)).as_ref() == fleets[0].places(&name(group), 3).first();
-    eventually("the groups have their preferred leaders", || (0..GROUPS).all(is_placed).then_some(())).await;
+    eventually("the groups have their preferred leaders", || (0..GROUPS).all(is_placed)).await;
     let last = fleets[2].name().to_string();
     let led: Vec<_> = (0..GROUPS).filter(|group| leader(&fleets[0], &name(*group)).as_ref() == Some(&last)).collect();
     assert!(!led.is_empty(), "the node leads some groups");

@@ -6,14 +6,10 @@ use raft_fleet::batched_comm::test_net::Link;
 use raft_fleet::{Fleet, FleetEvent, NodeState};
 use tokio::time::Instant;
 
-use crate::harness::{World, eventually, shutdown_all};
+use crate::harness::{World, eventually, shutdown_all, simulated, state_of};
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
-}
-
-fn state_of(fleet: &Fleet, node: &str) -> Option<NodeState> {
-    fleet.nodes().into_iter().find(|info| info.name == node).map(|info| info.state)
 }
 
 /// Waits until the preferred node leads the cluster group, and returns that node's index. The tests wait for this
@@ -33,7 +29,7 @@ async fn known_after(world: &World, fleets: &mut Vec<Fleet>, victim: usize) -> D
     let (name, died) = (gone.name().to_string(), Instant::now());
     world.net().crash(gone.address());
     let is_known = |fleet: &Fleet| state_of(fleet, &name) == Some(NodeState::Unreachable);
-    eventually("all nodes know of the crash", || fleets.iter().all(is_known).then_some(())).await;
+    eventually("all nodes know of the crash", || fleets.iter().all(is_known)).await;
     let took = died.elapsed();
     gone.shutdown().await;
     took
@@ -44,7 +40,7 @@ async fn known_after(world: &World, fleets: &mut Vec<Fleet>, victim: usize) -> D
 async fn a_crash_is_known_to_all_nodes_in_about_a_second() {
     let mut all = Vec::new();
     for is_leader in [false, false, true, true] {
-        let world = World::new(4, 4);
+        let world = simulated(4, 4);
         let mut fleets = world.start_all(0..4).await;
         let leader = cluster_leader(&fleets).await;
         // Every few seconds, each voter asks the leader whether it is still a voter. Sleep for a random time, so that
@@ -77,7 +73,7 @@ async fn becomes_unreachable(world: &World, fleets: &[Fleet], node: usize, silen
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_short_pause_is_no_crash_and_a_node_that_pauses_often_gets_more_time() {
-    let world = World::new(4, 4);
+    let world = simulated(4, 4);
     let fleets = world.start_all(0..4).await;
     let node = (cluster_leader(&fleets).await + 1) % 4;
     for _ in 0..5 {
@@ -94,7 +90,7 @@ async fn a_short_pause_is_no_crash_and_a_node_that_pauses_often_gets_more_time()
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn neither_lost_packets_nor_one_broken_line_make_a_node_unreachable_at_once() {
-    let world = World::new(4, 4);
+    let world = simulated(4, 4);
     let fleets = world.start_all(0..4).await;
     let leader = cluster_leader(&fleets).await;
     let node = (leader + 1) % 4;

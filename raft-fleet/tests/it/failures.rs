@@ -6,7 +6,8 @@ use std::time::Duration;
 use raft_fleet::{Fleet, NodeInfo, NodeState};
 
 use crate::harness::{
-    Int, World, crash, eventually, increment, leader, members, places, shutdown_all, start, value, voter, within,
+    Int, crash, eventually, increment, leader, members, places, real, shutdown_all, simulated, start, value, voter,
+    within,
 };
 
 fn node_info(fleet: &Fleet, node: &str) -> Option<NodeInfo> {
@@ -19,7 +20,7 @@ fn state_of(fleet: &Fleet, node: &str) -> Option<NodeState> {
 
 #[tokio::test(start_paused = true)]
 async fn all_nodes_restart_and_every_group_is_back_with_its_data() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let fleets = world.start_all(0..3).await;
     for group in 0..3 {
         let name = format!("g{group}");
@@ -41,7 +42,7 @@ async fn all_nodes_restart_and_every_group_is_back_with_its_data() {
 
 #[tokio::test(start_paused = true)]
 async fn two_of_three_nodes_restart_without_the_third() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -53,11 +54,11 @@ async fn two_of_three_nodes_restart_without_the_third() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_crashes_is_masked_and_nothing_moves_when_it_returns_in_time() {
-    let world = World::real(4, 4).zones(2).on_disk();
+    let world = real(4, 4).zones(2).on_disk();
     let mut fleets = world.start_all(0..4).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     let preferred = fleets[0].places("g", 3)[0].clone();
-    eventually("a leader", || (leader(&fleets[0], "g") == Some(preferred.clone())).then_some(())).await;
+    eventually("a leader", || leader(&fleets[0], "g") == Some(preferred.clone())).await;
     let before = eventually("members", || Some(members(&fleets[0], "g")).filter(|m| m.len() == 3)).await;
     let mut replicas = BTreeMap::new();
     for fleet in fleets.iter().filter(|fleet| before.contains(&fleet.name().to_string())) {
@@ -78,7 +79,7 @@ async fn a_leader_that_crashes_is_masked_and_nothing_moves_when_it_returns_in_ti
     let active = || node_info(&fleets[1], &preferred).filter(|info| info.state == NodeState::Active);
     let active = eventually("active", active).await;
     assert_eq!((active.since, active.boot), (registered.since, registered.boot + 1), "only `boot` has changed");
-    eventually("the node leads again", || (leader(&fleets[0], "g") == Some(preferred.clone())).then_some(())).await;
+    eventually("the node leads again", || leader(&fleets[0], "g") == Some(preferred.clone())).await;
     assert_eq!(members(&fleets[0], "g"), before);
     for fleet in &fleets {
         assert_eq!(value(fleet, "g").await, 6, "each command ran once");
@@ -91,7 +92,7 @@ async fn a_leader_that_crashes_is_masked_and_nothing_moves_when_it_returns_in_ti
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_stays_away_is_replaced_after_the_purge_window() {
-    let world = World::new(4, 4).purge_after(Duration::from_secs(1));
+    let world = simulated(4, 4).with_config(|config| config.with_purge_after(Duration::from_secs(1)));
     let mut fleets = world.start_all(0..4).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -100,7 +101,7 @@ async fn a_node_that_stays_away_is_replaced_after_the_purge_window() {
     let gone = fleets.remove(victim);
     let name = gone.name().to_string();
     within("shutdown", gone.shutdown()).await;
-    eventually("dead", || (state_of(&fleets[0], &name) == Some(NodeState::Dead)).then_some(())).await;
+    eventually("dead", || state_of(&fleets[0], &name) == Some(NodeState::Dead)).await;
     let replaced = || {
         let members = members(&fleets[1], "g");
         (!members.contains(&name) && members == places(&fleets[1], "g", 3)).then_some(())
@@ -114,7 +115,7 @@ async fn a_node_that_stays_away_is_replaced_after_the_purge_window() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_node_that_returns_after_the_purge_is_active_again_with_new_replicas() {
-    let world = World::new(4, 4).on_disk().purge_after(Duration::from_secs(1));
+    let world = simulated(4, 4).on_disk().with_config(|config| config.with_purge_after(Duration::from_secs(1)));
     let mut fleets = world.start_all(0..4).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -133,7 +134,7 @@ async fn a_node_that_returns_after_the_purge_is_active_again_with_new_replicas()
         || (members(&fleets[1], "g").len() == 3 && !members(&fleets[1], "g").contains(&name)).then_some(());
     eventually("replaced", is_replaced).await;
     let returned = world.start_all([victim]).await.remove(0);
-    eventually("the node has a replica again", || (members(&returned, "g") == placed).then_some(())).await;
+    eventually("the node has a replica again", || members(&returned, "g") == placed).await;
     let is_new = || replica_of(&returned).filter(|replica| *replica != before);
     eventually("the node has one replica, which is new", is_new).await;
     assert_eq!(value(&returned, "g").await, 1);
@@ -143,7 +144,7 @@ async fn a_node_that_returns_after_the_purge_is_active_again_with_new_replicas()
 
 #[tokio::test(start_paused = true)]
 async fn a_node_in_memory_that_restarts_takes_its_name_back() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -160,7 +161,7 @@ async fn a_node_in_memory_that_restarts_takes_its_name_back() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_node_whose_disk_was_wiped_returns_under_its_name_as_a_new_member() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     for count in 0..10 {
@@ -172,7 +173,7 @@ async fn a_node_whose_disk_was_wiped_returns_under_its_name_as_a_new_member() {
     within("shutdown", wiped.shutdown()).await;
     drop(wiped);
     std::fs::remove_dir_all(world.directory(0)).unwrap();
-    let returned = start(|| world.builder(0).replace(true)).await;
+    let returned = start(&|| world.builder(0).replace(true)).await;
     within("ready", returned.ready()).await.unwrap();
     assert_ne!(returned.node_id(), before);
     assert_eq!(value(&returned, "g").await, 10);

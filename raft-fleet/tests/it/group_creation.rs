@@ -7,7 +7,8 @@ use raft_fleet::{Fleet, GroupError, GroupState};
 use tokio::time::Instant;
 
 use crate::harness::{
-    DEADLINE, Int, World, crash, eventually, increment, info, members, shutdown_all, start, value, within,
+    DEADLINE, Int, all_ready, crash, eventually, increment, info, members, shutdown_all, simulated, start, value,
+    within,
 };
 use crate::removal::{Blobs, BlobsCommand};
 
@@ -18,12 +19,10 @@ fn state(fleet: &Fleet, group: &str) -> Option<GroupState> {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_new_group_names_the_nodes_without_its_type_and_is_founded_once_they_have_it() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let newer = |node| world.builder(node).register::<Blobs>("blobs").unwrap();
-    let mut fleets = vec![start(|| newer(0)).await, world.start(1).await, world.start(2).await];
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    let mut fleets = vec![start(&|| newer(0)).await, world.start(1).await, world.start(2).await];
+    all_ready(&fleets).await;
     let error = fleets[0].add_group::<Blobs>("g", 3).await.unwrap_err();
     let GroupError::TypeMissing { name, type_name, nodes, needed } = &error else { panic!("{error}") };
     assert_eq!((name.as_str(), type_name.as_str(), *needed), ("g", "blobs", 2));
@@ -40,8 +39,8 @@ async fn a_new_group_names_the_nodes_without_its_type_and_is_founded_once_they_h
         let older = fleets.remove(node);
         within("shutdown", older.shutdown()).await;
         drop(older);
-        fleets.insert(node, start(|| newer(node)).await);
-        eventually("the restarted node joins", || (members(&fleets[0], "g").len() == founders).then_some(())).await;
+        fleets.insert(node, start(&|| newer(node)).await);
+        eventually("the restarted node joins", || members(&fleets[0], "g").len() == founders).await;
         assert_eq!(add(&fleets[node]).await.unwrap(), node as u64);
     }
     assert!(info(&fleets[0], "g").unwrap().unable.is_empty());
@@ -51,7 +50,7 @@ async fn a_new_group_names_the_nodes_without_its_type_and_is_founded_once_they_h
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_group_of_more_replicas_than_a_majority_of_which_could_be_made_waits_for_nodes() {
-    let world = World::new(4, 4).on_disk();
+    let world = simulated(4, 4).on_disk();
     let mut fleets = world.start_all(0..4).await;
     // Crash two of the four nodes, but only one of the cluster group's three voters, so that the cluster group keeps
     // its majority.

@@ -8,14 +8,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::harness::{
-    DEADLINE, Int, IntCommand, World, crash, eventually, increment, info, leader, members, places, shutdown_all, start,
-    value, within,
+    DEADLINE, Int, IntCommand, all_ready, crash, eventually, increment, info, leader, members, places, shutdown_all,
+    simulated, start, value, within,
 };
 use crate::removal::{Blobs, BlobsCommand};
 
 #[tokio::test(start_paused = true)]
 async fn five_groups_on_four_nodes_in_two_zones_count_from_any_node() {
-    let world = World::new(4, 4).zones(2);
+    let world = simulated(4, 4).zones(2);
     let fleets = world.start_all(0..4).await;
     for group in 0..5 {
         fleets[0].add_group::<Int>(&format!("consensus{group}"), 3).await.unwrap();
@@ -57,7 +57,7 @@ async fn five_groups_on_four_nodes_in_two_zones_count_from_any_node() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_caught_up_knows_what_was_decided_elsewhere_and_one_that_is_cut_off_says_so() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = world.start_all(0..3).await;
     for round in 0..10 {
         let name = format!("g{round}");
@@ -76,20 +76,20 @@ async fn a_node_that_has_caught_up_knows_what_was_decided_elsewhere_and_one_that
 
 #[tokio::test(start_paused = true)]
 async fn a_group_of_very_many_replicas_has_one_on_every_node_and_grows_with_them() {
-    let world = World::new(2, 3);
+    let world = simulated(2, 3);
     let mut fleets = world.start_all(0..2).await;
     fleets[0].add_group::<Int>("all", u32::MAX).await.unwrap();
     assert_eq!(increment(&fleets[1], "all").await, 0);
-    eventually("two members", || (members(&fleets[0], "all").len() == 2).then_some(())).await;
+    eventually("two members", || members(&fleets[0], "all").len() == 2).await;
     fleets.extend(world.start_all(2..3).await);
-    eventually("three members", || (members(&fleets[2], "all").len() == 3).then_some(())).await;
+    eventually("three members", || members(&fleets[2], "all").len() == 3).await;
     assert_eq!(increment(&fleets[2], "all").await, 1);
     shutdown_all(fleets).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn adding_twice_and_removing_what_is_not_there_are_errors() {
-    let world = World::new(2, 2);
+    let world = simulated(2, 2);
     let fleets = world.start_all(0..2).await;
     fleets[0].add_group::<Int>("g", 2).await.unwrap();
     let exists = GroupError::AlreadyExists { name: "g".into() };
@@ -105,17 +105,15 @@ async fn adding_twice_and_removing_what_is_not_there_are_errors() {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_of_a_type_that_a_node_does_not_know_forms_without_it_and_grows_once_it_does() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let newer = |node| world.builder(node).register::<Blobs>("blobs").unwrap();
-    let mut fleets = vec![start(|| newer(0)).await, start(|| newer(1)).await, world.start(2).await];
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    let mut fleets = vec![start(&|| newer(0)).await, start(&|| newer(1)).await, world.start(2).await];
+    all_ready(&fleets).await;
     assert!(matches!(fleets[2].add_group::<Blobs>("g", 3).await, Err(GroupError::UnknownType { .. })));
     fleets[0].add_group::<Blobs>("g", 3).await.unwrap();
     let add = |fleet: &Fleet| fleet.group::<Blobs>("g").command(BlobsCommand::Add(vec![1])).timeout(DEADLINE);
     assert_eq!(add(&fleets[0]).await.unwrap(), 1);
-    eventually("two members", || (members(&fleets[0], "g") == ["n0", "n1"]).then_some(())).await;
+    eventually("two members", || members(&fleets[0], "g") == ["n0", "n1"]).await;
     assert!(held(&fleets[2]).is_empty());
     for fleet in &fleets {
         let says_who = || info(fleet, "g").filter(|info| info.unable == ["n2"]);
@@ -124,8 +122,8 @@ async fn a_group_of_a_type_that_a_node_does_not_know_forms_without_it_and_grows_
     let older = fleets.pop().unwrap();
     within("shutdown", older.shutdown()).await;
     drop(older);
-    fleets.push(start(|| newer(2)).await);
-    eventually("three members", || (members(&fleets[0], "g") == ["n0", "n1", "n2"]).then_some(())).await;
+    fleets.push(start(&|| newer(2)).await);
+    eventually("three members", || members(&fleets[0], "g") == ["n0", "n1", "n2"]).await;
     assert_eq!(add(&fleets[2]).await.unwrap(), 2);
     assert!(info(&fleets[0], "g").unwrap().unable.is_empty());
     shutdown_all(fleets).await;
@@ -133,7 +131,7 @@ async fn a_group_of_a_type_that_a_node_does_not_know_forms_without_it_and_grows_
 
 #[tokio::test(start_paused = true)]
 async fn without_a_majority_of_the_cluster_a_group_is_not_added_and_the_error_comes_in_time() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     for fleet in fleets.split_off(1) {
         crash(fleet).await;
@@ -154,7 +152,7 @@ async fn without_a_majority_of_the_cluster_a_group_is_not_added_and_the_error_co
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_group_leaves_nothing_and_starts_empty_when_it_is_added_again() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -199,7 +197,7 @@ fn held(fleet: &Fleet) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn twice_and_half_as_many_nodes_take_and_give_replicas_while_clients_count() {
-    let world = World::new(3, 6).zones(3);
+    let world = simulated(3, 6).zones(3);
     let mut fleets = world.start_all(0..3).await;
     let groups: Vec<_> = (0..4).map(|group| format!("g{group}")).collect();
     for group in &groups {
@@ -257,7 +255,7 @@ async fn twice_and_half_as_many_nodes_take_and_give_replicas_while_clients_count
 
 #[tokio::test(start_paused = true)]
 async fn the_leader_side_reads_and_proposes() {
-    let world = World::new(1, 1);
+    let world = simulated(1, 1);
     let fleets = world.start_all(0..1).await;
     fleets[0].add_group::<Int>("g", 1).await.unwrap();
     let led = fleets[0].led::<Int>("g").unwrap();
@@ -271,7 +269,8 @@ async fn the_leader_side_reads_and_proposes() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn groups_that_are_awake_move_as_soon_as_something_changes() {
-    let world = World::new(3, 4).awake().reconciling_rarely();
+    // Reconcile rarely, so that the test passes only if nodes react to events.
+    let world = simulated(3, 4).awake().with_config(|config| config.with_reconcile_interval(Duration::from_secs(600)));
     let mut fleets = world.start_all(0..3).await;
     for number in 0..4 {
         fleets[0].add_group::<Int>(&format!("g{number}"), 1).await.unwrap();
@@ -288,7 +287,7 @@ async fn groups_that_are_awake_move_as_soon_as_something_changes() {
     }
     placed(&fleets, "three replicas each", 3).await;
     fleets.extend(world.start_all([3]).await);
-    eventually("the new node is known", || fleets[0].nodes().iter().any(|node| node.name == "n3").then_some(())).await;
+    eventually("the new node is known", || fleets[0].nodes().iter().any(|node| node.name == "n3")).await;
     placed(&fleets, "the new node has its replicas", 3).await;
     let leaves = fleets.remove(1);
     within("drained", fleets[0].drain("n1")).await.unwrap();

@@ -6,7 +6,9 @@ use futures_util::future::join_all;
 use raft_fleet::{Fleet, GroupError, GroupState};
 use tokio::time::Instant;
 
-use crate::harness::{Int, World, eventually, increment, info, leader, members, places, shutdown_all, value, within};
+use crate::harness::{
+    Int, eventually, increment, info, leader, members, places, shutdown_all, simulated, value, within,
+};
 
 const GROUPS: usize = 12;
 /// How long a test waits to be sure that nothing happens: several election timeouts.
@@ -30,7 +32,7 @@ async fn add_groups(fleets: &[Fleet]) {
 /// Waits until all groups sleep on all nodes.
 async fn all_sleep(fleets: &[Fleet]) {
     let asleep = |fleet: &Fleet| (0..GROUPS).all(|group| state(fleet, group) == Some(GroupState::Hibernating));
-    eventually("all groups sleep everywhere", || fleets.iter().all(asleep).then_some(())).await;
+    eventually("all groups sleep everywhere", || fleets.iter().all(asleep)).await;
 }
 
 fn state(fleet: &Fleet, group: usize) -> Option<GroupState> {
@@ -55,7 +57,7 @@ async fn nothing_happens(fleets: &[Fleet]) {
 
 #[tokio::test(start_paused = true)]
 async fn idle_groups_sleep_queries_leave_them_asleep_and_commands_wake_them_without_an_election() {
-    let world = World::new(3, 3).sleepy();
+    let world = simulated(3, 3).sleepy();
     let fleets = world.start_all(0..3).await;
     add_groups(&fleets).await;
     nothing_happens(&fleets).await;
@@ -76,7 +78,7 @@ async fn idle_groups_sleep_queries_leave_them_asleep_and_commands_wake_them_with
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_node_knows_again_that_it_leads_after_one_of_its_requests_has_failed() {
-    let world = World::new(3, 3).sleepy();
+    let world = simulated(3, 3).sleepy();
     let fleets = world.start_all(0..3).await;
     add_groups(&fleets).await;
     all_sleep(&fleets).await;
@@ -97,7 +99,7 @@ async fn a_node_knows_again_that_it_leads_after_one_of_its_requests_has_failed()
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn groups_that_slept_when_their_leaders_node_died_go_on_and_sleep_without_it() {
-    let world = World::new(3, 3).on_disk().sleepy();
+    let world = simulated(3, 3).on_disk().sleepy();
     let mut fleets = world.start_all(0..3).await;
     add_groups(&fleets).await;
     all_sleep(&fleets).await;
@@ -131,7 +133,7 @@ async fn groups_that_slept_when_their_leaders_node_died_go_on_and_sleep_without_
 
 #[tokio::test(start_paused = true)]
 async fn groups_that_nobody_asks_for_have_a_leader_again_soon_after_a_node_died() {
-    let world = World::new(3, 3).sleepy();
+    let world = simulated(3, 3).sleepy();
     let mut fleets = world.start_all(0..3).await;
     add_groups(&fleets).await;
     all_sleep(&fleets).await;
@@ -144,7 +146,7 @@ async fn groups_that_nobody_asks_for_have_a_leader_again_soon_after_a_node_died(
         let place = fleets[0].places(&name(group), 3).into_iter().find(|place| *place != dead);
         place.is_some() && leader(&fleets[0], &name(group)) == place
     };
-    eventually("all groups have the expected leader", || (0..GROUPS).all(is_led).then_some(())).await;
+    eventually("all groups have the expected leader", || (0..GROUPS).all(is_led)).await;
     nothing_happens(&fleets).await;
     within("shutdown", gone.shutdown()).await;
     shutdown_all(fleets).await;
@@ -153,7 +155,7 @@ async fn groups_that_nobody_asks_for_have_a_leader_again_soon_after_a_node_died(
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_node_that_restarts_at_once_leads_nothing_that_it_led_before() {
-    let world = World::new(3, 3).on_disk().sleepy();
+    let world = simulated(3, 3).on_disk().sleepy();
     let mut fleets = world.start_all(0..3).await;
     add_groups(&fleets).await;
     for group in 0..GROUPS {
@@ -175,7 +177,7 @@ async fn a_node_that_restarts_at_once_leads_nothing_that_it_led_before() {
     for &group in &led {
         let is_new =
             |fleet: &Fleet| info(fleet, &name(group)).is_some_and(|i| i.leader.is_some() && i.term > before[group].1);
-        eventually("the group has a leader of a later term", || is_new(&fleets[1]).then_some(())).await;
+        eventually("the group has a leader of a later term", || is_new(&fleets[1])).await;
     }
     let took = restarted.elapsed();
     assert!(took < BEFORE_LEADER_CHECK, "{took:?}");
@@ -192,7 +194,7 @@ async fn after_a_restart_of_all_nodes_requests_cause_no_competing_elections() {
     // Use the timing of real clusters. With timers as short as in other tests, a hundred groups that are awake at the
     // same time keep a slow machine so busy with heartbeats that no leader is elected.
     let ms = Duration::from_millis;
-    let world = World::new(3, 3).on_disk().sleepy().with_timing(ms(200), ms(1_800), ms(2_400));
+    let world = simulated(3, 3).on_disk().sleepy().with_timing(ms(200), ms(1_800), ms(2_400));
     let fleets = world.start_all(0..3).await;
     let names: Vec<_> = (0..MANY).map(name).collect();
     let first = &fleets[0];
@@ -224,7 +226,7 @@ async fn after_a_restart_of_all_nodes_requests_cause_no_competing_elections() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn groups_that_sleep_move_to_a_node_that_joins_and_away_from_one_that_leaves() {
-    let world = World::new(3, 4).sleepy();
+    let world = simulated(3, 4).sleepy();
     let mut fleets = world.start_all(0..3).await;
     add_groups(&fleets).await;
     all_sleep(&fleets).await;
@@ -249,7 +251,7 @@ const MANY: usize = 100;
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn the_heartbeats_of_groups_that_are_awake_share_messages() {
-    let world = World::new(2, 2).awake();
+    let world = simulated(2, 2).awake();
     let fleets = world.start_all(0..2).await;
     let first = &fleets[0];
     for added in join_all((0..MANY).map(|group| async move { first.add_group::<Int>(&name(group), 2).await })).await {
@@ -257,7 +259,7 @@ async fn the_heartbeats_of_groups_that_are_awake_share_messages() {
         assert!(matches!(added, Ok(()) | Err(GroupError::NoLeader { .. })), "{added:?}");
     }
     let is_placed = |group: usize| leader(first, &name(group)).as_ref() == first.places(&name(group), 2).first();
-    eventually("the groups have their preferred leaders", || (0..MANY).all(is_placed).then_some(())).await;
+    eventually("the groups have their preferred leaders", || (0..MANY).all(is_placed)).await;
     let traffic = || first.endpoint().peers().remove(0).traffic;
     let before = traffic();
     tokio::time::sleep(LONG).await;

@@ -8,7 +8,9 @@ use std::time::Duration;
 use raft_fleet::rafted_value::{Value, messages};
 use raft_fleet::{Fleet, GroupError, MAX_INITIAL_VALUE_BYTES, NodeInfo, NodeState};
 
-use crate::harness::{DEADLINE, World, crash, eventually, info, leader, members, shutdown_all, start, voter, within};
+use crate::harness::{
+    DEADLINE, World, all_ready, crash, eventually, info, leader, members, shutdown_all, simulated, start, voter, within,
+};
 
 messages! {
     #[derive(Default, Eq)]
@@ -38,7 +40,7 @@ fn notes(notes: &[&str]) -> Notes {
 }
 
 async fn start_node(world: &World, node: usize) -> Fleet {
-    start(|| world.builder(node).register::<Notes>("notes").unwrap()).await
+    start(&|| world.builder(node).register::<Notes>("notes").unwrap()).await
 }
 
 async fn start_all(world: &World, count: usize) -> Vec<Fleet> {
@@ -46,9 +48,7 @@ async fn start_all(world: &World, count: usize) -> Vec<Fleet> {
     for node in 0..count {
         fleets.push(start_node(world, node).await);
     }
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    all_ready(&fleets).await;
     fleets
 }
 
@@ -81,7 +81,7 @@ async fn replace(fleet: &Fleet, group: &str, value: Option<&Notes>) {
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_group_starts_empty_or_with_the_value_that_it_is_given() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = start_all(&world, 3).await;
     fleets[0].add_group::<Notes>("g", 3).await.unwrap();
     write(&fleets[0], "g", "one").await;
@@ -132,7 +132,7 @@ async fn ask(fleet: Fleet, group: String, expected: Notes, stop: Arc<AtomicBool>
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_group_answers_nothing_but_its_value_whichever_node_crashes_while_it_is_added() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = start_all(&world, 3).await;
     let expected = notes(&["restored"]);
     for (round, is_late) in [false, true].into_iter().cycle().take(6).enumerate() {
@@ -174,7 +174,7 @@ async fn a_group_answers_nothing_but_its_value_whichever_node_crashes_while_it_i
 
 #[tokio::test(start_paused = true)]
 async fn the_longest_value_is_taken_and_a_longer_one_is_refused() {
-    let world = World::new(1, 3);
+    let world = simulated(1, 3);
     let mut fleets = start_all(&world, 1).await;
     // The encoded size is the length of the text, plus 16 bytes for `Notes` and 8 bytes for the snapshot piece that
     // contains it.

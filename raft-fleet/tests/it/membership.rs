@@ -12,7 +12,7 @@ use raft_fleet::{
 };
 use tokio::time::Instant;
 
-use crate::harness::{Int, World, crash, eventually, increment, shutdown_all, within};
+use crate::harness::{Int, all_ready, crash, eventually, increment, shutdown_all, simulated, within};
 
 fn attribute(fleet: &Fleet, node: &str, key: &str) -> Option<String> {
     fleet.watch_nodes().borrow().get(node)?.info.attributes.get(key).cloned()
@@ -20,7 +20,7 @@ fn attribute(fleet: &Fleet, node: &str, key: &str) -> Option<String> {
 
 #[tokio::test(start_paused = true)]
 async fn all_nodes_see_the_same_lists_of_nodes_which_rise_and_are_never_behind_events() {
-    let world = World::new(3, 4).on_disk();
+    let world = simulated(3, 4).on_disk();
     let mut fleets = world.start_all(0..3).await;
     type Seen = Arc<Mutex<Vec<Arc<NodeList>>>>;
     let mut seen: Vec<Seen> = Vec::new();
@@ -62,7 +62,7 @@ async fn all_nodes_see_the_same_lists_of_nodes_which_rise_and_are_never_behind_e
     assert!(fleets[0].watch_nodes().borrow().get("n3").is_none());
     let latest = fleets[0].watch_nodes().borrow().revision;
     let is_latest = |fleet: &Fleet| fleet.watch_nodes().borrow().revision == latest;
-    eventually("all nodes have the latest list", || fleets[..3].iter().all(is_latest).then_some(())).await;
+    eventually("all nodes have the latest list", || fleets[..3].iter().all(is_latest)).await;
     shutdown_all(fleets).await;
     let mut all = std::collections::BTreeMap::new();
     for lists in seen {
@@ -77,12 +77,10 @@ async fn all_nodes_see_the_same_lists_of_nodes_which_rise_and_are_never_behind_e
 
 #[tokio::test(start_paused = true)]
 async fn attributes_change_while_a_node_runs_and_the_last_change_wins() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let third = world.builder(2).attribute("http", "a").attribute("zone", "z");
     let fleets = [world.start(0).await, world.start(1).await, third.start().await.unwrap()];
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    all_ready(&fleets).await;
     let n2 = &fleets[2];
     n2.set_attributes([("workers", Some("ready")), ("zone", None)]).await.unwrap();
     let said = |key: &str| attribute(n2, "n2", key);
@@ -120,22 +118,22 @@ async fn attributes_change_while_a_node_runs_and_the_last_change_wins() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_declared_dead_registers_with_its_latest_attributes() {
-    let world = World::new(4, 4).purge_after(Duration::from_secs(1));
+    let world = simulated(4, 4).with_config(|config| config.with_purge_after(Duration::from_secs(1)));
     let fleets = world.start_all(0..4).await;
     fleets[3].set_attributes([("workers", Some("ready"))]).await.unwrap();
     let others = [world.address(0), world.address(1), world.address(2)];
     world.net().partition(&[&[world.address(3)], &others]);
     let state = || fleets[0].watch_nodes().borrow().get("n3").map(|node| node.info.state);
-    eventually("n3 is dead", || (state() == Some(NodeState::Dead)).then_some(())).await;
+    eventually("n3 is dead", || state() == Some(NodeState::Dead)).await;
     world.net().heal_all();
-    eventually("n3 is active", || (state() == Some(NodeState::Active)).then_some(())).await;
+    eventually("n3 is active", || state() == Some(NodeState::Active)).await;
     assert_eq!(attribute(&fleets[0], "n3", "workers"), Some("ready".into()));
     shutdown_all(fleets).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_and_a_shutdown_wait_for_the_work_that_is_done_before_a_node_leaves() {
-    let world = World::new(4, 4).on_disk();
+    let world = simulated(4, 4).on_disk();
     let mut fleets = world.start_all(0..4).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     let takes = Duration::from_secs(5);
@@ -179,7 +177,7 @@ async fn a_drain_and_a_shutdown_wait_for_the_work_that_is_done_before_a_node_lea
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_drain_that_was_cancelled_does_the_work_again_the_next_time() {
-    let world = World::new(4, 4);
+    let world = simulated(4, 4);
     let fleets = world.start_all(0..4).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -193,7 +191,7 @@ async fn a_drain_that_was_cancelled_does_the_work_again_the_next_time() {
         }
     });
     fleets[0].begin_drain("n3").await.unwrap();
-    eventually("the work has begun", || (begun.load(Ordering::Relaxed) == 1).then_some(())).await;
+    eventually("the work has begun", || begun.load(Ordering::Relaxed) == 1).await;
     // Wait much longer than the replicas need to move off the node.
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert!(fleets[3].store().replicas().is_empty(), "the replicas did not wait for the work");
@@ -201,7 +199,7 @@ async fn a_drain_that_was_cancelled_does_the_work_again_the_next_time() {
     fleets[0].activate("n3").await.unwrap();
     go_on.add_permits(1);
     fleets[0].begin_drain("n3").await.unwrap();
-    eventually("the work has begun again", || (begun.load(Ordering::Relaxed) == 2).then_some(())).await;
+    eventually("the work has begun again", || begun.load(Ordering::Relaxed) == 2).await;
     go_on.add_permits(1);
     within("drained", fleets[0].drained("n3")).await.unwrap();
     shutdown_all(fleets).await;

@@ -7,15 +7,15 @@ use raft_fleet::rafted_value::{Store, StoreConfig};
 use raft_fleet::{AbsenceReason, Fleet, FleetEvent, GroupState, LeaderlessGroup, RecoveryOutcome, RecoveryPlan};
 
 use crate::harness::{
-    DEADLINE, Int, IntCommand, World, crash, eventually, increment, leader, members, places, shutdown_all, value,
-    voter, within,
+    Int, IntCommand, WAIT, World, crash, eventually, increment, leader, members, places, shutdown_all, simulated,
+    value, voter, within,
 };
 
 /// Starts five nodes on disk, with a group of three replicas that has counted to ten.
 async fn counted(world: &World) -> Vec<Fleet> {
     let fleets = world.start_all(0..5).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
-    eventually("placed", || (members(&fleets[0], "g") == places(&fleets[0], "g", 3)).then_some(())).await;
+    eventually("placed", || members(&fleets[0], "g") == places(&fleets[0], "g", 3)).await;
     for count in 0..10 {
         assert_eq!(increment(&fleets[count as usize % 5], "g").await, count);
     }
@@ -43,28 +43,18 @@ async fn lose(fleets: &mut Vec<Fleet>, group: &str) -> (String, Vec<String>) {
 }
 
 async fn leaderless(fleet: &Fleet, group: &str) -> LeaderlessGroup {
-    let deadline = tokio::time::Instant::now() + DEADLINE;
-    loop {
-        let found = fleet.leaderless_groups().await.into_iter().find(|leaderless| leaderless.name == group);
-        if let Some(found) = found {
-            return found;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{group} is not listed: {:?}", fleet.groups());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let find = async || fleet.leaderless_groups().await.into_iter().find(|leaderless| leaderless.name == group);
+    WAIT.until(&format!("{group} is listed"), async || find().await.ok_or(format!("{:?}", fleet.groups()))).await
 }
 
-/// Waits for a plan that contains the group.
-async fn plan_of(fleet: &Fleet, group: &str) -> RecoveryPlan {
-    let deadline = tokio::time::Instant::now() + DEADLINE;
-    loop {
+/// Waits for a plan that contains these groups.
+async fn plan_of(fleet: &Fleet, groups: &[&str]) -> RecoveryPlan {
+    let check = async || {
         let plan = fleet.recovery_plan().await.unwrap();
-        if plan.groups.iter().any(|planned| planned.group == group) {
-            return plan;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "there is no plan for {group}: {plan}; {:?}", fleet.groups());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let has_all = groups.iter().all(|group| plan.groups.iter().any(|planned| planned.group == *group));
+        if has_all { Ok(plan) } else { Err(format!("{plan}; {:?}", fleet.groups())) }
+    };
+    WAIT.until(&format!("a plan for {groups:?}"), check).await
 }
 
 async fn outcome(fleet: &Fleet, plan: &RecoveryPlan) -> RecoveryOutcome {
@@ -80,7 +70,7 @@ fn replicas_of(fleet: &Fleet, group: &str) -> Vec<(u64, u64)> {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_without_its_majority_waits_for_a_person_and_goes_on_with_all_that_its_survivor_had() {
-    let world = World::new(5, 5).on_disk();
+    let world = simulated(5, 5).on_disk();
     let mut fleets = counted(&world).await;
     let mut events = fleets[0].events();
     let first = fleets[0].name().to_string();
@@ -93,7 +83,7 @@ async fn a_group_without_its_majority_waits_for_a_person_and_goes_on_with_all_th
     let absent = |name: &str| found.members.iter().find(|(member, _)| member == name).unwrap().1;
     assert_eq!(absent(&stays), None);
     assert!(gone.iter().all(|name| absent(name) == Some(AbsenceReason::Unreachable)), "{found:?}");
-    let plan = plan_of(asked, "g").await;
+    let plan = plan_of(asked, &["g"]).await;
     let planned = &plan.groups[0];
     assert_eq!((&planned.chosen, &planned.survivors), (&stays, &vec![stays.clone()]));
     assert!(planned.may_lose_acknowledged, "the two lost replicas may have had more entries");
@@ -128,7 +118,7 @@ async fn a_group_without_its_majority_waits_for_a_person_and_goes_on_with_all_th
         };
         eventually("a new replica has replaced the stale one", is_new).await;
     }
-    eventually("g is placed again", || (members(&fleets[0], "g") == places(&fleets[0], "g", 3)).then_some(())).await;
+    eventually("g is placed again", || members(&fleets[0], "g") == places(&fleets[0], "g", 3)).await;
     // Wait until all replicas are voters in a committed membership. Until then, an earlier membership may still apply,
     // and its majority may need the survivor.
     for name in places(&fleets[0], "g", 3) {
@@ -144,10 +134,10 @@ async fn a_group_without_its_majority_waits_for_a_person_and_goes_on_with_all_th
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_just_started_plans_also_for_groups_whose_leader_it_never_met() {
-    let world = World::new(5, 5).on_disk();
+    let world = simulated(5, 5).on_disk();
     let mut fleets = counted(&world).await;
     let placed = fleets[0].places("g", 3);
-    eventually("the first node leads", || (leader(&fleets[0], "g").as_ref() == Some(&placed[0])).then_some(())).await;
+    eventually("the first node leads", || leader(&fleets[0], "g").as_ref() == Some(&placed[0])).await;
     for name in &placed {
         let gone = fleets.remove(index_of(&fleets, name));
         crash(gone).await;
@@ -166,10 +156,10 @@ async fn a_node_that_has_just_started_plans_also_for_groups_whose_leader_it_neve
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_plan_is_refused_when_a_majority_came_back_or_another_plan_was_applied() {
-    let world = World::new(5, 5).on_disk();
+    let world = simulated(5, 5).on_disk();
     let mut fleets = counted(&world).await;
     let (_, gone) = lose(&mut fleets, "g").await;
-    let early = plan_of(&fleets[0], "g").await;
+    let early = plan_of(&fleets[0], &["g"]).await;
     fleets.extend(world.start_all([number(&gone[0])]).await);
     assert_eq!(increment(&fleets[0], "g").await, 10);
     let refused = outcome(&fleets[0], &early).await;
@@ -178,7 +168,7 @@ async fn a_plan_is_refused_when_a_majority_came_back_or_another_plan_was_applied
     // The group loses its majority again. Its log now has more entries than when the first plan was made.
     let again = fleets.remove(index_of(&fleets, &gone[0]));
     within("shutdown", again.shutdown()).await;
-    let late = plan_of(&fleets[0], "g").await;
+    let late = plan_of(&fleets[0], &["g"]).await;
     let refused = outcome(&fleets[1], &early).await;
     assert!(matches!(refused, RecoveryOutcome::Outdated { .. }), "{refused}");
     assert_eq!(outcome(&fleets[1], &late).await, RecoveryOutcome::Recovered);
@@ -191,10 +181,10 @@ async fn a_plan_is_refused_when_a_majority_came_back_or_another_plan_was_applied
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn two_survivors_of_five_go_on_together() {
-    let world = World::new(5, 7).on_disk();
+    let world = simulated(5, 7).on_disk();
     let fleets = world.start_all(0..7).await;
     fleets[0].add_group::<Int>("g", 5).await.unwrap();
-    eventually("placed", || (members(&fleets[0], "g") == places(&fleets[0], "g", 5)).then_some(())).await;
+    eventually("placed", || members(&fleets[0], "g") == places(&fleets[0], "g", 5)).await;
     for count in 0..10 {
         assert_eq!(increment(&fleets[0], "g").await, count);
     }
@@ -211,7 +201,7 @@ async fn two_survivors_of_five_go_on_together() {
         let node = fleets.remove(index_of(&fleets, name));
         within("shutdown", node.shutdown()).await;
     }
-    let plan = plan_of(&fleets[0], "g").await;
+    let plan = plan_of(&fleets[0], &["g"]).await;
     assert_eq!(plan.groups[0].survivors.len(), 2, "{plan}");
     assert_eq!(outcome(&fleets[0], &plan).await, RecoveryOutcome::Recovered);
     assert_eq!(increment(&fleets[1], "g").await, 10);
@@ -236,8 +226,8 @@ async fn members_of_cluster(fleets: &[Fleet]) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn a_plan_of_another_cluster_is_refused_and_a_whole_fleet_has_nothing_to_plan() {
-    let one = World::new(1, 1);
-    let other = World::new(1, 1);
+    let one = simulated(1, 1);
+    let other = simulated(1, 1);
     let (a, b) = (one.start_all(0..1).await, other.start_all(0..1).await);
     a[0].add_group::<Int>("g", 1).await.unwrap();
     let plan = a[0].recovery_plan().await.unwrap();
@@ -252,7 +242,7 @@ async fn a_plan_of_another_cluster_is_refused_and_a_whole_fleet_has_nothing_to_p
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_group_that_slept_when_it_lost_its_majority_is_listed_although_nobody_waits_for_it() {
-    let world = World::new(5, 5).on_disk().sleepy();
+    let world = simulated(5, 5).on_disk().sleepy();
     let mut fleets = counted(&world).await;
     // Find the leader's node, which keeps running, and wait until it reports the group as hibernating.
     let asleep = || {
@@ -267,7 +257,7 @@ async fn a_group_that_slept_when_it_lost_its_majority_is_listed_although_nobody_
     }
     let found = leaderless(&fleets[0], "g").await;
     assert_eq!(found.members.iter().filter(|(_, absence)| absence.is_some()).count(), 2, "{found:?}");
-    let plan = plan_of(&fleets[1], "g").await;
+    let plan = plan_of(&fleets[1], &["g"]).await;
     assert_eq!(outcome(&fleets[1], &plan).await, RecoveryOutcome::Recovered);
     assert_eq!(increment(&fleets[0], "g").await, 10);
     shutdown_all(fleets).await;
@@ -275,10 +265,10 @@ async fn a_group_that_slept_when_it_lost_its_majority_is_listed_although_nobody_
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_its_node_does_not_have_any_more_is_replaced_there() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
-    eventually("three members", || (members(&fleets[0], "g").len() == 3).then_some(())).await;
+    eventually("three members", || members(&fleets[0], "g").len() == 3).await;
     for count in 0..5 {
         assert_eq!(increment(&fleets[0], "g").await, count);
     }
@@ -303,27 +293,19 @@ async fn a_replica_that_its_node_does_not_have_any_more_is_replaced_there() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn one_plan_recovers_all_groups_that_lost_their_majority_with_the_same_nodes() {
-    let world = World::new(5, 5).on_disk();
+    let world = simulated(5, 5).on_disk();
     let mut fleets = counted(&world).await;
     let at = places(&fleets[0], "g", 3);
     let others: Vec<String> =
         (0..).map(|number| format!("h{number}")).filter(|name| places(&fleets[0], name, 3) == at).take(2).collect();
     for name in &others {
         fleets[0].add_group::<Int>(name, 3).await.unwrap();
-        eventually("placed", || (members(&fleets[0], name) == at).then_some(())).await;
+        eventually("placed", || members(&fleets[0], name) == at).await;
         assert_eq!(increment(&fleets[0], name).await, 0);
     }
     lose(&mut fleets, "g").await;
     let all: Vec<&str> = ["g"].into_iter().chain(others.iter().map(String::as_str)).collect();
-    let deadline = tokio::time::Instant::now() + DEADLINE;
-    let plan = loop {
-        let plan = fleets[0].recovery_plan().await.unwrap();
-        if all.iter().all(|name| plan.groups.iter().any(|planned| planned.group == *name)) {
-            break plan;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{plan}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let plan = plan_of(&fleets[0], &all).await;
     let outcomes = within("recovery", fleets[0].recover(&plan)).await.unwrap();
     for name in &all {
         assert!(outcomes.contains(&((*name).to_owned(), RecoveryOutcome::Recovered)), "{outcomes:?}");

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use raft_fleet::{Fleet, FleetConfig, GroupReplicas, NodeError, ReplicaProblem};
-use tokio::time::Instant;
 
 use crate::harness::{
-    DEADLINE, Int, World, eventually, increment, members, places, shutdown_all, start, value, within,
+    DEADLINE, Int, WAIT, eventually, increment, members, places, shutdown_all, simulated, start, start_each, value,
+    within,
 };
 
 const GROUPS: usize = 8;
@@ -15,15 +15,11 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until a condition holds for all groups.
 async fn all_groups(fleet: &Fleet, what: &str, is_so: impl Fn(&GroupReplicas) -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        let groups = fleet.group_replicas(TIMEOUT).await;
-        if groups.as_ref().is_some_and(|groups| groups.iter().all(&is_so)) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{}: {what}: not within {DEADLINE:?}: {groups:?}", fleet.name());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let check = async || match fleet.group_replicas(TIMEOUT).await {
+        Some(groups) if groups.iter().all(&is_so) => Ok(()),
+        groups => Err(format!("{}: {groups:?}", fleet.name())),
+    };
+    WAIT.until(what, check).await;
 }
 
 /// Waits until the node has all its replicas, as a node's readiness check does.
@@ -61,15 +57,9 @@ async fn all_is_there(fleets: &[Fleet]) {
 
 #[tokio::test(start_paused = true)]
 async fn a_minimum_of_replicas_applies_after_the_release_and_can_be_lowered_again() {
-    let world = World::new(5, 5).on_disk();
+    let world = simulated(5, 5).on_disk();
     let config = |node| FleetConfig::builder().min_replicas(if node == 4 { 5 } else { 3 }).build().unwrap();
-    let mut fleets = Vec::new();
-    for node in 0..5 {
-        fleets.push(start(|| world.builder(node).config(config(node)).as_if_upgraded()).await);
-    }
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    let mut fleets = start_each(0..5, &|node| world.builder(node).config(config(node)).as_if_upgraded()).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
     assert_eq!(places(&fleets[4], "g", 3).len(), 3, "older programs must compute the same places");
@@ -91,7 +81,7 @@ async fn a_minimum_of_replicas_applies_after_the_release_and_can_be_lowered_agai
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn nodes_without_disks_restart_one_after_another_and_nothing_is_lost() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = world.start_all(0..3).await;
     counted(&fleets).await;
     for round in 0..4 {
@@ -110,7 +100,7 @@ async fn nodes_without_disks_restart_one_after_another_and_nothing_is_lost() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn disks_are_replaced_one_after_another_and_nothing_is_lost() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     counted(&fleets).await;
     for node in 0..3 {
@@ -119,7 +109,7 @@ async fn disks_are_replaced_one_after_another_and_nothing_is_lost() {
         drop(gone);
         std::fs::remove_dir_all(world.directory(node)).unwrap();
         remove(&fleets[0], &world.name(node)).await;
-        let again = start(|| world.builder(node)).await;
+        let again = start(&|| world.builder(node)).await;
         within("ready", again.ready()).await.unwrap();
         filled(&again).await;
         fleets.push(again);
@@ -130,7 +120,7 @@ async fn disks_are_replaced_one_after_another_and_nothing_is_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn a_first_member_that_was_removed_has_no_vote_in_the_cluster_group_any_more() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = world.start_all(0..3).await;
     within("shutdown", fleets.remove(2).shutdown()).await;
     remove(&fleets[0], "n2").await;
@@ -145,10 +135,10 @@ async fn a_first_member_that_was_removed_has_no_vote_in_the_cluster_group_any_mo
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_away_is_needed_only_by_groups_that_lost_their_majority() {
-    let world = World::new(5, 5).on_disk();
+    let world = simulated(5, 5).on_disk();
     let mut fleets = world.start_all(0..5).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
-    eventually("placed", || (members(&fleets[0], "g") == places(&fleets[0], "g", 3)).then_some(())).await;
+    eventually("placed", || members(&fleets[0], "g") == places(&fleets[0], "g", 3)).await;
     all_groups(&fleets[0], "no replica is missing", |group| group.lacking().next().is_none()).await;
     let placed = members(&fleets[0], "g");
     let mut leave = async |name: &String| {
@@ -166,7 +156,7 @@ async fn a_node_that_is_away_is_needed_only_by_groups_that_lost_their_majority()
     let other = fleets.iter().map(|fleet| fleet.name().to_string()).find(|name| !placed.contains(name)).unwrap();
     assert_eq!(needing(other).await, Some(Vec::new()));
     let number: usize = placed[2][1..].parse().unwrap();
-    let back = start(|| world.builder(number)).await;
+    let back = start(&|| world.builder(number)).await;
     within("ready", back.ready()).await.unwrap();
     filled(&back).await;
     assert_eq!(needing(placed[1].clone()).await, Some(Vec::new()), "two of three replicas are left");
@@ -176,7 +166,7 @@ async fn a_node_that_is_away_is_needed_only_by_groups_that_lost_their_majority()
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_program_lacks_the_type_of_its_replica_is_no_node_that_a_group_can_count_on() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     increment(&fleets[0], "g").await;
@@ -186,7 +176,7 @@ async fn a_node_whose_program_lacks_the_type_of_its_replica_is_no_node_that_a_gr
         let builder = world.place(Fleet::builder("n2")).listen(world.address(2)).identity(world.identity("n2"));
         builder.seeds(vec![world.address(0)]).data_dir(world.directory(2))
     };
-    fleets.push(start(without_type).await);
+    fleets.push(start(&without_type).await);
     within("ready", fleets[2].ready()).await.unwrap();
     let [stopped] = &fleets[2].stopped_replicas()[..] else { panic!("expected one stopped replica") };
     assert!(stopped.group == "g" && stopped.reason.contains("does not know the type int"), "{}", stopped.reason);

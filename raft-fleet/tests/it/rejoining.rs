@@ -4,15 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use raft_fleet::rafted_value::Store;
-use raft_fleet::{Fleet, FleetError, NodeFailure, NodeState, SeedFile};
+use raft_fleet::{FleetError, NodeFailure, NodeState, SeedFile};
 
 use crate::harness::{
-    Int, World, copy_directory, eventually, increment, members, refused, shutdown_all, start, value, within,
+    Int, all_ready, copy_directory, eventually, increment, members, real, refused, shutdown_all, simulated, start,
+    state_of, value, within,
 };
-
-fn state_of(fleet: &Fleet, node: &str) -> Option<NodeState> {
-    fleet.nodes().into_iter().find(|info| info.name == node).map(|info| info.state)
-}
 
 fn is_removed(error: &FleetError) -> bool {
     matches!(error, FleetError::Refused(NodeFailure::Removed))
@@ -20,14 +17,14 @@ fn is_removed(error: &FleetError) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_moved_is_found_by_the_others_and_its_groups_go_on() {
-    let world = World::new(3, 4).on_disk();
+    let world = simulated(3, 4).on_disk();
     let mut fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
     let gone = fleets.remove(2);
     within("shutdown", gone.shutdown()).await;
     let elsewhere = world.address(3);
-    let moved = start(|| world.builder(2).listen(elsewhere)).await;
+    let moved = start(&|| world.builder(2).listen(elsewhere)).await;
     within("ready", moved.ready()).await.unwrap();
     assert_eq!(moved.node_id(), gone.node_id());
     for fleet in &fleets {
@@ -46,7 +43,7 @@ async fn a_node_that_moved_is_found_by_the_others_and_its_groups_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn all_nodes_that_moved_find_each_other_by_the_file_of_seeds_alone() {
-    let world = World::new(3, 6).on_disk();
+    let world = simulated(3, 6).on_disk();
     let fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -60,7 +57,7 @@ async fn all_nodes_that_moved_find_each_other_by_the_file_of_seeds_alone() {
             let elsewhere = world.builder(node).listen(world.address(3 + node));
             elsewhere.seeds(Vec::new()).discovery(SeedFile::new(&path)).bootstrap_node("n0")
         };
-        moved.push(start(builder).await);
+        moved.push(start(&builder).await);
     }
     assert!(tokio::time::timeout(Duration::from_millis(500), moved[1].ready()).await.is_err(), "the seed is stale");
     std::fs::write(&path, format!("{}\n", world.address(3))).unwrap();
@@ -80,7 +77,7 @@ async fn all_nodes_that_moved_find_each_other_by_the_file_of_seeds_alone() {
 /// Containers get their addresses in the order in which they start, so nodes may swap addresses after a restart.
 #[tokio::test(start_paused = true)]
 async fn nodes_that_changed_places_find_each_other_by_their_seeds() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let fleets = world.start_all(0..3).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -89,11 +86,9 @@ async fn nodes_that_changed_places_find_each_other_by_their_seeds() {
     let mut moved = Vec::new();
     for node in 0..3 {
         let builder = || world.builder(node).listen(seeds[(node + 1) % 3]).seeds(seeds.clone()).bootstrap_node("n0");
-        moved.push(start(builder).await);
+        moved.push(start(&builder).await);
     }
-    for fleet in &moved {
-        within("ready", fleet.ready()).await.unwrap();
-    }
+    all_ready(&moved).await;
     assert_eq!(increment(&moved[1], "g").await, 1);
     assert_eq!(value(&moved[2], "g").await, 2);
     shutdown_all(moved).await;
@@ -102,7 +97,7 @@ async fn nodes_that_changed_places_find_each_other_by_their_seeds() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_node_that_was_removed_while_it_was_down_is_refused_permanently() {
-    let world = World::new(4, 4).on_disk();
+    let world = simulated(4, 4).on_disk();
     let mut fleets = world.start_all(0..4).await;
     fleets[0].add_group::<Int>("g", 4).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
@@ -111,11 +106,11 @@ async fn a_node_that_was_removed_while_it_was_down_is_refused_permanently() {
     let is_unreachable = || (state_of(&fleets[0], "n3") == Some(NodeState::Unreachable)).then_some(());
     eventually("unreachable", is_unreachable).await;
     within("removed", fleets[1].remove_node("n3")).await.unwrap();
-    let returned = start(|| world.builder(3)).await;
+    let returned = start(&|| world.builder(3)).await;
     let error = within("refusal", returned.ready()).await.unwrap_err();
     shutdown_all(vec![returned]).await;
     assert!(is_removed(&error), "{error}");
-    eventually("the group has three members without n3", || (members(&fleets[0], "g").len() == 3).then_some(())).await;
+    eventually("the group has three members without n3", || members(&fleets[0], "g").len() == 3).await;
     assert_eq!(increment(&fleets[0], "g").await, 1);
     shutdown_all(fleets).await;
     // No other node is running now, so the node must know from its own directory that it was removed.
@@ -130,7 +125,7 @@ async fn a_node_that_was_removed_while_it_was_down_is_refused_permanently() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drained_node_fails_as_removed_while_it_runs_and_when_it_starts_again() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     let leaving = fleets.remove(2);
     within("drained", fleets[0].drain("n2")).await.unwrap();
@@ -145,14 +140,14 @@ async fn a_drained_node_fails_as_removed_while_it_runs_and_when_it_starts_again(
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_fails_right_after_its_registration_is_purged() {
-    let world = World::new(3, 4).purge_after(Duration::from_secs(1));
+    let world = simulated(3, 4).with_config(|config| config.with_purge_after(Duration::from_secs(1)));
     let mut fleets = world.start_all(0..3).await;
     let short = world.start(3).await;
     let registered = || state_of(&fleets[0], "n3");
     eventually("registered", registered).await;
     // Drop the node like a crash: it neither hands over its leaderships nor notifies the others.
     drop(short);
-    eventually("dead", || (state_of(&fleets[0], "n3") == Some(NodeState::Dead)).then_some(())).await;
+    eventually("dead", || state_of(&fleets[0], "n3") == Some(NodeState::Dead)).await;
     within("removed", fleets[0].remove_node("n3")).await.unwrap();
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[2], "g").await, 0);
@@ -163,7 +158,7 @@ async fn a_node_that_fails_right_after_its_registration_is_purged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_was_rolled_back_is_refused_also_after_starts_that_nobody_saw() {
-    let world = World::real(3, 3).on_disk();
+    let world = real(3, 3).on_disk();
     shutdown_all(world.start_all(0..3).await).await;
     let copy = tempfile::tempdir().unwrap();
     copy_directory(&world.directory(2), copy.path());
@@ -174,7 +169,7 @@ async fn a_directory_that_was_rolled_back_is_refused_also_after_starts_that_nobo
     let boot = start_apart(&world.directory(2), 5).await;
     let seen = fleets[0].nodes().into_iter().find(|node| node.name == "n2").unwrap().boot;
     assert!(boot > seen, "boot {boot} is above {seen}, which the cluster saw");
-    let rolled_back = start(|| world.builder(2)).await;
+    let rolled_back = start(&|| world.builder(2)).await;
     let error = within("refusal", rolled_back.ready()).await.unwrap_err();
     shutdown_all(vec![rolled_back]).await;
     assert!(matches!(error, FleetError::Refused(NodeFailure::RolledBack { .. })), "{error}");
@@ -183,7 +178,7 @@ async fn a_directory_that_was_rolled_back_is_refused_also_after_starts_that_nobo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_crashed_again_and_again_before_it_registered_is_accepted() {
-    let world = World::real(3, 3).on_disk();
+    let world = real(3, 3).on_disk();
     let mut fleets = world.start_all(0..3).await;
     let gone = fleets.remove(2);
     within("shutdown", gone.shutdown()).await;

@@ -5,7 +5,7 @@ use std::path::Path;
 use raft_fleet::rafted_value::{Inspection, Value, messages};
 use raft_fleet::{Fleet, FleetBuilder, GroupError, NodeError, NodeState};
 
-use crate::harness::{DEADLINE, World, crash, eventually, shutdown_all, start, within};
+use crate::harness::{DEADLINE, World, crash, eventually, shutdown_all, simulated, start, start_each, within};
 
 messages! {
     /// A value that grows large enough for its snapshots to be stored as separate files.
@@ -36,14 +36,7 @@ const BLOBS: u64 = 40;
 
 async fn start_all(world: &World, count: usize) -> Vec<Fleet> {
     let builder = |node| -> FleetBuilder { world.builder(node).register::<Blobs>("blobs").unwrap() };
-    let mut fleets = Vec::new();
-    for node in 0..count {
-        fleets.push(start(|| builder(node)).await);
-    }
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
-    fleets
+    start_each(0..count, &builder).await
 }
 
 async fn fill(fleet: &Fleet, group: &str) {
@@ -60,7 +53,7 @@ fn snapshot_files(directory: &Path) -> usize {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn nothing_of_a_removed_group_is_left_and_it_starts_empty_when_it_is_added_again() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let fleets = start_all(&world, 3).await;
     fleets[0].add_group::<Blobs>("g", 3).await.unwrap();
     fill(&fleets[1], "g").await;
@@ -73,7 +66,7 @@ async fn nothing_of_a_removed_group_is_left_and_it_starts_empty_when_it_is_added
     for (node, fleet) in fleets.iter().enumerate() {
         let is_clean = || (!has_replica(fleet) && snapshot_files(&world.directory(node)) == 0).then_some(());
         eventually("the node has no replica and no snapshot", is_clean).await;
-        eventually("the node lists no group", || fleet.groups().is_empty().then_some(())).await;
+        eventually("the node lists no group", || fleet.groups().is_empty()).await;
         assert!(fleet.led_groups().is_empty() && fleet.led::<Blobs>("g").is_none());
         assert!(fleet.leaderless_groups().await.is_empty());
         let query = fleet.group::<Blobs>("g").query(()).await.unwrap_err();
@@ -92,7 +85,7 @@ async fn nothing_of_a_removed_group_is_left_and_it_starts_empty_when_it_is_added
     fill(&fleets[0], "g").await;
     fleets[1].remove_group("g").await.unwrap();
     for fleet in &fleets {
-        eventually("the node has no replica", || (!has_replica(fleet)).then_some(())).await;
+        eventually("the node has no replica", || !has_replica(fleet)).await;
     }
     shutdown_all(fleets).await;
     for node in 0..3 {
@@ -105,19 +98,19 @@ async fn nothing_of_a_removed_group_is_left_and_it_starts_empty_when_it_is_added
 
 #[tokio::test(start_paused = true)]
 async fn a_dead_node_is_removed_and_a_working_one_is_not() {
-    let world = World::new(3, 4).purge_after(std::time::Duration::from_secs(1));
+    let world = simulated(3, 4).with_config(|config| config.with_purge_after(std::time::Duration::from_secs(1)));
     let mut fleets = start_all(&world, 3).await;
     let in_use = fleets[0].remove_node("n2").await.unwrap_err();
     assert_eq!(in_use, NodeError::InUse { name: "n2".into() });
     let gone = fleets.remove(2);
     within("shutdown", gone.shutdown()).await;
     let state = |fleet: &Fleet| fleet.nodes().into_iter().find(|node| node.name == "n2").map(|node| node.state);
-    eventually("n2 is dead", || (state(&fleets[1]) == Some(NodeState::Dead)).then_some(())).await;
+    eventually("n2 is dead", || state(&fleets[1]) == Some(NodeState::Dead)).await;
     assert_eq!(fleets[0].drain("n2").await, Err(NodeError::Dead { name: "n2".into() }));
     assert_eq!(fleets[0].activate("n2").await, Err(NodeError::Dead { name: "n2".into() }));
     fleets[0].remove_node("n2").await.unwrap();
     for fleet in &fleets {
-        eventually("n2 is no longer listed", || state(fleet).is_none().then_some(())).await;
+        eventually("n2 is no longer listed", || state(fleet).is_none()).await;
     }
     assert_eq!(fleets[1].remove_node("n2").await, Err(NodeError::NotFound { name: "n2".into() }));
     shutdown_all(fleets).await;
@@ -125,7 +118,7 @@ async fn a_dead_node_is_removed_and_a_working_one_is_not() {
 
 #[tokio::test(start_paused = true)]
 async fn a_name_is_taken_until_a_node_that_was_away_has_cleaned_up_and_the_error_names_it() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = start_all(&world, 3).await;
     fleets[0].add_group::<Blobs>("g", 3).await.unwrap();
     crash(fleets.remove(2)).await;
@@ -140,7 +133,7 @@ async fn a_name_is_taken_until_a_node_that_was_away_has_cleaned_up_and_the_error
         }
     };
     assert_eq!(within("only n2 has not cleaned up", waits_for_it).await, "g");
-    let returned = start(|| world.builder(2).register::<Blobs>("blobs").unwrap()).await;
+    let returned = start(&|| world.builder(2).register::<Blobs>("blobs").unwrap()).await;
     within("ready", returned.ready()).await.unwrap();
     let is_free = async {
         loop {
@@ -160,7 +153,7 @@ const ROUNDS: std::time::Duration = std::time::Duration::from_secs(3);
 
 #[tokio::test(start_paused = true)]
 async fn without_the_cluster_groups_majority_nothing_is_deleted() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = start_all(&world, 3).await;
     for group in ["removed", "kept"] {
         fleets[0].add_group::<Blobs>(group, 3).await.unwrap();
@@ -183,12 +176,12 @@ async fn without_the_cluster_groups_majority_nothing_is_deleted() {
     }
     // Restart only the node that missed the removal. It cannot learn of the removal alone, so it must delete nothing.
     let builder = |node| world.builder(node).register::<Blobs>("blobs").unwrap();
-    let alone = start(|| builder(2)).await;
+    let alone = start(&|| builder(2)).await;
     tokio::time::sleep(ROUNDS).await;
     assert_eq!(stored(&alone), before);
-    let second = start(|| builder(1)).await;
+    let second = start(&|| builder(1)).await;
     within("ready", alone.ready()).await.unwrap();
-    eventually("the node has learned of the removal", || (stored(&alone).len() == 2).then_some(())).await;
+    eventually("the node has learned of the removal", || stored(&alone).len() == 2).await;
     // Now the cluster group loses its majority while the remaining node is running and up to date. That node must
     // delete nothing in this case, either.
     crash(second).await;
@@ -201,7 +194,7 @@ async fn without_the_cluster_groups_majority_nothing_is_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn groups_that_come_and_go_leave_no_entries_on_disk_nor_in_memory() {
-    let world = World::new(1, 1).on_disk();
+    let world = simulated(1, 1).on_disk();
     let fleets = start_all(&world, 1).await;
     let kept = || {
         let stats = fleets[0].store().log_stats();

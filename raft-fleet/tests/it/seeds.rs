@@ -11,7 +11,7 @@ use simple_dns::{CLASS, Name, Packet, QTYPE, ResourceRecord, TYPE};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-use crate::harness::{World, eventually, refused, shutdown_all, within};
+use crate::harness::{World, all_ready, eventually, real, refused, shutdown_all, simulated, within};
 
 /// Returns a builder for a node that can join a cluster, but never creates one.
 fn joiner(world: &World, node: usize) -> FleetBuilder {
@@ -27,7 +27,7 @@ async fn stays_alone(fleet: &Fleet) {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_seeds_are_dead_keeps_trying_and_joins_when_they_come() {
-    let world = World::new(2, 3);
+    let world = simulated(2, 3);
     let early = joiner(&world, 2).seeds(vec![world.address(0), world.address(1)]).start().await.unwrap();
     stays_alone(&early).await;
     let mut fleets = world.start_all(0..2).await;
@@ -38,7 +38,7 @@ async fn a_node_whose_seeds_are_dead_keeps_trying_and_joins_when_they_come() {
 
 #[tokio::test(start_paused = true)]
 async fn a_file_of_seeds_that_is_edited_brings_a_waiting_node_to_its_cluster() {
-    let world = World::new(2, 4);
+    let world = simulated(2, 4);
     let mut fleets = world.start_all(0..2).await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("seeds");
@@ -58,7 +58,7 @@ async fn a_file_of_seeds_that_is_edited_brings_a_waiting_node_to_its_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_know_a_service_in_dns_make_one_cluster_and_follow_it() {
-    let world = World::real(3, 4);
+    let world = real(3, 4);
     let dns = NameServer::start().await;
     dns.set(vec![world.address(3)]);
     let node = |node| {
@@ -71,16 +71,14 @@ async fn nodes_that_know_a_service_in_dns_make_one_cluster_and_follow_it() {
     }
     stays_alone(&fleets[1]).await;
     dns.set((0..3).map(|at| world.address(at)).collect());
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
-    eventually("all nodes", || (fleets[2].nodes().len() == 3).then_some(())).await;
+    all_ready(&fleets).await;
+    eventually("all nodes", || fleets[2].nodes().len() == 3).await;
     shutdown_all(fleets).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_initiator_must_be_named_if_there_is_no_first_seed() {
-    let world = World::new(1, 1);
+    let world = simulated(1, 1);
     let file = || SeedFile::new("nowhere");
     let error = refused(world.builder(0).seeds(Vec::new()).discovery(file())).await;
     assert!(matches!(&error, FleetError::Setting(text) if text.contains("`bootstrap_node`")), "{error}");

@@ -3,13 +3,13 @@
 use raft_fleet::Fleet;
 use raft_fleet::rafted_value::StoreConfig;
 
-use crate::harness::{Int, World, increment, shutdown_all, start, within};
+use crate::harness::{Int, World, increment, real, shutdown_all, start, within};
 
 const MIB: u64 = 1 << 20;
 
 async fn start_with(world: &World, segment_bytes: u64) -> Fleet {
     let config = StoreConfig::default().with_segment_bytes(segment_bytes).unwrap();
-    let fleet = start(|| world.builder(0).store_config(config.clone())).await;
+    let fleet = start(&|| world.builder(0).store_config(config.clone())).await;
     within("ready", fleet.ready()).await.unwrap();
     fleet
 }
@@ -22,7 +22,7 @@ fn longest(world: &World) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_files_have_the_size_that_is_configured_at_each_start() {
-    let world = World::real(1, 1).on_disk();
+    let world = real(1, 1).on_disk();
     let mut count = 0;
     for segment_bytes in [16 * MIB, 24 * MIB] {
         let fleet = start_with(&world, segment_bytes).await;
@@ -47,7 +47,7 @@ async fn log_files_have_the_size_that_is_configured_at_each_start() {
 async fn a_node_with_a_full_disk_keeps_running_and_stores_the_list_of_nodes_later() {
     use crate::harness::eventually;
 
-    let world = World::real(1, 2).on_disk();
+    let world = real(1, 2).on_disk();
     let mut fleets = world.start_all(0..1).await;
     // The node saves its state by first writing the temporary file `node.tmp`. Make that file a link to /dev/full, so
     // that each write fails as on a full disk.
@@ -60,7 +60,7 @@ async fn a_node_with_a_full_disk_keeps_running_and_stores_the_list_of_nodes_late
     assert_eq!(fleets[0].store().node().extra, stored);
 
     std::fs::remove_file(&unfinished).unwrap();
-    eventually("the list is stored", || (fleets[0].store().node().extra != stored).then_some(())).await;
+    eventually("the list is stored", || fleets[0].store().node().extra != stored).await;
     assert_eq!(increment(&fleets[0], "g").await, 1);
     shutdown_all(fleets).await;
 }

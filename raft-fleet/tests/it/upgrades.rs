@@ -5,21 +5,14 @@ use std::time::Duration;
 use raft_fleet::rafted_value::Forms;
 use raft_fleet::{Fleet, FleetConfig, UpgradeRefused};
 
-use crate::harness::{DEADLINE, World, eventually, shutdown_all, start, within};
+use crate::harness::{DEADLINE, World, eventually, shutdown_all, simulated, start, start_each, within};
 
 /// How long the nodes of these tests wait before they release an upgrade automatically.
 const RELEASE_AFTER: Duration = Duration::from_secs(20);
 
 async fn upgraded(world: &World, nodes: usize, release_after: Duration) -> Vec<Fleet> {
-    let mut fleets = Vec::new();
-    for node in 0..nodes {
-        let config = FleetConfig::default().with_release_after(release_after);
-        fleets.push(start(|| world.builder(node).config(config.clone()).as_if_upgraded()).await);
-    }
-    for fleet in &fleets {
-        within("ready", fleet.ready()).await.unwrap();
-    }
-    fleets
+    let config = FleetConfig::default().with_release_after(release_after);
+    start_each(0..nodes, &|node| world.builder(node).config(config.clone()).as_if_upgraded()).await
 }
 
 fn forms(fleet: &Fleet) -> u32 {
@@ -27,18 +20,18 @@ fn forms(fleet: &Fleet) -> u32 {
 }
 
 async fn all_have(fleets: &[Fleet], expected: u32) {
-    eventually("all nodes are updated", || fleets.iter().all(|fleet| forms(fleet) == expected).then_some(())).await;
+    eventually("all nodes are updated", || fleets.iter().all(|fleet| forms(fleet) == expected)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_cluster_writes_the_newest_forms_and_an_upgraded_one_after_a_while() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let new = world.start_all(0..3).await;
     all_have(&new, Forms::NEWEST).await;
     assert_eq!(new[0].upgrade().releases_at, None);
     shutdown_all(new).await;
 
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let fleets = upgraded(&world, 3, RELEASE_AFTER).await;
     let begin = tokio::time::Instant::now();
     eventually("the time of the release is set", || fleets[1].upgrade().releases_at).await;
@@ -51,14 +44,14 @@ async fn a_new_cluster_writes_the_newest_forms_and_an_upgraded_one_after_a_while
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_hold_outlives_its_node_and_ends_on_request() {
-    let world = World::new(3, 3).on_disk();
+    let world = simulated(3, 3).on_disk();
     let mut fleets = upgraded(&world, 3, RELEASE_AFTER).await;
     assert_eq!(fleets[0].hold_upgrade(true, "until monday", DEADLINE).await, Ok(Forms::FIRST));
-    eventually("all nodes know the hold", || fleets.iter().all(|fleet| fleet.upgrade().is_held).then_some(())).await;
+    eventually("all nodes know the hold", || fleets.iter().all(|fleet| fleet.upgrade().is_held)).await;
     // Restart the node that requested the hold. The other nodes also store the hold, so it stays in effect.
     within("shutdown", fleets.remove(0).shutdown()).await;
     let config = FleetConfig::default().with_release_after(RELEASE_AFTER);
-    fleets.insert(0, start(|| world.builder(0).config(config.clone())).await);
+    fleets.insert(0, start(&|| world.builder(0).config(config.clone())).await);
     within("ready", fleets[0].ready()).await.unwrap();
     tokio::time::sleep(RELEASE_AFTER * 3).await;
     for fleet in &fleets {
@@ -73,10 +66,10 @@ async fn a_hold_outlives_its_node_and_ends_on_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_does_not_answer_is_named_and_nothing_is_released() {
-    let world = World::new(3, 3);
+    let world = simulated(3, 3);
     let mut fleets = upgraded(&world, 3, Duration::from_secs(86_400)).await;
     within("shutdown", fleets.remove(2).shutdown()).await;
-    eventually("n2 is unreachable", || fleets[0].upgrade().nodes.iter().any(|node| !node.answers).then_some(())).await;
+    eventually("n2 is unreachable", || fleets[0].upgrade().nodes.iter().any(|node| !node.answers)).await;
     let refused = fleets[0].release_upgrade(DEADLINE).await;
     assert_eq!(refused, Err(UpgradeRefused::Lagging { nodes: vec!["n2".into()] }));
     assert_eq!(forms(&fleets[0]), Forms::FIRST);
@@ -88,7 +81,7 @@ async fn a_node_that_does_not_answer_is_named_and_nothing_is_released() {
 async fn hold_and_release(times: usize) {
     let (mut held, mut released) = (0, 0);
     for run in 0..times {
-        let world = World::new(2, 2);
+        let world = simulated(2, 2);
         let fleets = upgraded(&world, 2, Duration::from_secs(86_400)).await;
         let (first, second) = (&fleets[run % 2], &fleets[1 - run % 2]);
         let late = async |millis: u64| tokio::time::sleep(Duration::from_millis(millis)).await;

@@ -2,7 +2,6 @@
 //! lost. Nodes crash, hang, are partitioned, join and leave. Each seed determines one simulation. Faults are injected
 //! in several phases. Invariants are checked continuously, and again after each phase.
 
-mod random;
 mod ledger;
 mod planted_bug;
 mod world;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_kv::{Keyspace, KvError, Policy};
 
-use crate::harness::{DEADLINE, World, eventually, stop, stop_all, within};
+use crate::harness::{DEADLINE, connect, eventually, simulated, start_all, stop, stop_all, within};
 use crate::values::{Fixed, List, ListCommand};
 
 const WRITERS: usize = 8;
@@ -28,10 +28,10 @@ async fn append(lists: Keyspace<List>, key: String, stopped: Arc<AtomicBool>) ->
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn clients_write_once_and_in_order_while_shards_split_and_a_node_dies() {
-    let world = World::new(3);
-    let mut nodes = world.start_all().await;
+    let world = simulated(3);
+    let mut nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
-    let clients = [world.client("app").await, world.client("app").await];
+    let clients = [connect(&world, "app").await, connect(&world, "app").await];
     let stopped = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
@@ -72,17 +72,17 @@ async fn clients_write_once_and_in_order_while_shards_split_and_a_node_dies() {
     };
     assert_eq!(connected().len(), 2);
     drop(dropped);
-    eventually("one client is left", || (connected() == [kept.fleet().name().clone()]).then_some(())).await;
+    eventually("one client is left", || connected() == [kept.fleet().name().clone()]).await;
     within("shutdown", kept.shutdown()).await;
-    eventually("the nodes have forgotten all clients", || connected().is_empty().then_some(())).await;
+    eventually("the nodes have forgotten all clients", || connected().is_empty()).await;
     stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_learns_of_keyspaces_as_they_come_and_go() {
-    let world = World::new(1);
-    let nodes = world.start_all().await;
-    let client = world.client("app").await;
+    let world = simulated(1);
+    let nodes = start_all(&world).await;
+    let client = connect(&world, "app").await;
     let lists = client.keyspace::<List>("lists");
     drop(client);
     let missing = KvError::KeyspaceNotFound { name: "lists".into() };

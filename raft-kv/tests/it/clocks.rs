@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv::{Kv, Policy, fingerprint};
 use tokio::time::sleep;
 
-use crate::harness::{DEADLINE, World, lists, stop, stop_all, within};
+use crate::harness::{DEADLINE, lists, simulated, start_all, stop, stop_all, within};
 use crate::values::{List, ListCommand};
 
 const HOUR: i64 = 3_600_000;
@@ -59,8 +59,8 @@ async fn make_lists(kv: &Kv) {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn while_clocks_jump_every_command_runs_once_and_soon() {
-    let world = World::new(3);
-    let (nodes, mut writer) = (world.start_all().await, Writer::default());
+    let world = simulated(3);
+    let (nodes, mut writer) = (start_all(&world).await, Writer::default());
     make_lists(&nodes[0]).await;
     for (wrong, hours) in [(&[1][..], &[-1, 30][..]), (&[0, 1, 2][..], &[1, -1, 30, -30][..])] {
         for &hours in hours {
@@ -84,9 +84,9 @@ async fn while_clocks_jump_every_command_runs_once_and_soon() {
 async fn nodes_that_start_with_clocks_that_were_wrong_before_are_soon_ready_and_serve() {
     for (count, wrong) in [(1, &[3, -3, 30, -20][..]), (3, &[-3, 30][..])] {
         for &hours in wrong {
-            let world = World::new(count).on_disk();
+            let world = simulated(count).on_disk();
             (0..count).for_each(|node| world.set_clock(node, hours * HOUR));
-            let (mut nodes, mut writer) = (world.start_all().await, Writer::default());
+            let (mut nodes, mut writer) = (start_all(&world).await, Writer::default());
             make_lists(&nodes[0]).await;
             writer.write(&nodes, "wrong clocks").await;
             writer.write(&nodes, "wrong clocks").await;
@@ -95,7 +95,7 @@ async fn nodes_that_start_with_clocks_that_were_wrong_before_are_soon_ready_and_
             for kv in std::mem::take(&mut nodes) {
                 stop(kv).await;
             }
-            nodes = within("started again", world.start_all()).await;
+            nodes = within("started again", start_all(&world)).await;
             // Create a keyspace, as a node does when it starts. The group that manages the keyspaces must accept the
             // command.
             let again = nodes[0].create_keyspace::<List>("more", Policy::new()).timeout(ELECTION).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raft_kv::{KeyEvent, KeyedHook, KeyedTypes, Policy, ShardId};
 
-use crate::harness::{DEADLINE, World, eventually, lists, stop_all, within};
+use crate::harness::{DEADLINE, eventually, lists, simulated, start_with, stop_all, within};
 use crate::values::{List, ListCommand};
 
 /// Records each call of the hook.
@@ -41,16 +41,16 @@ impl KeyedHook<List> for RecordingHook {
 
 #[tokio::test(start_paused = true)]
 async fn a_hook_is_called_for_every_key_with_its_values_before_and_after() {
-    let (world, diary) = (World::new(2), RecordingHook::default());
+    let (world, diary) = (simulated(2), RecordingHook::default());
     let types = || KeyedTypes::new().with_hook::<List>(None, diary.clone());
-    let nodes = vec![world.start_with(0, types()).await, world.start_with(1, types()).await];
+    let nodes = vec![start_with(&world, 0, types()).await, start_with(&world, 1, types()).await];
     for kv in &nodes {
         within("ready", kv.ready()).await;
     }
     let policy = |shards| Policy::new().with_shards(shards..=shards).unwrap();
     let keyspace = nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     let wait_for_call = async |line: &str| {
-        eventually(line, || diary.lines.lock().contains(line).then_some(())).await;
+        eventually(line, || diary.lines.lock().contains(line)).await;
     };
     keyspace.command("a", ListCommand::Append(7)).await.unwrap();
     wait_for_call("a Append(7) = 1: None -> Some(1)").await;
@@ -58,8 +58,7 @@ async fn a_hook_is_called_for_every_key_with_its_values_before_and_after() {
     wait_for_call("a Look = 1: Some(1) -> Some(1)").await;
 
     nodes[1].set_policy("lists", policy(4)).await.unwrap();
-    eventually("the hook is called for the election in each shard", || (diary.led.lock().len() == 4).then_some(()))
-        .await;
+    eventually("the hook is called for the election in each shard", || diary.led.lock().len() == 4).await;
     for key in 0..20 {
         let (key, node) = (format!("k{key}"), &nodes[key % 2]);
         let append = lists(node).command(&key, ListCommand::Append(1)).timeout(DEADLINE);

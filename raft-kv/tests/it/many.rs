@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft_kv::{KeyHash, Keyspace, KvError, Policy, ScanCursor};
 
-use crate::harness::{DEADLINE, World, lists, stop_all, within};
+use crate::harness::{DEADLINE, lists, simulated, start_all, stop_all, within};
 use crate::values::{List, ListCommand};
 
 const KEYS: usize = 700;
@@ -51,8 +51,8 @@ async fn scanned(keyspace: &Keyspace<List>) -> BTreeMap<String, Vec<u32>> {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn each_key_is_visited_once_while_shards_change() {
-    let world = World::new(1);
-    let nodes = world.start_all().await;
+    let world = simulated(1);
+    let nodes = start_all(&world).await;
     let kv = &nodes[0];
     let keyspace = lists(kv);
     kv.create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
@@ -91,8 +91,8 @@ async fn each_key_is_visited_once_while_shards_change() {
 
 #[tokio::test(start_paused = true)]
 async fn each_command_of_many_has_its_own_answer() {
-    let world = World::new(1);
-    let nodes = world.start_all().await;
+    let world = simulated(1);
+    let nodes = start_all(&world).await;
     let keyspace = lists(&nodes[0]);
     let missing = KvError::KeyspaceNotFound { name: "lists".into() };
     let none: [(&str, ListCommand); 0] = [];

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use raft_kv::{Kv, KvError};
 use tokio::time::{Instant, interval};
 
-use crate::harness::{DEADLINE, World, lists, stop_all, within};
+use crate::harness::{DEADLINE, World, lists, simulated, start_all, stop_all, within};
 use crate::moves::{policy, settled};
 use crate::values::{List, ListCommand};
 
@@ -30,7 +30,7 @@ async fn lengths(kv: &Kv, max_age: Duration) -> Vec<Result<usize, KvError>> {
 }
 
 async fn start(world: &World) -> Vec<Kv> {
-    let nodes = world.start_all().await;
+    let nodes = start_all(world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     nodes
 }
@@ -38,7 +38,7 @@ async fn start(world: &World) -> Vec<Kv> {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_replica_that_misses_a_split_or_merge_never_answers_with_too_old_a_value() {
-    let world = World::new(3);
+    let world = simulated(3);
     let nodes = start(&world).await;
     let (writer, reader) = (&nodes[0], &nodes[2]);
     // The times at which the lists reached the length 1, 2 and so on.
@@ -68,7 +68,7 @@ async fn a_replica_that_misses_a_split_or_merge_never_answers_with_too_old_a_val
                 // Reconnect the reading node once its data is older than `MAX_AGE`. The queries continue while that
                 // node catches up.
                 if since_change() > MAX_AGE * 9 / 8 {
-                    world.heal();
+                    world.net().heal_all();
                 }
                 let required = written.borrow().iter().filter(|at| at.elapsed() >= MAX_AGE).count();
                 for length in lengths(reader, MAX_AGE).await {
@@ -91,7 +91,7 @@ async fn a_replica_that_misses_a_split_or_merge_never_answers_with_too_old_a_val
 
 #[tokio::test(start_paused = true)]
 async fn the_maximum_age_also_limits_the_answer_that_a_key_is_missing() {
-    let world = World::new(3);
+    let world = simulated(3);
     let nodes = start(&world).await;
     let read = async |timeout| lists(&nodes[2]).query("0", ()).max_age(MAX_AGE).timeout(timeout).await;
     let is_missing = |read: Result<_, _>| matches!(read, Err(KvError::KeyNotFound { .. }));
@@ -102,7 +102,7 @@ async fn the_maximum_age_also_limits_the_answer_that_a_key_is_missing() {
             if is_missing(read(TIMEOUT).await) {
                 break;
             }
-            world.heal();
+            world.net().heal_all();
         }
     })
     .await;
@@ -110,14 +110,14 @@ async fn the_maximum_age_also_limits_the_answer_that_a_key_is_missing() {
     tokio::time::sleep_until(created + MAX_AGE).await;
     let refused = read(TIMEOUT).await;
     assert!(refused.as_ref().is_err_and(KvError::is_retryable), "{refused:?}");
-    world.heal();
+    world.net().heal_all();
     assert_eq!(read(DEADLINE).await, Ok(vec![0]));
     stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_key_is_found_on_each_node_while_it_moves() {
-    let world = World::new(3);
+    let world = simulated(3);
     let nodes = start(&world).await;
     append(&nodes[0]).await;
     for shards in [2, 1] {
@@ -142,7 +142,7 @@ async fn a_key_is_found_on_each_node_while_it_moves() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn without_a_majority_reads_continue_for_half_of_the_age_and_then_fail() {
-    let world = World::new(3);
+    let world = simulated(3);
     let nodes = start(&world).await;
     append(&nodes[0]).await;
     let mut ticks = interval(Duration::from_millis(250));
@@ -168,6 +168,6 @@ async fn without_a_majority_reads_continue_for_half_of_the_age_and_then_fail() {
             }
         }
     }
-    world.heal();
+    world.net().heal_all();
     stop_all(nodes).await;
 }

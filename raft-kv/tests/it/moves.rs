@@ -8,7 +8,7 @@ use raft_kv::{HashRange, KeyHash, Kv, Policy, ShardInfo};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::harness::{DEADLINE, World, eventually, lists, shard_groups, stop, stop_all, within};
+use crate::harness::{DEADLINE, eventually, lists, shard_groups, simulated, start_all, stop, stop_all, within};
 use crate::values::{List, ListCommand};
 
 const CLIENTS: usize = 24;
@@ -73,8 +73,8 @@ async fn check(kv: &Kv, appended: &[u32]) {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn one_shard_becomes_eight_and_four_under_clients_that_append() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     let stopped = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..CLIENTS).map(|number| client(&nodes[number % 3], number, &stopped)).collect();
@@ -91,15 +91,15 @@ async fn one_shard_becomes_eight_and_four_under_clients_that_append() {
         appended.push(within("a client finishes", client).await.unwrap());
     }
     check(&nodes[2], &appended).await;
-    eventually("the groups of former shards are removed", || (shard_groups(&nodes[0]).len() == 4).then_some(())).await;
+    eventually("the groups of former shards are removed", || shard_groups(&nodes[0]).len() == 4).await;
     stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn splits_and_merges_continue_when_the_node_that_drives_them_dies() {
-    let world = World::new(3);
-    let mut nodes = world.start_all().await;
+    let world = simulated(3);
+    let mut nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     let leads = |kv: &Kv| kv.fleet().led_groups().iter().any(|group| group.name == raft_kv::KEYSPACES_GROUP);
     let driver = eventually("the keyspaces group has a leader", || nodes.iter().position(leads)).await;
@@ -170,8 +170,8 @@ fn keys(shard: &ShardInfo) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn a_keyspace_has_more_shards_as_keys_come_and_fewer_as_they_go() {
     const KEYS: u64 = 450;
-    let world = World::new(1);
-    let nodes = world.start_all().await;
+    let world = simulated(1);
+    let nodes = start_all(&world).await;
     let kv = &nodes[0];
     let policy = eager().with_max_keys_per_shard(100).unwrap();
     kv.create_keyspace::<List>("lists", policy).timeout(DEADLINE).await.unwrap();
@@ -194,7 +194,7 @@ async fn a_keyspace_has_more_shards_as_keys_come_and_fewer_as_they_go() {
     assert_eq!(shrunk.iter().map(keys).sum::<u64>(), KEYS / 10);
     let listed = lists(kv).list("", None, 1_000).await.unwrap().keys;
     assert!(listed.len() as u64 == KEYS / 10 && listed.iter().all(|key| key.starts_with("stays/")), "{listed:?}");
-    eventually("the groups of former shards are removed", || (shard_groups(kv).len() <= 3).then_some(())).await;
+    eventually("the groups of former shards are removed", || shard_groups(kv).len() <= 3).await;
     stop_all(nodes).await;
 }
 
@@ -202,8 +202,8 @@ async fn a_keyspace_has_more_shards_as_keys_come_and_fewer_as_they_go() {
 #[ignore = "long"]
 async fn a_keyspace_far_over_its_limits_has_all_its_shards_within_seconds() {
     const KEYS: u32 = 640;
-    let world = World::new(1);
-    let nodes = world.start_all().await;
+    let world = simulated(1);
+    let nodes = start_all(&world).await;
     let kv = &nodes[0];
     // Keep the default cool-down between splits.
     let one = Policy::new().with_shards(1..=1).unwrap().with_replicas(1).unwrap();
@@ -234,8 +234,8 @@ async fn a_key_that_is_only_read_ends_up_alone_in_its_shard_too() {
 }
 
 async fn ends_up_alone(only_reads: bool) {
-    let world = World::new(1);
-    let nodes = world.start_all().await;
+    let world = simulated(1);
+    let nodes = start_all(&world).await;
     let kv = &nodes[0];
     let policy = eager().with_max_load_per_shard(20).unwrap().with_merge_ratio(0.01).unwrap();
     kv.create_keyspace::<List>("lists", policy).timeout(DEADLINE).await.unwrap();

@@ -8,7 +8,7 @@ use raft_fleet::GroupState;
 use raft_kv::{Kv, KvError, Page, Phase, Policy, Precondition, PutOutcome, ShardId};
 use tokio::time::Instant;
 
-use crate::harness::{DEADLINE, World, eventually, lists, shard_groups, stop, stop_all, within};
+use crate::harness::{DEADLINE, eventually, lists, real, shard_groups, simulated, start_all, stop, stop_all, within};
 use crate::values::{HELD, List, ListCommand, POISON, Slow, WAITS};
 
 fn policy(shards: u32) -> Policy {
@@ -17,7 +17,7 @@ fn policy(shards: u32) -> Policy {
 
 #[tokio::test(start_paused = true)]
 async fn a_command_that_panics_fails_and_changes_nothing() {
-    let nodes = World::new(3).start_all().await;
+    let nodes = start_all(&simulated(3)).await;
     let lists = nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     assert_eq!(lists.command("a", ListCommand::Append(7)).await, Ok(1));
     let failed = lists.command("a", ListCommand::Append(POISON)).await;
@@ -29,8 +29,8 @@ async fn a_command_that_panics_fails_and_changes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_keyspace_serves_from_every_node_until_it_is_deleted() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     let created = nodes[0].create_keyspace::<List>("lists", policy(8)).timeout(DEADLINE).await.unwrap();
     assert_eq!(created.name(), "lists");
 
@@ -75,7 +75,7 @@ async fn a_keyspace_serves_from_every_node_until_it_is_deleted() {
         assert_eq!(lists(kv).command("a/00", ListCommand::Look).await, Err(missing.clone()));
     }
     for kv in &nodes {
-        eventually("no shard group is left", || shard_groups(kv).is_empty().then_some(())).await;
+        eventually("no shard group is left", || shard_groups(kv).is_empty()).await;
     }
     stop_all(nodes).await;
 }
@@ -83,8 +83,8 @@ async fn a_keyspace_serves_from_every_node_until_it_is_deleted() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn every_node_is_notified_when_shards_change() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     nodes[0].set_policy("lists", policy(4)).await.unwrap();
     let has_split = async {
@@ -114,18 +114,18 @@ async fn every_node_is_notified_when_shards_change() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_keyspace_that_follows_the_cluster_is_split_for_nodes_without_a_replica_and_led_by_all() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", Policy::by_load()).timeout(DEADLINE).await.unwrap();
     assert_eq!(lists(&nodes[0]).command("k", ListCommand::Append(7)).await, Ok(1));
     let shards = || nodes[0].known_shards()[0].shards.len();
     assert_eq!(shards(), 1);
     // With two replicas, one shard does not use all three nodes.
     nodes[0].set_policy("lists", Policy::by_load().with_replicas(2).unwrap()).await.unwrap();
-    eventually("there is a shard for each node", || (shards() == 3).then_some(())).await;
+    eventually("there is a shard for each node", || shards() == 3).await;
     nodes[0].set_policy("lists", Policy::for_nodes(3)).await.unwrap();
     let led = |kv: &Kv| kv.led_shards::<List>("lists").len();
-    eventually("each node leads a shard", || nodes.iter().all(|kv| led(kv) == 1).then_some(())).await;
+    eventually("each node leads a shard", || nodes.iter().all(|kv| led(kv) == 1)).await;
     assert_eq!(lists(&nodes[1]).query("k", ()).await.unwrap(), [7]);
     stop_all(nodes).await;
 }
@@ -133,8 +133,8 @@ async fn a_keyspace_that_follows_the_cluster_is_split_for_nodes_without_a_replic
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn the_number_of_replicas_changes_while_a_keyspace_serves() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(3)).timeout(DEADLINE).await.unwrap();
     for (change, replicas) in [1, 3, 2].into_iter().enumerate() {
         nodes[1].set_policy("lists", policy(3).with_replicas(replicas).unwrap()).await.unwrap();
@@ -156,8 +156,8 @@ async fn the_number_of_replicas_changes_while_a_keyspace_serves() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn keyspaces_are_created_changed_and_recreated() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     let [first, second, third] = &nodes[..] else { panic!() };
     let unknown = first.create_keyspace_of_type("x", "no such type", policy(1)).await;
     assert_eq!(unknown, Err(KvError::UnknownType { type_name: "no such type".into() }));
@@ -191,8 +191,8 @@ async fn keyspaces_are_created_changed_and_recreated() {
 
 #[tokio::test(start_paused = true)]
 async fn conditions_names_and_ticks_hold_over_the_network() {
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(2)).timeout(DEADLINE).await.unwrap();
     let append = |node: usize, item| lists(&nodes[node]).command("k", ListCommand::Append(item));
 
@@ -213,8 +213,8 @@ async fn conditions_names_and_ticks_hold_over_the_network() {
 #[ignore = "long"]
 async fn a_value_ends_at_its_deadline_and_until_then_its_shard_sleeps() {
     const LASTS: Duration = Duration::from_secs(30);
-    let world = World::new(3);
-    let nodes = world.start_all().await;
+    let world = simulated(3);
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     lists(&nodes[0]).command("stays", ListCommand::Append(1)).await.unwrap();
     let led = || nodes.iter().flat_map(|kv| kv.led_shards::<List>("lists")).next();
@@ -227,7 +227,7 @@ async fn a_value_ends_at_its_deadline_and_until_then_its_shard_sleeps() {
     let sleeps =
         |kv: &Kv| kv.fleet().groups().iter().any(|one| one.name == *group && one.state == GroupState::Hibernating);
     let index = || led().and_then(|shard| shard.read(|_, context| context.index()));
-    eventually("the shard hibernates", || nodes.iter().all(sleeps).then_some(())).await;
+    eventually("the shard hibernates", || nodes.iter().all(sleeps)).await;
     let before = index();
     while begun.elapsed() < LASTS - Duration::from_secs(1) {
         assert!(nodes.iter().all(sleeps), "the shard woke after {:?}", begun.elapsed());
@@ -247,8 +247,8 @@ async fn a_value_ends_at_its_deadline_and_until_then_its_shard_sleeps() {
 async fn every_acknowledged_append_is_there_once_and_in_order_when_a_node_dies() {
     const CLIENTS: usize = 8;
     const ITEMS: u32 = 60;
-    let world = World::real(3);
-    let mut nodes = world.start_all().await;
+    let world = real(3);
+    let mut nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(8)).timeout(DEADLINE).await.unwrap();
     let victim = nodes.pop().unwrap();
     let clients: Vec<_> = (0..CLIENTS)
@@ -280,8 +280,8 @@ async fn every_acknowledged_append_is_there_once_and_in_order_when_a_node_dies()
 
 #[tokio::test(start_paused = true)]
 async fn a_deletion_ends_also_when_the_node_that_drives_it_dies() {
-    let world = World::new(3);
-    let mut nodes = world.start_all().await;
+    let world = simulated(3);
+    let mut nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(6)).timeout(DEADLINE).await.unwrap();
     let leads = |kv: &Kv| kv.fleet().led_groups().iter().any(|group| group.name == raft_kv::KEYSPACES_GROUP);
     let driver = eventually("the keyspaces group has a leader", || nodes.iter().position(leads)).await;
@@ -294,7 +294,7 @@ async fn a_deletion_ends_also_when_the_node_that_drives_it_dies() {
     deleting.abort();
     stop(driver).await;
     for kv in &nodes {
-        eventually("no shard group is left", || shard_groups(kv).is_empty().then_some(())).await;
+        eventually("no shard group is left", || shard_groups(kv).is_empty()).await;
     }
     stop_all(nodes).await;
 }
@@ -302,15 +302,15 @@ async fn a_deletion_ends_also_when_the_node_that_drives_it_dies() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn keys_outlive_a_restart_of_all_nodes() {
-    let world = World::real(3).on_disk();
-    let nodes = world.start_all().await;
+    let world = real(3).on_disk();
+    let nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(3)).timeout(DEADLINE).await.unwrap();
     for number in 0..20 {
         let append = lists(&nodes[1]).command(&format!("k{number}"), ListCommand::Append(number));
         assert_eq!(append.idempotency("c", 1, 0).await, Ok(1));
     }
     stop_all(nodes).await;
-    let nodes = world.start_all().await;
+    let nodes = start_all(&world).await;
     for number in 0..20 {
         let (key, keyspace) = (format!("k{number}"), lists(&nodes[2]));
         assert_eq!(keyspace.query(&key, ()).timeout(DEADLINE).await.unwrap(), [number]);
@@ -323,8 +323,8 @@ async fn keys_outlive_a_restart_of_all_nodes() {
 /// The runtime has only one thread, so any task that blocked on the busy shard's value would stall the whole node.
 #[tokio::test]
 async fn a_command_that_takes_long_holds_up_no_other_shard_nor_any_task_of_its_node() {
-    let world = World::real(1);
-    let nodes = world.start_all().await;
+    let world = real(1);
+    let nodes = start_all(&world).await;
     let slow = nodes[0].create_keyspace::<Slow>("slow", policy(2)).timeout(DEADLINE).await.unwrap();
     let shard = |key: &str| nodes[0].shard_of("slow", key).unwrap();
     let other = (0..).map(|number| format!("k{number}")).find(|key| shard(key) != shard("held")).unwrap();
@@ -332,7 +332,7 @@ async fn a_command_that_takes_long_holds_up_no_other_shard_nor_any_task_of_its_n
     nodes[0].create_keyspace::<List>("lists", small).timeout(DEADLINE).await.unwrap();
     HELD.store(true, Ordering::SeqCst);
     let command = tokio::spawn(slow.command("held", ()).timeout(DEADLINE).into_future());
-    eventually("the command runs", || WAITS.load(Ordering::SeqCst).then_some(())).await;
+    eventually("the command runs", || WAITS.load(Ordering::SeqCst)).await;
     for number in 0..20 {
         lists(&nodes[0]).command(&format!("k{number}"), ListCommand::Append(number)).await.unwrap();
     }

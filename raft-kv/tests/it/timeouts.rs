@@ -3,7 +3,7 @@
 use raft_kv::{KeyedTypes, KeyedValue, Outcome, Policy};
 use rafted_value::{Context, LogTime};
 
-use crate::harness::{DEADLINE, World, eventually, stop};
+use crate::harness::{DEADLINE, eventually, simulated, start_with, stop};
 
 rafted_value::messages! {
     /// A value with a deadline. If it is stubborn, its timeout changes nothing.
@@ -34,7 +34,7 @@ impl KeyedValue for Alarm {
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_runs_although_999_earlier_keys_stay_due() {
-    let node = World::new(1).start_with(0, KeyedTypes::new().with::<Alarm>()).await;
+    let node = start_with(&simulated(1), 0, KeyedTypes::new().with::<Alarm>()).await;
     node.ready().await;
     let policy = Policy::new().with_shards(1..=1).unwrap();
     let alarms = node.create_keyspace::<Alarm>("alarms", policy).timeout(DEADLINE).await.unwrap();
@@ -48,7 +48,7 @@ async fn a_timeout_runs_although_999_earlier_keys_stay_due() {
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_of_timeouts_needs_few_log_entries() {
-    let node = World::new(1).start_with(0, KeyedTypes::new().with::<Alarm>()).await;
+    let node = start_with(&simulated(1), 0, KeyedTypes::new().with::<Alarm>()).await;
     node.ready().await;
     let policy = Policy::new().with_shards(1..=1).unwrap();
     let alarms = node.create_keyspace::<Alarm>("alarms", policy).timeout(DEADLINE).await.unwrap();

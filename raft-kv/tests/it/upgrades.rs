@@ -14,7 +14,9 @@ use rafted_value::{
 };
 
 use crate::copying::{ID, at, copy, hand_over, run};
-use crate::harness::{DEADLINE, World, eventually, lists, stop, stop_all, within};
+use crate::harness::{
+    DEADLINE, eventually, lists, simulated, start_all, start_all_with, start_with, stop, stop_all, within,
+};
 use crate::values::{List, ListCommand};
 
 rafted_value::messages! {
@@ -453,7 +455,7 @@ fn written_forms(nodes: &[Kv]) -> Vec<u32> {
 #[ignore = "long"]
 async fn shards_split_and_merge_while_a_value_upgrade_can_be_rolled_back() {
     const KEYS: u64 = 40;
-    let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Longs>()).await;
+    let nodes = start_all_with(&simulated(3).upgraded(), || KeyedTypes::new().with::<Longs>()).await;
     let longs = nodes[0].create_keyspace::<Longs>("lists", exactly(1)).timeout(DEADLINE).await.unwrap();
     let key = |number: u64| format!("k{number}");
     for number in 0..KEYS {
@@ -479,7 +481,7 @@ async fn shards_split_and_merge_while_a_value_upgrade_can_be_rolled_back() {
 /// such a command. So the shard must also switch without one.
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_decides_changes_to_the_newest_version_at_the_release_without_a_command() {
-    let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Longs>()).await;
+    let nodes = start_all_with(&simulated(3).upgraded(), || KeyedTypes::new().with::<Longs>()).await;
     let longs = nodes[0].create_keyspace::<Longs>("lists", exactly(2)).timeout(DEADLINE).await.unwrap();
     assert_eq!(longs.command("k", LongsCommand::Append(1)).timeout(DEADLINE).await, Ok(1));
     let all_use = async |version: u32| {
@@ -499,7 +501,7 @@ async fn a_shard_that_decides_changes_to_the_newest_version_at_the_release_witho
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_shard_whose_values_have_no_older_form_serves_undivided_until_the_upgrade_is_released() {
-    let nodes = World::new(3).upgraded().start_all_with(|| KeyedTypes::new().with::<Mute>()).await;
+    let nodes = start_all_with(&simulated(3).upgraded(), || KeyedTypes::new().with::<Mute>()).await;
     let mute = nodes[0].create_keyspace::<Mute>("mute", exactly(1)).timeout(DEADLINE).await.unwrap();
     // Put keys into both halves of the hash range. The split below must fail, because the values cannot be converted to
     // the older format. With an empty half, it could succeed.
@@ -534,8 +536,8 @@ async fn a_shard_whose_values_have_no_older_form_serves_undivided_until_the_upgr
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_keyspace_serves_while_its_nodes_are_upgraded_and_splits_after_that() {
-    let world = World::new(3).on_disk();
-    let mut older = world.start_all().await;
+    let world = simulated(3).on_disk();
+    let mut older = start_all(&world).await;
     let policy = |shards: u32| Policy::new().with_shards(shards..=64).unwrap();
     older[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     let key = |number: u64| format!("k{number}");
@@ -547,7 +549,7 @@ async fn a_keyspace_serves_while_its_nodes_are_upgraded_and_splits_after_that() 
     let mut newer = Vec::new();
     for node in 0..3 {
         stop(older.remove(0)).await;
-        let kv = world.start_with(node, KeyedTypes::new().with::<Longs>()).await;
+        let kv = start_with(&world, node, KeyedTypes::new().with::<Longs>()).await;
         within("ready", kv.ready()).await;
         newer.push(kv);
         let longs = newer[node].keyspace::<Longs>("lists");

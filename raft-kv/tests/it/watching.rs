@@ -6,14 +6,14 @@ use std::time::Duration;
 use raft_fleet::GroupState;
 use raft_kv::{Policy, WatchedKey};
 
-use crate::harness::{DEADLINE, World, eventually, lists, stop, stop_all, within};
+use crate::harness::{DEADLINE, eventually, lists, simulated, start_all, stop, stop_all, within};
 use crate::values::{List, ListCommand};
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_watch_returns_the_last_write_even_if_its_key_moves() {
-    let world = World::new(3);
-    let mut nodes = world.start_all().await;
+    let world = simulated(3);
+    let mut nodes = start_all(&world).await;
     let policy = |shards| Policy::new().with_shards(shards..=shards).unwrap();
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     let mut watch = lists(&nodes[0]).watch("k", ()).unwrap();

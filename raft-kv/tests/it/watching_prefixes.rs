@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::harness::{DEADLINE, World, eventually, lists, stop, stop_all, within};
+use crate::harness::{DEADLINE, connect, eventually, lists, simulated, start_all, start_with, stop, stop_all, within};
 use crate::values::{List, ListCommand};
 
 type Versions = BTreeMap<String, u64>;
@@ -86,11 +86,11 @@ async fn a_copy_equals_the_keyspace_through_splits_merges_and_lost_leaders() {
     let writes: usize = std::env::var("WATCHED_WRITES").ok().and_then(|text| text.trim().parse().ok()).unwrap_or(600);
     let seed: u64 = rand::random();
     println!("seed {seed}");
-    let world = World::new(3).on_disk();
-    let mut nodes = world.start_all().await;
+    let world = simulated(3).on_disk();
+    let mut nodes = start_all(&world).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     // The watch runs in a client, so that any node can be stopped.
-    let client = world.client("watcher").await;
+    let client = connect(&world, "watcher").await;
     let (sender, copy) = watch::channel(Versions::new());
     let follower = tokio::spawn(follow(client.keyspace("lists").watch_prefix("w/"), sender));
     let steps: Vec<u32> = [3, 1, 4, 2].into_iter().cycle().take(2.max(writes / 2_000)).collect();
@@ -105,7 +105,7 @@ async fn a_copy_equals_the_keyspace_through_splits_merges_and_lost_leaders() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             stop(leader).await;
-            nodes.insert(at, world.start_with(at, raft_kv::KeyedTypes::new().with::<List>()).await);
+            nodes.insert(at, start_with(&world, at, raft_kv::KeyedTypes::new().with::<List>()).await);
             while !kv.keyspace_info("lists").await.is_ok_and(|info| info.moves == 0 && info.shards == shards) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -123,7 +123,7 @@ async fn a_copy_equals_the_keyspace_through_splits_merges_and_lost_leaders() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_stops_reading_gets_no_backlog() {
-    let nodes = World::new(1).start_all().await;
+    let nodes = start_all(&simulated(1)).await;
     nodes[0].create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     let keyspace = lists(&nodes[0]);
     let mut watch = keyspace.watch_prefix("w/");
@@ -151,7 +151,7 @@ async fn a_reader_that_stops_reading_gets_no_backlog() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn watches_of_many_keys_list_them_and_follow_their_removal() {
-    let nodes = World::new(1).start_all().await;
+    let nodes = start_all(&simulated(1)).await;
     nodes[0].create_keyspace::<List>("lists", policy(2)).timeout(DEADLINE).await.unwrap();
     let keyspace = lists(&nodes[0]);
     let keys: Vec<_> = (0..25_000).map(|number| format!("w/{number:05}")).collect();

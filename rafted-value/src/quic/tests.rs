@@ -2,6 +2,7 @@
 //! long, and answer the fresh requests.
 
 use parking_lot::Mutex as StdMutex;
+use testkit::recorder;
 
 use batched_comm::{EndpointConfig, Identity, NodeName};
 use tokio::task::JoinHandle;
@@ -13,11 +14,6 @@ use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::sessions::command_envelope::{CommandId, SessionId};
 use crate::status::ReplicaId;
 use crate::value::LogTime;
-
-// The tests of the write-ahead log include the same file.
-#[allow(clippy::duplicate_mod)]
-#[path = "../../tests/it/recorder.rs"]
-mod recorder;
 
 /// A timeout that no request here reaches.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -136,7 +132,7 @@ fn a_request_is_stale_once_it_has_waited_longer_than_its_limit() {
 async fn fresh_requests_are_answered_behind_hundreds_of_stale_ones() {
     let recorded = recorder::Recorded::default();
     let _recording = metrics::set_default_local_recorder(&recorded);
-    assert!(recorder::names().contains(&stats::STALE_REQUESTS));
+    assert!(recorder::names(include_str!("../stats.rs"), "rafted_value_").contains(&stats::STALE_REQUESTS));
     let identity = Identity::in_memory_ca().unwrap().issue("n1").unwrap();
     let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), identity).await.unwrap();
     let mailbox = endpoint.mailbox("raft", MAILBOX_CAPACITY).unwrap();
@@ -173,7 +169,7 @@ async fn fresh_requests_are_answered_behind_hundreds_of_stale_ones() {
     }
     assert_eq!(echo.0.lock().len(), 5, "stale requests must not be processed");
     for from in [&[("from", "client")][..], &[("from", "replica")]] {
-        assert_eq!(recorded.number(stats::STALE_REQUESTS, from), 300);
+        assert_eq!(recorded.number(stats::STALE_REQUESTS, from), Some(300));
     }
     serving.abort();
     endpoint.shutdown().await;

@@ -36,6 +36,7 @@ use crate::value::erased_value::ValueFactory;
 
 /// The timeout for each wait for another thread.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+testkit::waits!(TIMEOUT, interval_ms = 2);
 /// The size of a command. A snapshot that contains two such commands is too large to be stored inline in the log, so it
 /// becomes a file.
 pub(crate) const COMMAND_BYTES: usize = 40_000;
@@ -109,15 +110,6 @@ pub(crate) async fn lead(replica: &UntypedReplica) {
     let mut changes = replica.status_changes();
     while replica.status().role != Role::Leader {
         assert!(tokio::time::timeout(TIMEOUT, changes.changed()).await.unwrap());
-    }
-}
-
-/// Polls `condition` until it is true. Panics after [`TIMEOUT`], with `what` in the message.
-pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(std::time::Instant::now() < deadline, "{what}: not within {TIMEOUT:?}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 

@@ -4,19 +4,21 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rafted_value::{
-    ClientSession, Clock, ClusterTag, CommandError, GroupClient, GroupConfig, Member, QueryError, ReplicaId,
+    ClientSession, Clock, ClusterTag, CommandError, GroupClient, GroupConfig, LogTime, Member, QueryError, ReplicaId,
     ReplicaSpec, Role, Route, StartError, Store, StoreError, SystemClock, TokioClock, UntypedReplica, Value,
     ValueFactory, decode_answer, decode_reply, encode_command, encode_query,
 };
+use tokio::time::Instant;
 
 use crate::hub::Hub;
 
 pub const GROUP: &str = "counter";
 pub const TIMEOUT: Duration = Duration::from_secs(20);
+testkit::waits!(TIMEOUT, interval_ms = 5);
 
 rafted_value::messages! {
     /// Keeps all added numbers in order, so that tests can detect reordered or duplicated commands.
@@ -49,26 +51,28 @@ impl Value for Journal {
     }
 }
 
-/// Waits until `condition` holds. Panics with the message `what` if that takes longer than [`TIMEOUT`].
-pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {TIMEOUT:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+/// Whether the test runs in virtual time, which stands still while a thread sleeps.
+pub fn is_virtual() -> bool {
+    let before = Instant::now();
+    std::thread::sleep(Duration::from_micros(1));
+    before == Instant::now()
 }
 
-/// Opens the store in `dir`. Retries while a task of a stopped replica still holds the directory's lock.
-pub async fn open(dir: PathBuf, name: &str) -> Store {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match Store::open(&dir, name).await {
-            Err(StoreError::Locked { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            opened => return opened.unwrap(),
-        }
-    }
+/// Returns the time of the nodes' wall clocks.
+pub fn wall() -> LogTime {
+    if is_virtual() { TokioClock::default().wall() } else { SystemClock::default().wall() }
+}
+
+/// Opens the store in `dir`, or in memory. Retries while a task of a stopped replica still holds the directory's lock.
+pub async fn open(dir: Option<PathBuf>, name: &str) -> Result<Store, StoreError> {
+    let open = async || match (&dir, is_virtual()) {
+        (Some(dir), true) => Store::open_simulated(dir, name, Default::default()).await,
+        (Some(dir), false) => Store::open(dir, name).await,
+        (None, true) => Ok(Store::memory_simulated(name)),
+        (None, false) => Ok(Store::memory(name)),
+    };
+    let unlocked = async || Some(open().await).filter(|opened| !matches!(opened, Err(StoreError::Locked { .. })));
+    WAIT.until("the directory is unlocked", unlocked).await
 }
 
 pub struct Node {
@@ -177,13 +181,10 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but replicates the value that `factory` creates instead of a `Journal`.
     pub async fn start_as(&mut self, name: &str, factory: ValueFactory) -> Result<(), StartError> {
-        let store = match self.dir(name) {
-            Some(dir) => open(dir, name).await,
-            None => match &self.clock {
-                Some(CustomClock::OfNode(node, clock)) if node == name => Store::memory_with_clock(name, clock.clone()),
-                Some(CustomClock::Virtual(clock)) => Store::memory_simulated_with_clock(name, clock.clone()),
-                _ => Store::memory(name),
-            },
+        let store = match &self.clock {
+            Some(CustomClock::OfNode(node, clock)) if node == name => Store::memory_with_clock(name, clock.clone()),
+            Some(CustomClock::Virtual(clock)) => Store::memory_simulated_with_clock(name, clock.clone()),
+            _ => open(self.dir(name), name).await.unwrap(),
         };
         let stored = store.replicas().into_iter().find(|stored| stored.group == GROUP);
         let replica = match stored {
@@ -266,7 +267,7 @@ impl Cluster {
     }
 
     pub async fn command(&self, here: &str, command: Command) -> Result<u64, CommandError> {
-        let open = self.session.open(SystemClock::default().wall(), TIMEOUT).await;
+        let open = self.session.open(wall(), TIMEOUT).await;
         let bytes = encode_command::<Journal>(&command, Some(open.id()), 0).unwrap();
         let reply = self.client(here).command(GROUP, bytes, TIMEOUT).await?;
         Ok(decode_reply::<Journal>(&reply).unwrap())

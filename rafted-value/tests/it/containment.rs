@@ -265,8 +265,9 @@ async fn a_long_command_delays_neither_other_groups_nor_the_heartbeats_of_its_ow
 async fn a_command_that_takes_long_is_reported_while_it_runs_with_its_groups_name() {
     collect_warnings();
     let recorded = recorded();
-    let slow_applies =
-        |group: &'static [(&'static str, &'static str)]| recorded.number("rafted_value_slow_applies_total", group);
+    let slow_applies = |group: &'static [(&'static str, &'static str)]| {
+        recorded.number("rafted_value_slow_applies_total", group).unwrap_or(0)
+    };
     let cluster = Cluster::durable_as(&["n1"], GroupConfig::default(), ValueFactory::of::<Misbehaving>(None)).await;
     let slow = lone(&cluster, "n1", "slow").await;
     let quick = lone(&cluster, "n1", "quick").await;

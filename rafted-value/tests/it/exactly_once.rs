@@ -9,16 +9,12 @@ use rafted_value::{
     encode_command,
 };
 
-use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
+use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 
 const THREE: [&str; 3] = ["n1", "n2", "n3"];
 const HOURS: Duration = Duration::from_secs(5 * 3_600);
 /// The number that the retried command adds. The tests count how often it occurs in the journal.
 const MARK: i64 = -7;
-
-fn wall() -> LogTime {
-    SystemClock::default().wall()
-}
 
 fn earlier(time: LogTime, by: Duration) -> LogTime {
     LogTime::from_millis(time.as_millis().saturating_sub(u64::try_from(by.as_millis()).unwrap()))

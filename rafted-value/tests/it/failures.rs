@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use rafted_value::{Clock, CommandError, Role, SystemClock, TokioClock, encode_command};
+use rafted_value::{Clock, CommandError, Role, TokioClock, encode_command};
 
-use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
+use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 
 const NAMES: [&str; 7] = ["n1", "n2", "n3", "n4", "n5", "n6", "n7"];
 
 /// Sends a command, and waits only a short time for its outcome.
 async fn add_briefly(cluster: &Cluster, here: &str, n: i64) -> Result<(), CommandError> {
-    let open = cluster.session.open(SystemClock::default().wall(), TIMEOUT).await;
+    let open = cluster.session.open(wall(), TIMEOUT).await;
     let bytes = encode_command::<Journal>(&Command::Add(n), Some(open.id()), 0).unwrap();
     cluster.client(here).command(GROUP, bytes, Duration::from_millis(600)).await.map(drop)
 }
@@ -56,27 +56,27 @@ async fn tolerates(count: usize, failures: usize) {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn three_members_tolerate_one_failure() {
     tolerates(3, 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn four_members_tolerate_one_failure() {
     tolerates(4, 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn five_members_tolerate_two_failures() {
     tolerates(5, 2).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn six_members_tolerate_two_failures() {
     tolerates(6, 2).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn seven_members_tolerate_three_failures() {
     tolerates(7, 3).await;
 }

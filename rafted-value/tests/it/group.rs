@@ -3,12 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rafted_value::{
-    Clock, CommandError, GroupConfig, Inspection, LogTime, MembersError, ProposeError, Role, SystemClock,
-    encode_command,
-};
+use rafted_value::{CommandError, GroupConfig, Inspection, LogTime, MembersError, ProposeError, Role, encode_command};
 
-use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
+use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 
 const THREE: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -35,7 +32,7 @@ async fn commands_and_queries_from_any_member_reach_the_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_command_id_runs_once_on_every_replica() {
     let cluster = Cluster::memory(&THREE).await;
-    let open = cluster.session.open(SystemClock::default().wall(), TIMEOUT).await;
+    let open = cluster.session.open(wall(), TIMEOUT).await;
     let bytes = encode_command::<Journal>(&Command::Add(7), Some(open.id()), 0).unwrap();
     let client = cluster.client("n2");
     let first = client.command(GROUP, bytes.clone(), TIMEOUT).await.unwrap();
@@ -75,7 +72,7 @@ async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_old_leader_behind_a_partition_answers_no_query_and_no_command() {
     let cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();
@@ -96,7 +93,7 @@ async fn an_old_leader_behind_a_partition_answers_no_query_and_no_command() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn without_a_majority_a_command_is_never_reported_as_done() {
     let mut cluster = Cluster::durable(&THREE, GroupConfig::default()).await;
     cluster.add("n1", 1).await.unwrap();
@@ -105,7 +102,7 @@ async fn without_a_majority_a_command_is_never_reported_as_done() {
     for name in &others {
         cluster.stop(name).await;
     }
-    let open = cluster.session.open(SystemClock::default().wall(), TIMEOUT).await;
+    let open = cluster.session.open(wall(), TIMEOUT).await;
     let bytes = encode_command::<Journal>(&Command::Add(2), Some(open.id()), 0).unwrap();
     let timeout = Duration::from_millis(600);
     let error = cluster.client(&leader).command(GROUP, bytes, timeout).await.unwrap_err();

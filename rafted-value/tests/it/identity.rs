@@ -69,7 +69,7 @@ fn reconnect(cluster: &Cluster) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_left_and_came_back_does_not_vote_for_its_former_self() {
     let (mut cluster, _) = until_the_replica_is_back().await;
     let before = cluster.hub.strangers("n3", "n2");

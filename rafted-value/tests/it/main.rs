@@ -20,7 +20,6 @@ mod membership;
 mod metrics;
 mod queue;
 mod quic;
-mod recorder;
 mod recovery;
 mod rolled_back;
 mod settings;

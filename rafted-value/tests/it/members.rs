@@ -1,7 +1,6 @@
 //! Tests in which members join and leave over the real transport. Any member accepts requests to change the membership.
 
-use std::future::IntoFuture;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rafted_value::{
     CommandError, DeleteError, GroupConfig, MAX_OPEN_SERIALS, MembershipError, NotHappened, QueryError, Replica, Role,
@@ -13,11 +12,8 @@ use crate::site::Site;
 
 /// Waits until a member reports that it was removed.
 async fn is_removed(replica: &Replica<Journal>) {
-    let deadline = Instant::now() + TIMEOUT;
-    while replica.status().role != Role::Removed {
-        assert!(Instant::now() < deadline, "the member does not report that it was removed: {:?}", replica.status());
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let check = || (replica.status().role == Role::Removed).then_some(()).ok_or(format!("{:?}", replica.status()));
+    eventually("the member reports that it was removed", check).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +36,7 @@ async fn a_node_starts_alone_and_others_join_through_any_member() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_waiting_node_is_added_from_any_member_and_only_once() {
     let mut site = Site::memory();
     site.grow(&["n2"]).await;
@@ -59,7 +55,7 @@ async fn a_waiting_node_is_added_from_any_member_and_only_once() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_of_the_same_name_is_not_mixed_into_this_one() {
     let mut site = Site::memory();
     site.grow(&[]).await;
@@ -73,7 +69,7 @@ async fn a_group_of_the_same_name_is_not_mixed_into_this_one() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_removed_member_stops_reports_it_and_joins_again_as_new() {
     let mut site = Site::durable();
     site.grow(&["n2", "n3"]).await;
@@ -113,7 +109,7 @@ async fn a_removed_member_stops_reports_it_and_joins_again_as_new() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_was_removed_while_it_was_down_learns_of_it() {
     let mut site = Site::durable();
     site.grow(&["n2", "n3"]).await;
@@ -130,7 +126,7 @@ async fn a_member_that_was_removed_while_it_was_down_learns_of_it() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_leader_strangers_and_the_quorum_are_not_removed() {
     let mut site = Site::memory();
     site.grow(&["n2", "n3"]).await;
@@ -156,7 +152,7 @@ async fn the_leader_strangers_and_the_quorum_are_not_removed() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_leader_is_replaced_by_name_from_any_member() {
     let mut site = Site::memory();
     site.grow(&["n2", "n3"]).await;
@@ -193,7 +189,7 @@ async fn leadership_can_be_transferred_to_a_member_that_is_becoming_a_voter() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_later_request_to_replace_the_leader_overrides_and_none_cancels() {
     let seconds = Duration::from_secs;
     // Use long election timeouts, so that the stopped n3 does not count as unresponsive yet. A leadership transfer to
@@ -239,7 +235,7 @@ async fn a_member_that_moved_to_another_address_is_found() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_builder_with_no_join_mode_or_two_does_not_start() {
     let mut site = Site::memory();
     site.grow(&[]).await;
@@ -254,7 +250,7 @@ async fn a_builder_with_no_join_mode_or_two_does_not_start() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_command_waits_for_a_serial_no_longer_than_its_timeout() {
     let mut site = Site::memory();
     // n2 never starts, so there is no leader, and commands stay pending.
@@ -279,7 +275,7 @@ async fn a_command_waits_for_a_serial_no_longer_than_its_timeout() {
 }
 
 /// A request id is the only safe way to retry a command whose outcome is unknown.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_command_under_its_callers_number_runs_once_however_often_it_is_asked_for() {
     let mut site = Site::memory();
     site.grow(&["n2", "n3"]).await;

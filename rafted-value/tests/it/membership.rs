@@ -63,7 +63,7 @@ async fn an_overwritten_change_of_members_is_pending_no_more() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_removed_member_cannot_raise_the_term() {
     let cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();

@@ -8,10 +8,10 @@ use rafted_value::{
     AppliedCommand, ClusterTag, GroupConfig, LeaderHook, Leading, PieceError, PieceWriter, ReplicaSpec, Role, Store,
     UntypedReplica, Value, ValueFactory, encode_command, encode_query, stats,
 };
+use testkit::recorder::names;
 
 use crate::cluster::{TIMEOUT, eventually};
 use crate::hub::Hub;
-use crate::recorder::names;
 use crate::telemetry::recorded;
 
 const GROUP: &str = "measured";
@@ -98,7 +98,7 @@ fn member(name: &str) -> rafted_value::Member {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_metric_of_a_group_moves() {
     let recorded = recorded();
-    let number = |name| recorded.number(name, LABELS);
+    let number = |name| recorded.number(name, LABELS).unwrap_or(0);
     let (hub, store, other) = (Hub::default(), Store::memory("n1"), Store::memory("n2"));
     let leader = start(&store, &hub, "n1", ValueFactory::with_hook::<Newer>(None, Hook)).await;
     leader.initialize([(leader.spec().replica, member("n1"))].into()).await.unwrap();
@@ -125,7 +125,9 @@ async fn every_metric_of_a_group_moves() {
     let position = leader.status().members.position;
     leader.add_learner(learner.spec().replica, member("n2"), position).await.unwrap();
     let is_of_a_node = |name: &str| name.starts_with("rafted_value_log_") || name.starts_with("rafted_value_quic_");
-    for name in names().into_iter().filter(|name| !is_of_a_node(name)) {
+    for name in
+        names(include_str!("../../src/stats.rs"), "rafted_value_").into_iter().filter(|name| !is_of_a_node(name))
+    {
         eventually(name, || number(name) > 0).await;
     }
     assert_eq!(number(stats::FAILED_COMMANDS), 1);
@@ -138,7 +140,7 @@ async fn every_metric_of_a_group_moves() {
 #[test]
 fn the_page_on_metrics_names_every_one() {
     let page = include_str!("../../../docs/metrics.md");
-    let names = names();
+    let names = names(include_str!("../../src/stats.rs"), "rafted_value_");
     assert_eq!(names.len(), 18);
     for name in names {
         assert!(page.contains(&format!("`{name}`")), "{name}");

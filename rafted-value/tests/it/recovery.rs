@@ -110,7 +110,7 @@ async fn the_lost_come_back(mut site: Site, count: usize, survivors: &[&str], mu
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_of_three_recovers() {
     loses_its_majority(3, &["n3"]).await;
 }
@@ -161,7 +161,7 @@ async fn running_replicas_and_groups_with_a_majority_are_not_recovered() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_waits_is_added_to_a_recovered_group() {
     let mut site = Site::durable();
     site.grow(&["n2"]).await;

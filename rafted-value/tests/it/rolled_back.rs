@@ -7,34 +7,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use batched_comm::Endpoint;
-use rafted_value::{CommandError, GroupConfig, NotHappened, Replica, Role, Store, StoreError};
+use rafted_value::{CommandError, GroupConfig, NotHappened, Replica, Role, StoreError};
+use testkit::copy_directory;
 
-use crate::cluster::{Command, Journal, TIMEOUT, eventually};
+use crate::cluster::{Command, Journal, TIMEOUT, eventually, open};
 use crate::site::{Node, Site};
-
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
 
 /// Copies a node's data directory to a sibling directory.
 fn back_up(site: &Site, name: &str) {
     let dir = site.dir(name).unwrap();
-    copy(&dir, &dir.with_extension("copy"));
+    copy_directory(&dir, &dir.with_extension("copy"));
 }
 
 fn put_back(site: &Site, name: &str) {
     let dir = site.dir(name).unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
-    copy(&dir.with_extension("copy"), &dir);
+    copy_directory(&dir.with_extension("copy"), &dir);
 }
 
 /// Restarts a node, and gives it the addresses of the running nodes. The node reads the membership from its log.
@@ -62,14 +50,7 @@ async fn applied(site: &Site, name: &str, count: usize) {
 }
 
 async fn is_not_opened_again(dir: &Path, name: &str) {
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    let error = loop {
-        match Store::open(dir, name).await {
-            // The store that has recorded the rollback may still be closing.
-            Err(StoreError::Locked { .. }) if std::time::Instant::now() < deadline => tokio::task::yield_now().await,
-            opened => break opened.unwrap_err(),
-        }
-    };
+    let error = open(Some(dir.into()), name).await.unwrap_err();
     assert!(matches!(error, StoreError::RolledBack { .. }), "{error}");
 }
 
@@ -92,7 +73,7 @@ async fn is_refused(mut site: Site, name: &str, expected: Vec<i64>) {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_from_before_its_last_start_is_refused() {
     let mut site = three().await;
     site.stop("n3").await;
@@ -106,7 +87,7 @@ async fn a_copy_from_before_its_last_start_is_refused() {
     is_refused(site, "n3", vec![1, 2, 3, 4]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_is_refused_even_after_many_starts_without_reachable_members() {
     let mut site = three().await;
     site.stop("n3").await;
@@ -129,7 +110,7 @@ async fn a_copy_is_refused_even_after_many_starts_without_reachable_members() {
 
 /// The copy has every start that the other members remember. So only the leader can detect the rollback, because the
 /// copy is missing entries that the member has acknowledged.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_taken_while_it_ran_is_refused_by_the_leader() {
     let mut site = three().await;
     let leader = site.leader().await;
@@ -145,7 +126,7 @@ async fn a_copy_taken_while_it_ran_is_refused_by_the_leader() {
     is_refused(site, name, vec![1, 2, 3, 4]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn members_that_only_restart_serve_with_one_down_and_when_all_restart() {
     let mut site = three().await;
     site.stop("n1").await;
@@ -193,7 +174,7 @@ async fn a_member_finds_back_into_a_group_whose_other_members_were_all_replaced(
 
 /// In a group of two, only the other member can detect a rollback. So a restarted replica participates only once the
 /// other member is running.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_of_two_participates_once_the_other_is_reachable() {
     let mut site = Site::durable();
     site.grow(&["n2"]).await;
@@ -208,7 +189,7 @@ async fn one_of_two_participates_once_the_other_is_reachable() {
     site.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_restarts_before_it_is_added_is_added() {
     let mut site = Site::durable();
     site.grow(&["n2"]).await;
@@ -225,7 +206,7 @@ async fn a_node_that_restarts_before_it_is_added_is_added() {
 /// The group had no other member when the copy was taken, so the copy's log names no member that could detect the
 /// rollback. The node can learn of the rollback only from members that its settings name, or from members that contact
 /// it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_from_when_it_was_alone_is_refused() {
     let mut site = Site::durable();
     site.grow(&[]).await;
@@ -253,7 +234,7 @@ async fn a_copy_from_when_it_was_alone_is_refused() {
 
 /// The copy is missing entries that the replica acknowledged to the leader, and the third member is down. The leader
 /// must detect the rollback, even though no majority confirms its leadership any more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_is_refused_by_a_leader_that_has_no_majority_without_it() {
     let mut site = three().await;
     let leader = site.leader().await;
@@ -275,7 +256,7 @@ async fn a_copy_is_refused_by_a_leader_that_has_no_majority_without_it() {
 
 /// All groups of a node share its data directory. If the members of one group detect a rollback, the node's replicas of
 /// all groups stop.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_rollback_detected_by_one_group_applies_to_all_groups_of_the_directory() {
     let mut site = three().await;
     let own = site.node("n3").address();

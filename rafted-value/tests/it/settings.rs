@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rafted_value::{
-    Clock, CommandError, GroupConfig, NotHappened, ProposeError, Role, Status, SystemClock, encode_command,
-    encode_config_change,
+    CommandError, GroupConfig, NotHappened, ProposeError, Role, Status, encode_command, encode_config_change,
 };
 
-use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
+use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 use crate::site::Site;
 
 const THREE: [&str; 3] = ["n1", "n2", "n3"];
@@ -21,7 +20,7 @@ fn other() -> GroupConfig {
 }
 
 async fn change(cluster: &Cluster, through: &str, config: &GroupConfig) -> Result<(), CommandError> {
-    let open = cluster.session.open(SystemClock::default().wall(), TIMEOUT).await;
+    let open = cluster.session.open(wall(), TIMEOUT).await;
     cluster.client(through).change_config(GROUP, config, open.id(), TIMEOUT).await
 }
 
@@ -168,7 +167,7 @@ async fn the_agreed_number_of_commands_waits_at_a_leader_and_no_more() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_arrives_twice_is_made_once() {
     let cluster = Cluster::memory(&["n1"]).await;
-    let first = cluster.session.open(SystemClock::default().wall(), TIMEOUT).await;
+    let first = cluster.session.open(wall(), TIMEOUT).await;
     let bytes = encode_config_change(&other(), first.id());
     let client = cluster.client("n1");
     client.command(GROUP, bytes.clone(), TIMEOUT).await.unwrap();

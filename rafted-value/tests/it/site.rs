@@ -1,14 +1,15 @@
 //! A test cluster of `Replica`s over the real transport, for tests in which members join and leave. The QUIC endpoints
-//! are on loopback, with TLS.
+//! use TLS. They are on loopback, or in a simulated network if the test runs in virtual time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use batched_comm::test_net::TestNet;
 use batched_comm::{Endpoint, Identity};
 use rafted_value::{GroupConfig, Replica, ReplicaBuilder, Role, Store};
 
-use crate::cluster::{Command, Journal, Query, eventually, open};
+use crate::cluster::{Command, Journal, Query, eventually, is_virtual, open};
 
 pub struct Node {
     pub endpoint: Endpoint,
@@ -51,6 +52,7 @@ pub struct Site {
     identities: BTreeMap<String, Identity>,
     dirs: Option<tempfile::TempDir>,
     config: GroupConfig,
+    net: TestNet,
 }
 
 pub type Builder = ReplicaBuilder<Journal>;
@@ -68,7 +70,13 @@ impl Site {
         let ca = Identity::in_memory_ca().unwrap();
         let names = ["n1", "n2", "n3", "n4", "n5", "n6", "n7"];
         let identities = names.map(|name| (name.to_owned(), ca.issue(name).unwrap())).into();
-        Self { nodes: BTreeMap::new(), identities, dirs, config: GroupConfig::default() }
+        Self {
+            nodes: BTreeMap::new(),
+            identities,
+            dirs,
+            config: GroupConfig::default(),
+            net: TestNet::new(rand::random()),
+        }
     }
 
     /// Sets the group's settings for all nodes that start later.
@@ -81,10 +89,7 @@ impl Site {
     }
 
     pub async fn store(&self, name: &str) -> Store {
-        match self.dir(name) {
-            Some(dir) => open(dir, name).await,
-            None => Store::memory(name),
-        }
+        open(self.dir(name), name).await.unwrap()
     }
 
     pub fn identity(&self, name: &str) -> Identity {
@@ -92,7 +97,11 @@ impl Site {
     }
 
     pub async fn endpoint(&self, name: &str) -> Endpoint {
-        Endpoint::bind(([127, 0, 0, 1], 0).into(), self.identities[name].clone()).await.unwrap()
+        let (address, identity) = (([127, 0, 0, 1], 0).into(), self.identity(name));
+        match is_virtual() {
+            true => Endpoint::bind_in(&self.net, address, identity, Default::default()).await.unwrap(),
+            false => Endpoint::bind(address, identity).await.unwrap(),
+        }
     }
 
     /// Starts a node. The closure `configure` gets the replica's builder and the node's own address, and configures the

@@ -45,7 +45,7 @@ pub async fn put_to_sleep(cluster: &Cluster, without: &[&str]) -> String {
     leader
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_sleeping_group_sends_nothing_and_keeps_its_leader() {
     let cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();
@@ -68,7 +68,7 @@ async fn a_sleeping_group_sends_nothing_and_keeps_its_leader() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_query_leaves_a_group_asleep_and_a_command_wakes_it_without_an_election() {
     let cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();
@@ -93,7 +93,7 @@ async fn a_query_leaves_a_group_asleep_and_a_command_wakes_it_without_an_electio
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_sleeping_groups_members_are_changed_at_the_first_attempt() {
     let cluster = Cluster::memory(&THREE).await;
     let leader = put_to_sleep(&cluster, &[]).await;
@@ -109,7 +109,7 @@ async fn a_sleeping_groups_members_are_changed_at_the_first_attempt() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_that_was_only_changed_is_at_rest_sooner_than_one_that_was_used() {
     const LONG_UNUSED: Duration = Duration::from_secs(4);
     let cluster = Cluster::memory(&THREE).await;
@@ -129,7 +129,7 @@ async fn a_group_that_was_only_changed_is_at_rest_sooner_than_one_that_was_used(
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn activity_after_the_idle_check_keeps_a_leader_awake() {
     let cluster = Cluster::memory(&THREE).await;
     let leader = cluster.wait_leader().await;
@@ -143,7 +143,7 @@ async fn activity_after_the_idle_check_keeps_a_leader_awake() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_wakes_alone_wakes_its_leader_without_deposing_it() {
     let cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();
@@ -160,7 +160,7 @@ async fn a_member_that_wakes_alone_wakes_its_leader_without_deposing_it() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn members_whose_leader_is_gone_elect_another_once_they_are_woken() {
     let mut cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();
@@ -180,7 +180,7 @@ async fn members_whose_leader_is_gone_elect_another_once_they_are_woken() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_would_give_its_vote_sleeps_on_until_it_gives_it() {
     let mut cluster = Cluster::memory(&["n1", "n2", "n3", "n4", "n5"]).await;
     cluster.add("n1", 1).await.unwrap();
@@ -208,7 +208,7 @@ async fn a_member_that_would_give_its_vote_sleeps_on_until_it_gives_it() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_sleeps_without_a_member_that_is_gone_and_gives_it_all_when_it_is_back() {
     let cluster = Cluster::memory(&THREE).await;
     let leader = cluster.wait_leader().await;
@@ -233,7 +233,7 @@ async fn a_group_sleeps_without_a_member_that_is_gone_and_gives_it_all_when_it_i
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_may_sleep_from_its_start_on() {
     let mut cluster = Cluster::durable(&THREE, Default::default()).await;
     cluster.add("n1", 1).await.unwrap();

@@ -5,11 +5,10 @@ use std::fmt::{Debug, Write};
 use std::sync::{Once, OnceLock};
 
 use parking_lot::Mutex;
+use testkit::recorder::Recorded;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Subscriber};
-
-use crate::recorder::Recorded;
 
 /// The collected warnings, each formatted as one line with all its fields.
 static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());

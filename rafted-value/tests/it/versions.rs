@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use rafted_value::{
-    Clock, CommandError, Context, Forms, GroupConfig, MembersError, NotHappened, PieceError, PieceWriter, ProposeError,
-    Role, StartError, SystemClock, UpgradeError, Value, ValueFactory, decode, decode_reply, encode, encode_command,
+    CommandError, Context, Forms, GroupConfig, MembersError, NotHappened, PieceError, PieceWriter, ProposeError, Role,
+    StartError, UpgradeError, Value, ValueFactory, decode, decode_reply, encode, encode_command,
 };
 
-use crate::cluster::{Cluster, GROUP, TIMEOUT, eventually};
+use crate::cluster::{Cluster, GROUP, TIMEOUT, eventually, wall};
 
 /// The length of an encoded command's header, which precedes the user's command.
 const HEADER_BYTES: usize = 64;
@@ -179,7 +179,7 @@ impl Value for Kept {
 }
 
 async fn send<V: Value<Reply = u64>>(cluster: &Cluster, at: &str, command: V::Command) -> Result<u64, CommandError> {
-    let open = cluster.session.open(SystemClock::default().wall(), TIMEOUT).await;
+    let open = cluster.session.open(wall(), TIMEOUT).await;
     let client = cluster.client(at);
     let reply = client.typed_command::<V>(GROUP, &command, Some(open.id()), 0, TIMEOUT).await?;
     Ok(decode_reply::<V>(&reply).unwrap())

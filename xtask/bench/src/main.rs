@@ -40,10 +40,6 @@ mod side;
 mod agent_nodes;
 mod cluster;
 mod tcp_relay;
-/// The relay of `cargo xtask chaos`. Some code in the file is used only by that command.
-#[allow(dead_code)]
-#[path = "../../src/cluster/relay.rs"]
-mod relay;
 mod cpu_shares;
 mod databases;
 mod child;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use testkit::relay::{Link, Relays};
 
 use super::Options;
 use super::child::{Round, WARM_UP, number};
@@ -14,7 +15,6 @@ use super::cluster::{Cluster, Layout, NODES, Side, has_etcd, node_names};
 use super::load::{Kind, Work};
 use super::machine::{busy_time, own_cpu_time};
 use super::protocols;
-use super::relay::{Link, Relays};
 use super::row::{Rounds, Row};
 use super::side::{Measured, describe, undisturbed, versus_etcd};
 use super::tcp_relay::TcpRelays;

@@ -34,6 +34,7 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
+use testkit::relay::Relays;
 
 pub use self::workloads::Sink;
 use self::{fault_injector::FaultInjector, statistics::Statistics, usage::Usage, workloads::Run};
@@ -44,7 +45,6 @@ use super::{
     history::{self, Histories},
     machines::Machines,
     nodes::Nodes,
-    relay::Relays,
     signals,
 };
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, START, example, run, until};
+use crate::support::{Cluster, START, ctl, example, until};
 
 fn bank() -> Cluster {
     let cluster = Cluster::of(&example("bank"), 1, false, &[]);
@@ -16,11 +16,6 @@ fn bank() -> Cluster {
 /// Sends a transfer from Ann, and returns the HTTP status.
 fn transfer(cluster: &Cluster, to: &str, cents: u32) -> u16 {
     cluster.client(0).command("account/ann", &json!({"transfer": {"to": to, "cents": cents}}).to_string()).status
-}
-
-fn ctl(cluster: &Cluster, line: &str) -> (i32, String) {
-    let url = format!("http://{}", cluster.client(0).address);
-    run(&["ctl", "--http", &url].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
 /// Waits until the reason of one of Ann's effects contains `reason`, and returns that effect.
@@ -57,19 +52,19 @@ fn an_operator_sees_each_effect_and_sends_drops_or_gives_up_a_single_one() {
     wait_for_health(&cluster, true);
 
     let waiting = effect(&cluster, "/waiting/0", "quota");
-    assert!(ctl(&cluster, "effects q").1.contains("a command to q/account/eve"));
-    let (id, table) = (waiting["id"].as_str().unwrap(), ctl(&cluster, "effects q account ann").1);
+    assert!(ctl(cluster.client(0), "effects q").1.contains("a command to q/account/eve"));
+    let (id, table) = (waiting["id"].as_str().unwrap(), ctl(cluster.client(0), "effects q account ann").1);
     assert!(table.contains(id) && table.contains(r#"{"credit":30}"#), "{table}");
     let give_up = format!("effects q account ann --give-up {id}");
-    assert_eq!([(); 2].map(|()| ctl(&cluster, &give_up).0), [0, 1]);
+    assert_eq!([(); 2].map(|()| ctl(cluster.client(0), &give_up).0), [0, 1]);
 
     cluster.client(0).command("account/bob", r#""reopen""#).expect(200);
     for (letter, flag) in [(effect(&cluster, "/dead_letters/2", "may have run"), "--drop"), (refused, "--send")] {
         let line = format!("dead-letters q account ann {flag} --id {}", letter["id"].as_str().unwrap());
-        assert_eq!([(); 2].map(|()| ctl(&cluster, &line).0), [0, 1], "{line}");
+        assert_eq!([(); 2].map(|()| ctl(cluster.client(0), &line).0), [0, 1], "{line}");
     }
     wait_for_bob(&cluster, 7);
-    assert_eq!(ctl(&cluster, "dead-letters q --send"), (0, "1 dead letter is sent again\n".to_owned()));
+    assert_eq!(ctl(cluster.client(0), "dead-letters q --send"), (0, "1 dead letter is sent again\n".to_owned()));
     wait_for_bob(&cluster, 37);
     wait_for_health(&cluster, false);
 }
@@ -83,9 +78,9 @@ fn when_the_letters_are_full_effects_wait_and_then_commands_are_refused() {
     (1..1_024).for_each(|_| assert_eq!(transfer(&cluster, "bob", 1), 200));
     assert_eq!(transfer(&cluster, "bob", 1), 429);
     cluster.client(0).command("account/bob", r#""reopen""#).expect(200);
-    assert_eq!(ctl(&cluster, "dead-letters q --send").1, "256 dead letters are sent again\n");
+    assert_eq!(ctl(cluster.client(0), "dead-letters q --send").1, "256 dead letters are sent again\n");
     // The effect that waited for room was refused, too.
     effect(&cluster, "/dead_letters/0", "the target replied false");
-    assert_eq!(ctl(&cluster, "dead-letters q --send").0, 0);
+    assert_eq!(ctl(cluster.client(0), "dead-letters q --send").0, 0);
     wait_for_bob(&cluster, 256 + 1_024);
 }

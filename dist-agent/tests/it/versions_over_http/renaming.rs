@@ -5,8 +5,8 @@ use dist_agent::wire::{decode_version, encode_version};
 use dist_agent::{Agent, AgentError, AgentId, Agents, Outcome, messages, versions};
 
 use super::TIMEOUT;
-use crate::decided::{lead, stop_all};
-use crate::in_process::{Site, registry};
+use crate::decided::lead;
+use crate::in_process::{Site, registry, stop_all};
 
 /// Declares a version of the module `account`. `$result` is the type of its replies and answers.
 macro_rules! account {

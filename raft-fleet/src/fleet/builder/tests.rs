@@ -6,6 +6,7 @@ use std::time::Duration;
 use batched_comm::{Address, EndpointConfig, MemoryCa};
 use rafted_value::{CommandError, MAX_OPEN_SERIALS, NotHappened, Value as _, encode_command_as};
 use tempfile::TempDir;
+use testkit::fleet::eventually;
 
 use super::*;
 use crate::cluster::{CLUSTER_GROUP, Command, GroupPhase, Refusal, Registration, Reply};
@@ -198,15 +199,6 @@ async fn a_replica_that_was_created_but_never_added_to_its_group_is_deleted() {
     world.stop_all(fleets).await;
 }
 
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let waiting = async {
-        while !is_so() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(DEADLINE, waiting).await.unwrap_or_else(|_| panic!("not in time: {what}"));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_node_that_was_declared_dead_rejoins_the_cluster() {
     let world = World::new(4);
@@ -222,7 +214,7 @@ async fn a_running_node_that_was_declared_dead_rejoins_the_cluster() {
             group.leader.is_some() && members == places
         })
     };
-    until("all groups are on their assigned nodes", are_placed).await;
+    eventually("all groups are on their assigned nodes", are_placed).await;
     let node = fleets[0].node();
     let node_id = fleets[3].node_id();
     let state = |fleet: &Fleet| fleet.nodes().into_iter().find(|info| info.name == "n3").unwrap().state;
@@ -242,9 +234,11 @@ async fn a_running_node_that_was_declared_dead_rejoins_the_cluster() {
         }
     };
     tokio::time::timeout(DEADLINE, purged).await.expect("purged in time");
-    until("n3 is active again", || state(&fleets[3]) == NodeState::Active && state(&fleets[0]) == NodeState::Active)
-        .await;
-    until("all groups are on their assigned nodes again", are_placed).await;
+    eventually("n3 is active again", || {
+        state(&fleets[3]) == NodeState::Active && state(&fleets[0]) == NodeState::Active
+    })
+    .await;
+    eventually("all groups are on their assigned nodes again", are_placed).await;
     world.stop_all(fleets).await;
 }
 
@@ -268,7 +262,7 @@ async fn only_the_first_member_in_the_election_order_takes_over_from_a_restarted
     };
     let groups: Vec<(String, Vec<String>)> =
         (0..12).map(|number| format!("g{number}")).map(|name| (name.clone(), fleets[0].places(&name, 3))).collect();
-    until("each group is led by its first assigned node", || {
+    eventually("each group is led by its first assigned node", || {
         groups.iter().all(|(group, places)| led_by(group).as_ref() == Some(&places[0]))
     })
     .await;
@@ -279,8 +273,10 @@ async fn only_the_first_member_in_the_election_order_takes_over_from_a_restarted
     for (elector, fleet) in [("n0", &fleets[0]), ("n1", &fleets[1])] {
         assert!(!wanted(elector).is_empty(), "choose other group names: {groups:?}");
         crate::failover::leader_failover::fail_over_restarted_node(fleet.node(), "n2".into()).await;
-        until("the elector leads", || wanted(elector).iter().all(|group| led_by(group).as_deref() == Some(elector)))
-            .await;
+        eventually("the elector leads", || {
+            wanted(elector).iter().all(|group| led_by(group).as_deref() == Some(elector))
+        })
+        .await;
         let others = groups.iter().filter(|(_, places)| places[0] != "n2" || (elector == "n0" && places[1] != elector));
         for (group, places) in others {
             assert_eq!(led_by(group).as_ref(), Some(&places[0]), "{group} must keep its reachable leader");

@@ -3,9 +3,10 @@
 //! deletes a node's data, or stops the leader in the middle of a change of voters. Every step must preserve the group's
 //! quorum, and may promote only a replica that has caught up. At the end, the members must be on the desired nodes.
 
+use testkit::Random;
+
 use super::tests::{NODES, desired_lists};
 use super::*;
-use crate::random::Random;
 
 /// The maximum number of steps in one run. This is far more than any layout needs.
 const MAX_STEPS: usize = 60;
@@ -340,11 +341,11 @@ fn from_every_layout_and_through_every_fault_the_steps_end_where_desired() {
         // with the layout, so that all lists are tested.
         for desired in desires.iter().skip(code % 10).step_by(10) {
             let leaders = model.leaders();
-            let start = Model { leader: leaders[random.below(leaders.len() as u64) as usize], ..model.clone() };
+            let start = Model { leader: leaders[random.below(leaders.len())], ..model.clone() };
             let mut faults = vec![None];
             for _ in 0..FAULTS_EACH {
-                let fault = FAULTS[random.below(FAULTS.len() as u64) as usize];
-                faults.push(Some((fault, random.below(LATEST), random.below(NODES as u64) as usize)));
+                let fault = FAULTS[random.below(FAULTS.len())];
+                faults.push(Some((fault, random.number() % LATEST, random.below(NODES))));
             }
             for fault in faults {
                 checked.runs += 1;

@@ -1,12 +1,11 @@
 //! Tests of data directories that were copied or moved.
 
-use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use batched_comm::test_net::TestNet;
 use batched_comm::{Identity, MemoryCa};
+use testkit::copy_directory;
 use tokio::net::UdpSocket;
 
 use super::*;
@@ -52,17 +51,6 @@ async fn await_stored_nodes(fleet: &Fleet) {
     stored.wait_for(are_known).await.unwrap();
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &to.join(entry.file_name())),
-            false => drop(fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
-        }
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn the_copy_of_a_running_node_fails_and_the_original_keeps_running_with_its_connections() {
     let world = World::new();
@@ -78,7 +66,7 @@ async fn the_copy_of_a_running_node_fails_and_the_original_keeps_running_with_it
         peers.iter().map(|peer| (peer.name.to_string(), peer.traffic.connections)).collect::<Vec<_>>()
     };
     let before = connections(&fleets[0]);
-    copy(&world.disk.path().join("n3"), &world.disk.path().join("clone"));
+    copy_directory(&world.disk.path().join("n3"), &world.disk.path().join("clone"));
     let original = World::address(3);
     for place in 4..=5 {
         // Drop the first datagram. Later, drop all datagrams for about the duration of one request.
@@ -129,7 +117,7 @@ async fn a_directory_that_moved_waits_for_the_end_of_its_former_process() {
     let world = World::new();
     let before = world.start("n1", "n1", 1, 1).await;
     await_stored_nodes(&before).await;
-    copy(&world.disk.path().join("n1"), &world.disk.path().join("moved"));
+    copy_directory(&world.disk.path().join("n1"), &world.disk.path().join("moved"));
     let moved = world.start("n1", "moved", 2, 1).await;
     let ending = async {
         tokio::time::sleep(NAME_TIMEOUT / 2).await;

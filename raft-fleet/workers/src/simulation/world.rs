@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use testkit::Random;
+
 use super::ledger::Ledger;
 use super::planted_bug::PlantedBug;
-use super::random::Random;
 use crate::names::call::{Answer, Call, Copied, Effect, EndReason, Event, Ticket};
 use crate::names::directory::{Directory, Mode};
 use crate::names::run::{Bytes, Name, ProcessId, Run, Time};

@@ -15,4 +15,6 @@ mod names;
 #[cfg(feature = "fleet")]
 mod nodes;
 mod overview;
+#[cfg(all(unix, feature = "fleet"))]
+mod processes;
 mod races;

@@ -7,7 +7,6 @@ mod message_order;
 mod meter;
 mod saved;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,19 +16,13 @@ use fleet_workers::{
 };
 use parking_lot::Mutex;
 use raft_fleet::Fleet;
-use raft_fleet::batched_comm::test_net::{Link, TestNet};
-use raft_fleet::batched_comm::{Identity, MemoryCa};
+use raft_fleet::batched_comm::test_net::Link;
 use raft_fleet::rafted_value::messages;
+use testkit::fleet::{self, address, shutdown_all};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-fn address(node: usize) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 7_000 + node as u16))
-}
-
-fn ms(ms: u64) -> Duration {
-    Duration::from_millis(ms)
-}
+use crate::nodes::{ms, simulated, within};
 
 messages! {
     pub enum ToDevice {
@@ -127,8 +120,7 @@ impl Worker for Device {
 }
 
 struct World {
-    net: TestNet,
-    ca: MemoryCa,
+    fleets: fleet::World,
     log: Log,
 }
 
@@ -143,33 +135,12 @@ type Session = Attached<String, u64>;
 
 impl World {
     fn new() -> Self {
-        let net = TestNet::new(7);
-        net.set_default_link(Link::with_delay(ms(1)..ms(3)));
-        Self { net, ca: Identity::in_memory_ca().unwrap(), log: Log::default() }
-    }
-
-    async fn fleet(&self, node: usize) -> Fleet {
-        let name = format!("n{node}");
-        let builder = Fleet::builder(&name).in_test_net(&self.net).listen(address(node)).in_memory();
-        let builder = builder.identity(self.ca.issue(&name).unwrap()).seeds(vec![address(0), address(1)]);
-        builder.bootstrap_expect(3).start().await.unwrap()
-    }
-
-    /// Starts a `Fleet` for each of these nodes, and waits until all of them are ready.
-    async fn fleets(&self, nodes: std::ops::Range<usize>) -> Vec<Fleet> {
-        let mut fleets = Vec::new();
-        for node in nodes {
-            fleets.push(self.fleet(node).await);
-        }
-        for fleet in &fleets {
-            within("ready", fleet.ready()).await.unwrap();
-        }
-        fleets
+        Self { fleets: simulated(3), log: Log::default() }
     }
 
     async fn start(&self, nodes: std::ops::Range<usize>) -> Vec<OnNode> {
         let mut started = Vec::new();
-        for fleet in self.fleets(nodes).await {
+        for fleet in self.fleets.start_all(nodes).await {
             let workers =
                 Workers::builder().resource(Node(fleet.name().to_string())).resource(self.log.clone()).start();
             let devices = within("devices", workers.registry(&fleet, "devices")).await.unwrap();
@@ -180,10 +151,6 @@ impl World {
     }
 }
 
-async fn within<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), future).await.unwrap_or_else(|_| panic!("{what}: timed out"))
-}
-
 async fn add(device: &Ref<Device>, number: u64) -> Seen {
     let asked = device.ask(ToDevice::Add(number)).timeout(Duration::from_secs(20)).into_future();
     within("an answer", asked).await.unwrap_or_else(|error| panic!("{device}: {error}"))
@@ -191,13 +158,11 @@ async fn add(device: &Ref<Device>, number: u64) -> Seen {
 
 /// Simulates a crash: the node neither hands over its workers nor notifies the other nodes.
 async fn crash(node: OnNode) {
-    within("closing the node's connections", node.fleet.endpoint().shutdown()).await;
-    within("shutdown", node.fleet.shutdown()).await;
+    fleet::crash(node.fleet.clone()).await;
 }
 
 async fn shutdown(nodes: Vec<OnNode>) {
-    let ending: JoinSet<()> = nodes.into_iter().map(|node| async move { node.fleet.shutdown().await }).collect();
-    within("shutdown", ending.join_all()).await;
+    shutdown_all(nodes.into_iter().map(|node| node.fleet).collect()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -252,11 +217,11 @@ async fn all_nodes_find_the_same_worker_for_a_name() {
 #[ignore = "long"]
 async fn a_registry_that_begins_while_its_node_is_cut_off_is_there_afterwards() {
     let world = World::new();
-    let fleets = world.fleets(0..3).await;
-    world.net.partition(&[&[address(0)], &[address(1), address(2)]]);
+    let fleets = world.fleets.start_all(0..3).await;
+    world.fleets.net().partition(&[&[address(0)], &[address(1), address(2)]]);
     let workers = Workers::builder().resource(Node("n0".to_owned())).resource(world.log.clone()).start();
     let devices: Registry<Device> = within("devices", workers.registry(&fleets[0], "devices")).await.unwrap();
-    world.net.heal_all();
+    world.fleets.net().heal_all();
     let device = within("registered", devices.register("a", &100)).await.unwrap();
     assert_eq!(add(&device, 1).await.total, 101);
     for fleet in &fleets {
@@ -512,7 +477,7 @@ async fn a_cancelled_replacement_does_not_take_the_name_from_a_later_owner() {
     let registrar: usize = add(&device, 0).await.node[1..].parse().unwrap();
     let (slow, quick) = ((registrar + 1) % 3, (registrar + 2) % 3);
     let first = within("attached", nodes[quick].sessions.attach("ann")).await.unwrap();
-    world.net.set_link(address(slow), address(registrar), Link::with_delay(ms(300)..ms(301)));
+    world.fleets.net().set_link(address(slow), address(registrar), Link::with_delay(ms(300)..ms(301)));
     let given_up = tokio::time::timeout(ms(50), nodes[slow].sessions.attach("ann").replacing().into_future()).await;
     assert!(given_up.is_err());
     drop(first);

@@ -1,7 +1,6 @@
 //! Tests of groups with members on several nodes, in a simulated network and in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +11,15 @@ use fleet_workers::{
 };
 use parking_lot::Mutex;
 use raft_fleet::Fleet;
-use raft_fleet::batched_comm::test_net::{Link, TestNet, free_addresses};
-use raft_fleet::batched_comm::{Identity, MemoryCa};
+use raft_fleet::batched_comm::test_net::Link;
 use raft_fleet::rafted_value::messages;
+use testkit::fleet::{self, address, shutdown_all};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-fn ms(ms: u64) -> Duration {
+testkit::waits!(Duration::from_secs(60), interval_ms = 5);
+
+pub fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
@@ -80,10 +81,8 @@ impl Worker for Runner {
 }
 
 struct World {
-    net: TestNet,
-    ca: MemoryCa,
+    fleets: fleet::World,
     begun: Begun,
-    expect: u32,
 }
 
 struct OnNode {
@@ -91,22 +90,16 @@ struct OnNode {
     workers: Workers,
 }
 
-fn address(node: usize) -> SocketAddr {
-    ([127, 0, 0, 1], 7_000 + node as u16).into()
+/// Returns a world with short, varying delays. The cluster is bootstrapped once `expect` nodes run.
+pub fn simulated(expect: u32) -> fleet::World {
+    let world = fleet::World::seeded(8, 7).expecting(expect);
+    world.net().set_default_link(Link::with_delay(ms(1)..ms(3)));
+    world
 }
 
 impl World {
     fn new(expect: u32) -> Self {
-        let net = TestNet::new(7);
-        net.set_default_link(Link::with_delay(ms(1)..ms(3)));
-        Self { net, ca: Identity::in_memory_ca().unwrap(), begun: Begun::default(), expect }
-    }
-
-    async fn fleet(&self, node: usize) -> Fleet {
-        let name = format!("n{node}");
-        let builder = Fleet::builder(&name).in_test_net(&self.net).listen(address(node)).in_memory();
-        let builder = builder.identity(self.ca.issue(&name).unwrap()).seeds(vec![address(0), address(1)]);
-        builder.bootstrap_expect(self.expect).start().await.unwrap()
+        Self { fleets: simulated(expect), begun: Begun::default() }
     }
 
     async fn workers(&self, fleet: &Fleet) -> Workers {
@@ -117,7 +110,7 @@ impl World {
     async fn start(&self, nodes: Range<usize>) -> Vec<OnNode> {
         let mut fleets = Vec::new();
         for node in nodes {
-            fleets.push(self.fleet(node).await);
+            fleets.push(self.fleets.start(node).await);
         }
         let mut started = Vec::new();
         for fleet in fleets {
@@ -144,32 +137,15 @@ impl OnNode {
 
     async fn wait_for(&self, members: usize) {
         let runners = self.runners();
-        eventually("all members are known", || (runners.members().len() == members).then_some(())).await;
+        eventually("all members are known", || runners.members().len() == members).await;
     }
-}
-
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), future).await.unwrap_or_else(|_| panic!("{what}: timed out"))
-}
-
-async fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    within(what, async {
-        loop {
-            match found() {
-                Some(found) => return found,
-                None => sleep(ms(5)).await,
-            }
-        }
-    })
-    .await
 }
 
 async fn shutdown(nodes: Vec<OnNode>) {
     for node in &nodes {
         within("workers end", node.workers.shutdown().into_future()).await;
     }
-    let ending: JoinSet<()> = nodes.into_iter().map(|node| async move { node.fleet.shutdown().await }).collect();
-    within("shutdown", ending.join_all()).await;
+    shutdown_all(nodes.into_iter().map(|node| node.fleet).collect()).await;
 }
 
 fn job(number: u64) -> Job {
@@ -219,10 +195,10 @@ async fn all_nodes_see_the_same_group() {
     let before = world.begun(7);
     let told = nodes[0].runners().tell_everyone(&job(7)).await;
     assert!(told.len() == 16 && told.iter().all(|(_, told)| told.is_ok()));
-    eventually("all members have started the job", || (world.begun(7) == before + 16).then_some(())).await;
+    eventually("all members have started the job", || world.begun(7) == before + 16).await;
     nodes[0].runners().tell_one(job(1_000)).timeout(Duration::MAX).await.unwrap();
     nodes[0].runners().try_tell_one(job(1_001)).unwrap();
-    eventually("the jobs have started", || (world.begun(1_000) + world.begun(1_001) == 2).then_some(())).await;
+    eventually("the jobs have started", || world.begun(1_000) + world.begun(1_001) == 2).await;
     shutdown(nodes).await;
 }
 
@@ -232,7 +208,7 @@ async fn a_node_that_makes_its_workers_late_learns_all_groups_immediately() {
     let world = World::new(3);
     let mut nodes = world.start(0..3).await;
     nodes[1].make_group(4, Balance::default()).await;
-    let fleet = world.fleet(3).await;
+    let fleet = world.fleets.start(3).await;
     within("ready", fleet.ready()).await.unwrap();
     sleep(Duration::from_secs(2)).await;
     let workers = world.workers(&fleet).await;
@@ -285,7 +261,7 @@ async fn tell_everyone_does_not_wait_and_reaches_unreported_members() {
         unknown += usize::from(group.members().is_empty());
         let told = group.tell_everyone(&job(number)).await;
         assert!(told.len() == 1 && told[0].1.is_ok(), "{name}: {}", told.len());
-        eventually("the job has started", || (world.begun(number) == 1).then_some(())).await;
+        eventually("the job has started", || world.begun(number) == 1).await;
     }
     assert!(unknown > 0);
     shutdown(nodes).await;
@@ -347,7 +323,7 @@ async fn a_request_waits_for_a_silent_node_that_has_the_members() {
     let nodes = world.start(0..3).await;
     nodes[1].make_group(2, Balance::default()).await;
     nodes[0].wait_for(2).await;
-    world.net.cut(address(0), address(1));
+    world.fleets.net().cut(address(0), address(1));
     sleep(ms(600)).await;
     let began = Instant::now();
     let unreachable = nodes[0].runners().ask_one(job(1)).timeout(ms(300)).await;
@@ -355,7 +331,7 @@ async fn a_request_waits_for_a_silent_node_that_has_the_members() {
     assert!(began.elapsed() >= ms(300) && nodes[0].runners().try_tell_one(job(1)).is_err());
     let asking = tokio::spawn(nodes[0].runners().ask_one(job(2)).timeout(Duration::from_secs(20)).into_future());
     sleep(ms(200)).await;
-    world.net.heal(address(0), address(1));
+    world.fleets.net().heal(address(0), address(1));
     assert_eq!(within("an answer", asking).await.unwrap().unwrap().node, "n1");
     assert_eq!((world.begun(1), world.begun(2)), (0, 1));
     shutdown(nodes).await;
@@ -378,7 +354,7 @@ async fn the_balance_of_a_group_applies_over_nodes() {
     }
     let keyed: Vec<Group<Runner>> = nodes.iter().map(|node| node.workers.group("keyed")).collect();
     for group in &keyed {
-        eventually("all members are known", || (group.members().len() == 6).then_some(())).await;
+        eventually("all members are known", || group.members().len() == 6).await;
     }
     let mut used = BTreeSet::new();
     for key in 0..60 {
@@ -410,7 +386,7 @@ async fn a_member_on_another_node_can_be_asked_watched_and_ended() {
         member.try_tell(job(3)).unwrap();
         done.insert(first);
     }
-    eventually("the jobs have started", || (world.begun(3) == 6).then_some(())).await;
+    eventually("the jobs have started", || world.begun(3) == 6).await;
     assert!(done.len() == 3 && !members[0].is_gone());
     let watching = tokio::spawn({
         let member = members[0].clone();
@@ -420,10 +396,10 @@ async fn a_member_on_another_node_can_be_asked_watched_and_ended() {
     assert!(!watching.is_finished());
     within("the member stops", members[0].stop()).await;
     within("the watcher is notified", watching).await.unwrap();
-    eventually("the member is no longer listed", || members[0].is_gone().then_some(())).await;
+    eventually("the member is no longer listed", || members[0].is_gone()).await;
     assert_eq!(members[0].ask(job(4)).await, Err(AskError::NotHappened(NotHappened::NoWorker)));
     // The refused job has never started, and it does not start when the node shuts down either.
-    world.net.crash(address(1));
+    world.fleets.net().crash(address(1));
     let OnNode { fleet, workers } = { nodes }.remove(1);
     drop((fleet.shutdown().await, workers));
     assert_eq!(world.begun(4), 0);
@@ -439,7 +415,7 @@ async fn each_side_of_a_partition_reaches_its_members_and_names_the_others() {
     for node in &nodes {
         node.wait_for(8).await;
     }
-    world.net.partition(&[&[address(0)], &[address(1), address(2), address(3)]]);
+    world.fleets.net().partition(&[&[address(0)], &[address(1), address(2), address(3)]]);
     sleep(ms(600)).await;
     // Node 0 does not consider the other nodes dead yet, so the result still includes their members.
     let all = nodes[0].runners().ask_everyone(&job(1)).timeout(ms(500)).await;
@@ -451,7 +427,7 @@ async fn each_side_of_a_partition_reaches_its_members_and_names_the_others() {
     }
     nodes[0].wait_for(2).await;
     nodes[1].wait_for(6).await;
-    world.net.heal_all();
+    world.fleets.net().heal_all();
     for node in &nodes {
         node.wait_for(8).await;
         assert_eq!(node.runners().ask_everyone(&job(2)).await.iter().filter(|(_, done)| done.is_ok()).count(), 8);
@@ -513,7 +489,7 @@ async fn requests_that_did_not_happen_never_ran_and_answered_ones_ran_once() {
         node.make_group(3, Balance::default()).await;
     }
     nodes[0].wait_for(12).await;
-    world.net.set_default_link(Link::with_delay(ms(1)..ms(5)).with_loss(0.02));
+    world.fleets.net().set_default_link(Link::with_delay(ms(1)..ms(5)).with_loss(0.02));
     let mut asked = JoinSet::new();
     let mut number = 0;
     let mut ask = |nodes: &[OnNode], for_ms: u64| {
@@ -532,13 +508,13 @@ async fn requests_that_did_not_happen_never_ran_and_answered_ones_ran_once() {
     for round in 0..3 {
         ask(&nodes, 1_000);
         sleep(ms(300)).await;
-        world.net.partition(&[&[address(round)], &[address((round + 1) % 3), address(3)]]);
+        world.fleets.net().partition(&[&[address(round)], &[address((round + 1) % 3), address(3)]]);
         sleep(ms(900)).await;
-        world.net.heal_all();
+        world.fleets.net().heal_all();
         ask(&nodes, 1_000);
         sleep(ms(200)).await;
         // As in a crash, nothing is handed over. The callers on this node end with it.
-        world.net.crash(address(3));
+        world.fleets.net().crash(address(3));
         let crashed = nodes.remove(3);
         crashed.workers.shutdown().grace(ms(0)).await;
         crashed.fleet.shutdown().await;
@@ -573,15 +549,11 @@ async fn requests_that_did_not_happen_never_ran_and_answered_ones_ran_once() {
 async fn concurrent_requests_over_real_sockets_run_once() {
     const CALLERS: u64 = 64;
     const EACH: u64 = 200;
-    let (ca, begun) = (Identity::in_memory_ca().unwrap(), Begun::default());
-    let addresses = free_addresses(3);
-    let mut nodes = Vec::new();
-    for (node, address) in addresses.iter().enumerate() {
-        let name = format!("n{node}");
-        let builder = Fleet::builder(&name).listen(*address).in_memory().identity(ca.issue(&name).unwrap());
-        let fleet = builder.seeds(addresses.clone()).bootstrap_expect(3).start().await.unwrap();
-        let builder = Workers::builder().fleet(&fleet).kind::<Runner>().resource(Node(name)).resource(begun.clone());
-        nodes.push(OnNode { workers: builder.start().await.unwrap(), fleet });
+    let world = World { fleets: fleet::World::real(3), begun: Begun::default() };
+    let (mut nodes, begun) = (Vec::new(), &world.begun);
+    for node in 0..3 {
+        let fleet = world.fleets.start(node).await;
+        nodes.push(OnNode { workers: world.workers(&fleet).await, fleet });
     }
     for node in &nodes {
         within("ready", node.fleet.ready()).await.unwrap();
@@ -610,7 +582,7 @@ async fn concurrent_requests_over_real_sockets_run_once() {
 #[tokio::test(start_paused = true)]
 async fn two_kinds_of_one_name_are_refused() {
     let world = World::new(1);
-    let fleet = world.fleet(0).await;
+    let fleet = world.fleets.start(0).await;
     within("ready", fleet.ready()).await.unwrap();
     let builder = || Workers::builder().fleet(&fleet).kind::<Each<String, String>>();
     let refused = builder().kind::<Each<u64, u64>>().start().await.unwrap_err();
@@ -635,7 +607,7 @@ async fn waiting_for_the_end_of_a_member_ends_with_its_node() {
         async move { member.ended().await }
     });
     sleep(ms(100)).await;
-    world.net.crash(address(2));
+    world.fleets.net().crash(address(2));
     assert_eq!(within("the member counts as ended", watching).await.unwrap(), StopReason::Unreachable);
     within("the member counts as ended", member.stop()).await;
     drop(nodes.remove(2));
@@ -668,7 +640,7 @@ async fn pending_calls_of_ended_do_not_delay_messages() {
 async fn an_oversized_message_goes_to_a_local_member_or_is_refused_immediately() {
     const TOO_LONG: usize = 9 << 20;
     let world = World::new(2);
-    let fleets = [world.fleet(0).await, world.fleet(1).await];
+    let fleets = [world.fleets.start(0).await, world.fleets.start(1).await];
     let mut workers = Vec::new();
     for fleet in &fleets {
         within("ready", fleet.ready()).await.unwrap();
@@ -687,7 +659,7 @@ async fn an_oversized_message_goes_to_a_local_member_or_is_refused_immediately()
     );
     assert!(begun.elapsed() < ms(10), "{:?}", begun.elapsed());
     workers[0].make_pool("lengths", 2, length).await.unwrap();
-    eventually("all members are known", || (lengths.members().len() == 4).then_some(())).await;
+    eventually("all members are known", || lengths.members().len() == 4).await;
     for _ in 0..8 {
         assert_eq!(lengths.ask_one("a".repeat(TOO_LONG)).await, Ok(TOO_LONG as u64));
     }

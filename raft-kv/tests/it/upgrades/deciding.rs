@@ -7,7 +7,7 @@ use raft_kv::{
 };
 use rafted_value::{Context, Forms, LogTime};
 
-use crate::harness::{World, eventually, stop, within};
+use crate::harness::{eventually, simulated, start_with, stop, within};
 
 rafted_value::messages! {
     /// For each command, the versions in which it was decided and applied. An undecided command has 0.
@@ -77,8 +77,8 @@ impl OlderForm<Self> for Versions {
 
 #[tokio::test(start_paused = true)]
 async fn commands_and_timeouts_are_decided_in_the_older_version_during_an_upgrade() {
-    let kv = World::new(1).start_with(0, KeyedTypes::new().with::<Versions>()).await;
-    eventually("the newest formats", || (kv.fleet().written_forms() == Forms::NEWEST).then_some(())).await;
+    let kv = start_with(&simulated(1), 0, KeyedTypes::new().with::<Versions>()).await;
+    eventually("the newest formats", || kv.fleet().written_forms() == Forms::NEWEST).await;
     kv.follow_ticks(Duration::from_millis(100));
     kv.put_keyspace("v", Versions::NAME, Policy::new().with_shards(1..=1).unwrap()).await.unwrap();
     let keys = kv.keyspace::<Versions>("v");

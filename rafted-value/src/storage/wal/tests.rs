@@ -9,8 +9,6 @@ mod full;
 mod model;
 mod parallel;
 mod reading;
-#[path = "../../../tests/it/recorder.rs"]
-mod recorder;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -30,9 +30,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
+use testkit::relay::Link;
 
 use super::{
-    super::{client::Request, command::NodeSelection, machines::Machines, random::Random, relay::Link},
+    super::{client::Request, command::NodeSelection, machines::Machines, random::Random},
     Plan,
     faults::{Fault, Situation, choose},
     health::{self, Calm},

@@ -26,7 +26,7 @@ impl World {
                 }
             }
             2 => {
-                let sides = self.random.next();
+                let sides = self.random.number();
                 let side = |at: usize| sides >> at & 1;
                 let pairs = (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to)));
                 self.cut.extend(pairs.filter(|(from, to)| side(*from) != side(*to)));

@@ -33,7 +33,7 @@ async fn a_worker_ends_where_its_node_is_cut_off_before_another_one_starts_it() 
     assert!(second.token > first.token && second.node == first.node);
     let cut_off = take(&mut nodes, &first.node);
     let index: usize = first.node[1..].parse().unwrap();
-    world.net.partition(&[&[address(index)], &[address((index + 1) % 3), address((index + 2) % 3)]]);
+    world.fleets.isolate(index);
     let began = Instant::now();
     let meter = elsewhere(&nodes[0].meters, "a", &first.node).await;
     let third = ask(&meter, ToMeter::Add(1)).await;
@@ -44,7 +44,7 @@ async fn a_worker_ends_where_its_node_is_cut_off_before_another_one_starts_it() 
     let log = world.log.take();
     assert!(log.contains(&format!("a on {} ends of LeaseLost", first.node)), "{log:?}");
     never_twice(&log);
-    world.net.heal_all();
+    world.fleets.net().heal_all();
     let meter = within("the node has reconnected", async {
         loop {
             match cut_off.meters.whereis("a").await {
@@ -146,7 +146,7 @@ async fn only_selected_nodes_run_workers_and_all_nodes_use_their_names() {
 #[tokio::test(start_paused = true)]
 async fn nodes_with_different_modes_do_not_share_a_registry() {
     let world = World::new();
-    let fleets = world.fleets(0..3).await;
+    let fleets = world.fleets.start_all(0..3).await;
     let workers = world.workers(&fleets[0]);
     let _meters: Registry<Meter> = within("meters", workers.registry(&fleets[0], "meters")).await.unwrap();
     let others = world.workers(&fleets[1]);

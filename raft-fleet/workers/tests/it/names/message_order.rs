@@ -41,7 +41,7 @@ async fn no_message_overtakes_those_that_the_old_node_forwards() {
         }
     }
     assert!(devices.len() >= 4, "n3 runs only {} workers", devices.len());
-    world.net.set_default_link(Link::with_delay(ms(1)..ms(30)));
+    world.fleets.net().set_default_link(Link::with_delay(ms(1)..ms(30)));
     for device in devices {
         callers.spawn(count(device, must_stop.clone()));
     }

@@ -101,7 +101,7 @@ impl World {
         define: impl Fn(RegistryBuilder<Meter>) -> RegistryBuilder<Meter>,
     ) -> Vec<MeterNode> {
         let mut started = Vec::new();
-        for fleet in self.fleets(nodes).await {
+        for fleet in self.fleets.start_all(nodes).await {
             let meters = define(self.workers(&fleet).registry(&fleet, "meters"));
             let meters = within("meters", meters).await.unwrap();
             started.push(MeterNode { fleet, meters });

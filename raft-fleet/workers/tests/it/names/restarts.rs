@@ -46,7 +46,7 @@ async fn workers_are_in_their_groups_again_when_their_node_has_died() {
     const SCOUTS: usize = 12;
     let world = World::new();
     let mut nodes = Vec::new();
-    for fleet in world.fleets(0..3).await {
+    for fleet in world.fleets.start_all(0..3).await {
         let builder = Workers::builder().fleet(&fleet).kind::<Scout>().resource(Node(fleet.name().to_string()));
         let workers = builder.start().await.unwrap();
         let scouts: Registry<Scout> = within("scouts", workers.registry(&fleet, "scouts")).await.unwrap();

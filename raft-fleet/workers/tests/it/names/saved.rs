@@ -67,14 +67,14 @@ async fn after_a_split_the_remaining_worker_gets_the_state_of_the_other() {
     let meter = within("registered", nodes[0].meters.register("a", &100)).await.unwrap();
     let host = ask(&meter, ToMeter::Add(0)).await.node;
     let (alone, index) = (take(&mut nodes, &host), host[1..].parse::<usize>().unwrap());
-    world.net.partition(&[&[address(index)], &[address((index + 1) % 3), address((index + 2) % 3)]]);
+    world.fleets.isolate(index);
     let there = elsewhere(&nodes[0].meters, "a", &host).await;
     let newer = ask(&there, ToMeter::Add(7)).await;
     assert!(newer.total == 107 && newer.node != host, "{newer:?}");
     let here = within("found", alone.meters.whereis("a")).await.unwrap().unwrap();
     assert_eq!(ask(&here, ToMeter::Add(50)).await.total, 150);
     world.log.take();
-    world.net.heal_all();
+    world.fleets.net().heal_all();
     let merged = async {
         while ask(&there, ToMeter::Add(0)).await.total != 150 {
             sleep(ms(100)).await;

@@ -1,6 +1,7 @@
 //! Tests that each metric of the log is updated by the event that it counts.
 
-use super::recorder::{Recorded, names};
+use testkit::recorder::{Recorded, names};
+
 use super::*;
 use crate::stats;
 
@@ -8,7 +9,7 @@ use crate::stats;
 fn writes_and_failures_are_counted_in_metrics() {
     let recorded = Recorded::default();
     let _recording = metrics::set_default_local_recorder(&recorded);
-    let number = |name| recorded.number(name, &[]);
+    let number = |name| recorded.number(name, &[]).unwrap_or(0);
     let disk = FaultyDisk::default();
     let (wal, mut appender) = open(&disk);
     wal.create(replica(1), no_callback());
@@ -26,7 +27,7 @@ fn writes_and_failures_are_counted_in_metrics() {
     wal.fail("a disk that cannot be read");
     wal.fail("and once more");
     assert_eq!(number(stats::LOG_FAILURES), 1);
-    for name in names().into_iter().filter(|name| name.starts_with("rafted_value_log_")) {
+    for name in names(include_str!("../../../stats.rs"), "rafted_value_log_") {
         assert!(number(name) > 0, "{name}");
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, anyhow};
+use testkit::relay::Link;
 
 use super::{FaultInjector, State};
-use crate::cluster::{chaos::faults::Fault, relay::Link};
+use crate::cluster::chaos::faults::Fault;
 
 impl FaultInjector<'_, '_> {
     /// Returns the links that the fault blocks, as `(source, target)` pairs of node indexes.

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft_fleet::rafted_value::messages;
 use tokio::time::interval;
 
-use crate::event::{Call, Event, emit};
+use super::event::{Call, Event, emit};
 
 /// The interval between a device's writes, if `Here::writes` is set.
 const WRITE_EVERY: Duration = Duration::from_millis(100);

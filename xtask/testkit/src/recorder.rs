@@ -7,19 +7,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 
+/// A recorder that keeps the values of all metrics.
 #[derive(Default)]
 pub struct Recorded {
     numbers: Mutex<HashMap<Key, Arc<AtomicU64>>>,
     samples: Mutex<HashMap<Key, Arc<Samples>>>,
 }
 
-/// A histogram that only counts its samples.
 #[derive(Default)]
-struct Samples(AtomicU64);
+struct Samples(Mutex<Vec<f64>>);
 
 impl HistogramFn for Samples {
-    fn record(&self, _: f64) {
-        self.0.fetch_add(1, Ordering::SeqCst);
+    fn record(&self, value: f64) {
+        self.0.lock().push(value);
     }
 }
 
@@ -44,16 +44,18 @@ impl Recorder for Recorded {
 impl Recorded {
     /// Returns a counter's value, a gauge's value as `f64` bits, or a histogram's number of samples. The name and the
     /// labels must match exactly.
-    pub fn number(&self, name: &'static str, labels: &'static [(&'static str, &'static str)]) -> u64 {
-        let key = Key::from_parts(name, labels);
-        let counted = self.numbers.lock().get(&key).map(|number| number.load(Ordering::SeqCst));
-        let sampled = || self.samples.lock().get(&key).map(|samples| samples.0.load(Ordering::SeqCst));
-        counted.or_else(sampled).unwrap_or(0)
+    pub fn number(&self, name: &'static str, labels: &[(&'static str, &'static str)]) -> Option<u64> {
+        let counted = self.numbers.lock().get(&Key::from_parts(name, labels)).map(|it| it.load(Ordering::SeqCst));
+        counted.or_else(|| Some(self.samples(name, labels)?.len() as u64))
+    }
+
+    /// Returns the samples of a histogram.
+    pub fn samples(&self, name: &'static str, labels: &[(&'static str, &'static str)]) -> Option<Vec<f64>> {
+        Some(self.samples.lock().get(&Key::from_parts(name, labels))?.0.lock().clone())
     }
 }
 
-/// Returns the names of all metrics of the crate.
-pub fn names() -> Vec<&'static str> {
-    let source = include_str!("../../src/stats.rs");
-    source.split('"').filter(|text| text.starts_with("rafted_value_")).collect()
+/// Returns the string literals in `source` that begin with `prefix`.
+pub fn names<'a>(source: &'a str, prefix: &str) -> Vec<&'a str> {
+    source.split('"').filter(|text| text.starts_with(prefix)).collect()
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::event::{Call, Event, Outcome};
+use super::event::{Call, Event, Outcome};
 
 /// The maximum number of events in the message of a failed check.
 const MAX_SHOWN_EVENTS: usize = 60;

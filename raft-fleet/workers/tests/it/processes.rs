@@ -7,19 +7,13 @@
 //! ```
 //!
 //! By default, each cluster registers relatively few named workers. For more workers, and for measurements, run
-//! `DEVICES=10000 cargo test -p fleet-workers --features fleet --test processes NAME -- --ignored --nocapture`.
-
-#![cfg(all(unix, feature = "fleet"))]
-#![allow(clippy::unwrap_used)]
+//! `DEVICES=10000 cargo test -p fleet-workers --features fleet --test it NAME -- --ignored --nocapture`.
 
 mod cluster;
 mod node;
 mod device;
 mod history;
 mod event;
-#[allow(dead_code, reason = "only xtask uses its counters")]
-#[path = "../../../../xtask/src/cluster/relay.rs"]
-mod relay;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -31,8 +25,7 @@ use history::Nodes;
 
 /// Reads a parameter of a cluster from the environment variable `name`. Returns `default` if the variable is not set.
 fn number(name: &str, default: u32) -> u32 {
-    std::env::var(name)
-        .map_or(default, |given| given.parse().unwrap_or_else(|_| panic!("{name}={given}: a number is expected")))
+    testkit::number_from(name, default as usize) as u32
 }
 
 /// Whether the tests that kill and restart nodes use a consistent registry. Set `CONSISTENT=1` to enable this.

@@ -2,26 +2,23 @@
 //! they have printed.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
-use std::thread::{JoinHandle, sleep, spawn};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use raft_fleet::batched_comm::test_net::free_addresses;
 use raft_fleet::batched_comm::tls;
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::{Process, relay::Relays};
 
-use crate::event::{Event, Line, now};
-use crate::history::History;
-use crate::node::NODE;
-use crate::relay::Relays;
+use super::event::{Event, Line, now};
+use super::history::History;
+use super::node::NODE;
 
 /// The timeout for the nodes to settle, for example after a crash. It is long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,13 +53,6 @@ pub struct Cluster {
     _turn: MutexGuard<'static, ()>,
 }
 
-struct Process {
-    child: Child,
-    input: ChildStdin,
-    answers: Receiver<String>,
-    reader: Option<JoinHandle<()>>,
-}
-
 /// The running instances of each name, as `(node, fencing token)`.
 type Instances = BTreeMap<u32, Vec<(usize, u64)>>;
 
@@ -95,7 +85,7 @@ impl Cluster {
             let (listen, advertised, Setting { consistent, writes, .. }) =
                 (self.listen[node], &addresses[node], self.setting);
             let order = format!("{node} {listen} {advertised} {consistent} {writes} {}", addresses.join(" "));
-            self.nodes[node] = Some(Process::start(&order, self.folder.path(), node, &self.history));
+            self.nodes[node] = Some(spawn_node(&order, self.folder.path(), node, &self.history));
         }
         nodes.clone().for_each(|node| drop(self.answer(node)));
         println!("nodes {nodes:?} are ready after {:?}", began.elapsed());
@@ -115,13 +105,12 @@ impl Cluster {
 
     /// Sends a command, without waiting for its answer.
     pub fn begin(&mut self, node: usize, command: &str) {
-        writeln!(self.process(node).input, "{command}").unwrap();
+        self.process(node).write_line(command);
     }
 
     /// Waits for the answer to the last command.
     pub fn answer(&mut self, node: usize) -> String {
-        let answer = self.process(node).answers.recv_timeout(COMMAND_TIMEOUT);
-        answer.unwrap_or_else(|error| panic!("n{node}: {error}; see its output above"))
+        self.process(node).next_line(COMMAND_TIMEOUT)
     }
 
     pub fn command(&mut self, node: usize, command: &str) -> String {
@@ -147,14 +136,17 @@ impl Cluster {
 
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
-        self.nodes[node] = None;
+        if let Some(mut process) = self.nodes[node].take() {
+            process.kill();
+            // After this, the history has all events of the process.
+            process.read_to_end();
+        }
         self.history().add(now(), node, Event::Dies);
     }
 
     /// Pauses a node with SIGSTOP, or resumes it with SIGCONT.
     pub fn set_stopped(&mut self, node: usize, stopped: bool) {
-        let pid = i32::try_from(self.process(node).child.id()).ok().and_then(Pid::from_raw).unwrap();
-        kill_process(pid, if stopped { Signal::STOP } else { Signal::CONT }).unwrap();
+        self.process(node).signal(if stopped { "STOP" } else { "CONT" });
     }
 
     /// Shuts a node down gracefully, so that it hands over its workers, and then kills its process.
@@ -241,46 +233,22 @@ impl Cluster {
 
     /// Returns the resident memory of each process, in MiB.
     pub fn memory(&self) -> Vec<u64> {
-        let memory = |process: &Process| {
-            let status = std::fs::read_to_string(format!("/proc/{}/status", process.child.id())).ok()?;
-            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-            line.trim().trim_end_matches(" kB").parse::<u64>().ok().map(|kib| kib / 1_024)
-        };
-        self.nodes.iter().flatten().filter_map(memory).collect()
+        self.nodes.iter().flatten().map(|process| process.resident_bytes() >> 20).collect()
     }
 }
 
-impl Process {
-    fn start(order: &str, folder: &Path, node: usize, history: &Arc<Mutex<History>>) -> Self {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "node", "--nocapture"]).env(NODE, order).current_dir(folder);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        let (sender, answers) = channel();
+/// Starts a node. Its events go to `history`, so only its answers remain as the output of the process.
+fn spawn_node(order: &str, folder: &Path, node: usize, history: &Arc<Mutex<History>>) -> Process {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", "processes::node", "--nocapture"]).env(NODE, order).current_dir(folder);
+    Process::spawn_filtered(command.stdin(Stdio::piped()).stdout(Stdio::piped()), &|lines| {
         let history = history.clone();
-        let reader = spawn(move || {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                match Line::parse(&line) {
-                    Some(Line::Event(at, event)) => add(&history, at, node, event),
-                    Some(Line::Answer(answer)) => drop(sender.send(answer)),
-                    None => {}
-                }
+        Box::new(lines.filter_map(move |line| match Line::parse(line.trim_end_matches('\n'))? {
+            Line::Answer(answer) => Some(answer),
+            Line::Event(at, event) => {
+                history.lock().add(at, node, event);
+                None
             }
-        });
-        Self { child, input, answers, reader: Some(reader) }
-    }
-}
-
-fn add(history: &Mutex<History>, at: Duration, node: usize, event: Event) {
-    history.lock().add(at, node, event);
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may have ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        // After this, the history has all events of the process.
-        let _ = self.reader.take().map(JoinHandle::join);
-    }
+        }))
+    })
 }

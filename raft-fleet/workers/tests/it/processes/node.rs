@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::interval;
 
-use crate::device::{Device, Here, Job, Running, Seen, Server, Session, ToDevice, session};
-use crate::event::{Call, Event, Outcome, answer, emit};
+use super::device::{Device, Here, Job, Running, Seen, Server, Session, ToDevice, session};
+use super::event::{Call, Event, Outcome, answer, emit};
 
 /// The environment variable that makes this program a node. Its value is
 /// `INDEX LISTEN ADVERTISE CONSISTENT WRITES SEED..`.

@@ -1,5 +1,4 @@
 //! A UDP relay that simulates partitions, delay and loss. Every datagram from one node to another passes through it.
-//! The benchmarks and the tests of `fleet-workers` include this file, too.
 //!
 //! The relay has two kinds of sockets. It has one *front socket* for each node, and the node advertises that socket's
 //! address as its own. It also has one *back socket* for each pair of a source node and a target node. The relay uses
@@ -151,7 +150,6 @@ impl Relays {
 
     /// Sets the delay and the loss of later datagrams from one node to another. If the delay gets shorter, these
     /// datagrams can overtake earlier ones. A direction that is cut stays cut.
-    #[allow(dead_code)] // Not every program that includes this file calls this method.
     pub fn set_link(&self, source: usize, target: usize, link: Link) {
         self.links.state.lock().directions[self.links.index(source, target)].link = link;
     }
@@ -285,7 +283,6 @@ fn socket() -> Result<UdpSocket> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

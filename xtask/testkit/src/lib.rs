@@ -1,0 +1,17 @@
+//! Support for the tests of all crates. Large futures are boxed, so that test executables do not compile them again.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+#[cfg(feature = "fleet")]
+pub mod fleet;
+#[cfg(feature = "metrics")]
+pub mod recorder;
+pub mod relay;
+mod process;
+mod machine;
+mod random;
+pub mod wait;
+
+pub use crate::machine::{copy_directory, example, free_tcp, free_udp, number_from};
+pub use crate::process::Process;
+pub use crate::random::Random;
