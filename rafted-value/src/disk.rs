@@ -53,6 +53,11 @@ pub(crate) trait Disk: Send + Sync {
     /// Disables copy-on-write for new files in `dir`, so that these files can be overwritten even on a full disk. (With
     /// copy-on-write, overwriting needs free blocks.) Does nothing if the file system has no such option.
     fn overwrite_in_place(&self, _dir: &Path) {}
+    /// The additional virtual time that writing a batch of the log takes.
+    #[cfg(any(test, feature = "test-store"))]
+    fn delay(&self) -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
 }
 
 /// A lock that is held until this value is dropped or the process ends.
@@ -335,7 +340,8 @@ mod system {
 
 pub(crate) mod guarded;
 pub(crate) mod read_only;
-#[cfg(test)]
+#[cfg(any(test, feature = "test-store"))]
+#[cfg_attr(not(test), allow(dead_code, reason = "other crates use only some of the faults"))]
 pub(crate) mod faulty;
 
 #[cfg(test)]

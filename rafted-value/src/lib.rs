@@ -133,9 +133,6 @@ pub use crate::{
 
 // Used by `raft-fleet`, which runs many groups in one process, and by the crates above it.
 #[doc(hidden)]
-#[cfg(any(test, feature = "test-store"))]
-pub use crate::clock::TokioClock;
-#[doc(hidden)]
 #[cfg(feature = "quic")]
 pub use crate::quic::{QuicTransport, serve};
 #[doc(hidden)]
@@ -167,6 +164,9 @@ pub use crate::{
     value::wire::{WireError, decode, encode, encode_to_vec, encoded_size},
     value::{MalformedRecords, SessionRecords},
 };
+#[doc(hidden)]
+#[cfg(any(test, feature = "test-store"))]
+pub use crate::{clock::TokioClock, disk::faulty::FaultyDisk};
 
 // Test harnesses for other crates, such as `raft-kv`. They are used to test implementations of `Decider`, and to test
 // `Value` types whose keys can move from one group to another.

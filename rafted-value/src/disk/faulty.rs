@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::ThreadId;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -49,6 +50,7 @@ struct DiskState {
     fault: Option<(u64, Fault)>,
     crashed: bool,
     syncs: u64,
+    delay: Duration,
     capacity: Option<u64>,
     /// The error of a full disk; `StorageFull` if it is not set.
     full_as: Option<io::ErrorKind>,
@@ -64,10 +66,14 @@ struct DiskState {
 
 /// A disk in memory. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FaultyDisk {
+pub struct FaultyDisk {
     inner: Arc<Mutex<DiskState>>,
     during_sync: Hook,
 }
+
+// `StoreConfig` can contain a disk, and must stay unwind safe.
+impl std::panic::UnwindSafe for FaultyDisk {}
+impl std::panic::RefUnwindSafe for FaultyDisk {}
 
 /// A function that runs while a file is synced.
 #[derive(Clone, Default)]
@@ -93,6 +99,16 @@ impl FaultyDisk {
         self.inner.lock().crashed = true;
     }
 
+    /// Cuts the power during a later operation. This many operations succeed first.
+    pub fn cut_power_after(&self, operations: u64) {
+        self.fail_at(self.operations() + operations, Fault::Crash);
+    }
+
+    /// Delays each batch of the log in virtual time. A change also applies to a batch that is already waiting.
+    pub fn set_delay(&self, delay: Duration) {
+        self.inner.lock().delay = delay;
+    }
+
     /// Sets a function that runs during each sync of a file. The caller of the sync waits for it.
     pub(crate) fn during_sync(&self, hook: impl Fn() + Send + Sync + 'static) {
         *self.during_sync.0.lock() = Some(Arc::new(hook));
@@ -112,7 +128,7 @@ impl FaultyDisk {
     }
 
     /// Whether the disk has lost power, through `fail_at` or `cut_power`.
-    pub(crate) fn crashed(&self) -> bool {
+    pub fn crashed(&self) -> bool {
         self.inner.lock().crashed
     }
 
@@ -128,7 +144,7 @@ impl FaultyDisk {
     }
 
     /// Sets the maximum total size of all files.
-    pub(crate) fn set_capacity(&self, bytes: Option<u64>) {
+    pub fn set_capacity(&self, bytes: Option<u64>) {
         self.inner.lock().capacity = bytes;
     }
 
@@ -176,7 +192,7 @@ impl FaultyDisk {
     }
 
     /// Returns the disk after a loss of power. Each unsynced sector and directory entry is kept or lost at random.
-    pub(crate) fn restart(&self, seed: u64) -> FaultyDisk {
+    pub fn restart(&self, seed: u64) -> FaultyDisk {
         let mut random = StdRng::seed_from_u64(seed);
         // Some crashes lose everything that was not synced, some lose nothing, and most lose a part.
         let kept = [0.0, 0.5, 0.9, 1.0][random.random_range(0..4)];
@@ -368,6 +384,10 @@ impl DiskFile for FaultyFile {
 }
 
 impl Disk for FaultyDisk {
+    fn delay(&self) -> Duration {
+        self.inner.lock().delay
+    }
+
     fn create_dir_all(&self, _dir: &Path) -> io::Result<()> {
         Ok(())
     }

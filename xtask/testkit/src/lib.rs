@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 #[cfg(feature = "fleet")]
+pub mod faults;
+#[cfg(feature = "fleet")]
 pub mod fleet;
 #[cfg(feature = "metrics")]
 pub mod recorder;

@@ -1,6 +1,8 @@
 //! The size settings of a node's storage: log segments, the entry cache, and memory for reading the log at startup.
 
 use crate::config::ConfigError;
+#[cfg(any(test, feature = "test-store"))]
+use crate::disk::faulty::FaultyDisk;
 use crate::storage::wal::{MAX_SEGMENT_BYTES, WalConfig};
 
 /// The size settings of a node's storage, for [`Store::open_with_config`](crate::Store::open_with_config).
@@ -16,6 +18,8 @@ pub struct StoreConfig {
     log: WalConfig,
     #[cfg(any(test, feature = "test-store"))]
     pub(super) has_free_threads: bool,
+    #[cfg(any(test, feature = "test-store"))]
+    pub(super) disk: Option<FaultyDisk>,
 }
 
 /// The minimum size of a segment (one file of the log). A batch of writes may fill at most half a segment, and the
@@ -65,6 +69,13 @@ impl StoreConfig {
     #[cfg(any(test, feature = "test-store"))]
     pub fn with_free_threads(self) -> Self {
         Self { has_free_threads: true, ..self }
+    }
+
+    /// Makes a store in virtual time use `disk` instead of real files. Its log files may be as small as 16 KiB.
+    #[doc(hidden)]
+    #[cfg(any(test, feature = "test-store"))]
+    pub fn with_faulty_disk(self, disk: FaultyDisk, segment_bytes: u64) -> Self {
+        Self { disk: Some(disk), log: self.log.with_segment_bytes(segment_bytes), ..self }
     }
 
     pub(super) fn into_log(self) -> WalConfig {

@@ -50,7 +50,8 @@ impl Store {
     ) -> Result<Self, StoreError> {
         let threads = Threads::Simulated { are_free: config.has_free_threads };
         let environment = StoreEnvironment { threads, ..StoreEnvironment::simulated(Arc::new(clock)) };
-        Self::open_simulated_in(environment, Arc::new(RealDisk), dir.as_ref(), name, config.into_log())
+        let disk = config.disk.clone().map_or::<Arc<dyn Disk>, _>(Arc::new(RealDisk), |disk| Arc::new(disk));
+        Self::open_simulated_in(environment, disk, dir.as_ref(), name, config.into_log())
     }
 
     /// Opens a directory like [`Store::open_simulated_with_clock`], on the given disk.

@@ -190,7 +190,7 @@ impl Appender {
 
     /// Writes one batch, if there is one.
     pub(crate) fn step(&mut self) -> AppendStep {
-        lock(&self.shared.state).writing_since.get_or_insert_with(Instant::now);
+        lock(&self.shared.state).writing_since.get_or_insert_with(tokio::time::Instant::now);
         let step = self.write_next();
         if step != AppendStep::Full {
             lock(&self.shared.state).writing_since = None;

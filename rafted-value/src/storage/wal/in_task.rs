@@ -16,16 +16,16 @@ const SYNC: Duration = Duration::from_millis(1);
 impl Wal {
     /// Opens or creates the log in `dir`, and runs the appender in a task instead of a thread.
     pub(crate) fn open_in_task(disk: Arc<dyn Disk>, dir: &Path, config: WalConfig) -> Result<Wal, WalError> {
-        let (wal, appender) = Self::open_stepped(disk, dir, config)?;
+        let (wal, appender) = Self::open_stepped(disk.clone(), dir, config)?;
         let appender = Arc::new(Mutex::new(appender));
         *lock(&wal.handle.stepped) = Some(appender.clone());
-        drop(crate::runtime::spawn(run(appender, wal.handle.shared.clone())));
+        drop(crate::runtime::spawn(run(appender, wal.handle.shared.clone(), disk)));
         Ok(wal)
     }
 }
 
 /// Writes batches until the log is closed or has failed.
-async fn run(appender: Arc<Mutex<Appender>>, shared: Arc<WalShared>) {
+async fn run(appender: Arc<Mutex<Appender>>, shared: Arc<WalShared>, disk: Arc<dyn Disk>) {
     let mut last = AppendStep::Idle;
     while last != AppendStep::Stopped {
         match last {
@@ -34,6 +34,11 @@ async fn run(appender: Arc<Mutex<Appender>>, shared: Arc<WalShared>) {
             AppendStep::Wrote | AppendStep::Stopped => {}
         }
         tokio::time::sleep(SYNC).await;
+        let began = tokio::time::Instant::now();
+        while began.elapsed() < disk.delay() {
+            lock(&shared.state).writing_since.get_or_insert(began);
+            tokio::time::sleep(10 * SYNC).await;
+        }
         last = lock(&appender).step();
     }
 }

@@ -20,10 +20,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::index::{Index, Item, Location};
 use super::record::{BATCH_HEADER_BYTES, Record};
