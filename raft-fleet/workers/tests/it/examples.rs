@@ -1,8 +1,5 @@
 //! Runs the examples.
 
-#[allow(dead_code, reason = "this benchmark only has to compile here")]
-#[path = "../../examples/cost.rs"]
-mod cost;
 #[allow(dead_code, reason = "its `main` binds a fixed port")]
 #[path = "../../examples/pool.rs"]
 mod pool;
