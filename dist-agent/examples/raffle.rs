@@ -20,16 +20,16 @@ const KEPT: usize = 100;
 const QUIET_TICKS: u64 = 2;
 
 messages! {
-    pub struct Raffle {
+    pub(crate) struct Raffle {
         sold: u64,
         /// The numbers of the latest tickets.
         latest: Vec<u64>,
         winner: Option<u64>,
     }
 
-    pub enum RaffleCommand { Buy }
+    pub(crate) enum RaffleCommand { Buy }
 
-    pub struct Ticket {
+    pub(crate) struct Ticket {
         /// The ticket's position in the order of sale, starting at 1.
         place: u64,
         number: u64,

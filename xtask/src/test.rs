@@ -142,7 +142,7 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
         Work::Tidy => Ok(tidy::run() == ExitCode::SUCCESS),
         Work::Cargo { arguments, environment } => run_cargo(arguments, environment),
         Work::Check { arguments } => {
-            Ok(workspace::build(workspace::cargo(&[&["check"], *arguments].concat()))?.warnings == 0)
+            Ok(workspace::build(workspace::cargo(&[&["clippy"], *arguments].concat()))?.warnings == 0)
         }
         Work::Versions => dist::resolve().map(|()| true),
         Work::Script { words } => run_script(words),

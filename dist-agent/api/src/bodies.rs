@@ -90,3 +90,8 @@ requests! {
         limit?: u32,
     }
 }
+
+/// Distinguishes the value `null` from a missing field.
+fn even_null<'de, T: serde::Deserialize<'de>, D: serde::Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
+    serde::Deserialize::deserialize(field).map(Some)
+}

@@ -77,6 +77,9 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut Schema
     }
     for status in route.statuses {
         responses[status.to_string()] = json!({"description": "success"});
+        for name in route.answer_headers {
+            responses[status.to_string()]["headers"][name] = json!({"schema": {"type": "string"}});
+        }
     }
     if let Some(schema) = answer(answers) {
         responses["200"]["content"]["application/json"] = json!({"schema": schema});

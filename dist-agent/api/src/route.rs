@@ -32,6 +32,7 @@ pub struct Route {
     pub is_early: bool,
     pub(crate) description: &'static str,
     pub(crate) headers: &'static [Header],
+    pub(crate) answer_headers: &'static [&'static str],
     /// The error statuses that do not follow from the route's other properties.
     pub(crate) errors: &'static [u16],
     pub(crate) takes_bytes: bool,
@@ -56,6 +57,7 @@ impl Route {
             is_early: false,
             description,
             headers: &[],
+            answer_headers: &[],
             errors: &[],
             takes_bytes: false,
             media: None,

@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 use crate::bodies::*;
-use crate::headers::Header::*;
+use crate::headers::{Header::*, NEXT_CURSOR};
 use crate::role::Role;
 use crate::route::{BYTES, EVENTS, Endpoint, Route};
 
@@ -116,11 +116,12 @@ routes! {
     KEYS = GET "/v1/kv/{keyspace}", READ, kv::list(KeyListQuery, ()) -> KeyList,
         media: Some(EVENTS), errors: &[409, 413];
     /// Returns the value of a key, with an ETag. If the ETag matches `If-None-Match`, the status is 304.
-    KEY = GET "/v1/kv/{keyspace}/{key}", READ, kv::read((), ()) -> (),
+    KEY = GET "/v1/kv/{keyspace}/{key}", READ, kv::read((), ()) -> (), answer_headers: &["etag"],
         headers: &[IfMatch, IfNoneMatch, MaxAge], media: Some(BYTES), statuses: &[200, 304], errors: &[412];
     /// Writes the value of a key, and returns its ETag. Send the whole value, unencoded.
     PUT_KEY = PUT "/v1/kv/{keyspace}/{key}", WRITE, kv::put((), ()) -> (), takes_bytes: true,
-        headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep, ExpiresIn], statuses: &[204], errors: &[412, 415];
+        headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep, ExpiresIn], statuses: &[204], errors: &[412, 415],
+        answer_headers: &["etag", ExpiresIn.name()];
     /// Removes a key.
     DELETE_KEY = DELETE "/v1/kv/{keyspace}/{key}", WRITE, kv::delete((), ()) -> (),
         headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep], statuses: &[204], errors: &[412];
@@ -180,7 +181,8 @@ routes! {
     RECOVER = POST "/v1/recovery", ADMIN, recovery::apply((), Apply) -> Recovered, is_early: true;
     /// Returns one block of a backup, in the format of `ctl backup`. Unless the block is the last, the header
     /// `Next-Cursor` has the cursor of the next block.
-    BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409];
+    BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409],
+        answer_headers: &[NEXT_CURSOR];
     /// Restores one block of a backup. It is safe to retry after any error.
     RESTORE = POST "/v1/restore", ADMIN, restore::restore(RestoreQuery, ()) -> RestoreCounts,
         takes_bytes: true, errors: &[404];

@@ -295,7 +295,7 @@ pub struct Moment {
 
 impl Moment {
     /// The start of log time.
-    pub const ZERO: Self = Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1) };
+    pub(crate) const ZERO: Self = Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1) };
 
     /// Creates a `Moment` for tests. In a running node, the runtime passes one to the handler. Log time is in
     /// milliseconds since 1970.
@@ -323,7 +323,7 @@ impl Moment {
     }
 
     /// Returns the current tick: `floor(log_time / tick_interval)`.
-    pub fn tick(&self) -> u64 {
+    pub(crate) fn tick(&self) -> u64 {
         tick_at(self.log_time, self.tick_interval)
     }
 }

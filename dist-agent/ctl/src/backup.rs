@@ -152,7 +152,7 @@ fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, Ct
     let mut saved = attempt();
     for _ in 1..MAX_BEGINNINGS {
         let Err(CtlError::Refused { detail: Some(Detail::BackUpAgain), message, .. }) = &saved else { break };
-        eprintln!("{message}; the backup begins again");
+        eprintln!("the backup begins again after this error: {message}");
         saved = attempt();
     }
     let saved = saved.and_then(|saved| {

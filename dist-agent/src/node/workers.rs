@@ -106,13 +106,13 @@ fn group_row(group: &GroupOverview) -> WorkerRow {
         name: group.name.clone(),
         r#type: "group".into(),
         kind: group.kind.to_owned(),
-        balance: group.balance.map(str::to_owned),
+        balance: Some(group.balance.map(str::to_owned)),
         workers: group.load.members,
         busy: Some(group.load.busy),
         waiting: Some(group.load.waiting),
         restarts: Some(group.restarts),
-        failed_at: last.map(|last| rfc3339(last.at)),
-        failure,
+        failed_at: Some(last.map(|last| rfc3339(last.at))),
+        failure: Some(failure),
         ..WorkerRow::default()
     }
 }

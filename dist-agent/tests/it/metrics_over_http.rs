@@ -49,9 +49,10 @@ fn the_page_on_metrics_names_those_that_there_are_and_no_others() {
     let names = |text: &str, quote: char| -> BTreeSet<String> {
         text.split(quote).filter(|part| part.starts_with("dist_agent_")).map(str::to_owned).collect()
     };
-    let folder = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("src");
+    let folder = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap());
+    let files = ["src", "core/src"].map(|part| sources(&folder.join(part))).concat();
     // Skip `meanings.rs`, which only has the help texts of the metrics and records none.
-    let files = sources(&folder).into_iter().filter(|path| !path.ends_with("node/http/meanings.rs"));
+    let files = files.into_iter().filter(|path| !path.ends_with("node/http/meanings.rs"));
     let recorded: BTreeSet<String> =
         files.flat_map(|path| names(&std::fs::read_to_string(path).unwrap(), '"')).collect();
     assert_eq!(names(include_str!("../../../docs/metrics.md"), '`'), recorded);

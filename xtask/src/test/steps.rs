@@ -28,7 +28,7 @@ pub(super) enum Work {
         arguments: &'static [&'static str],
         environment: &'static [(&'static str, &'static str)],
     },
-    /// Runs `cargo check` with these arguments, and fails if there is a warning.
+    /// Runs `cargo clippy` with these arguments, and fails if there is a warning.
     Check {
         arguments: &'static [&'static str],
     },
@@ -106,6 +106,12 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         work: cargo(&["clippy", "--all-targets", "--", "-D", "warnings"]),
     },
     Step {
+        name: "lints of the attacks",
+        tier: Tier::Full,
+        needs: CLIPPY,
+        work: Work::Check { arguments: &["--test", "hostile"] },
+    },
+    Step {
         name: "docs",
         tier: Tier::Full,
         needs: None,
@@ -118,20 +124,20 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
     Step {
         name: "agents without the node",
         tier: Tier::Full,
-        needs: None,
+        needs: CLIPPY,
         work: Work::Check { arguments: &["-p", "dist-agent"] },
     },
     Step {
         name: "the node without OpenTelemetry",
         tier: Tier::Full,
-        needs: None,
+        needs: CLIPPY,
         work: Work::Check { arguments: &["-p", "dist-agent", "--features", "node"] },
     },
     // Without default features, these crates do not depend on each other, so one step can check them all.
     Step {
         name: "the independent crates without default features",
         tier: Tier::Full,
-        needs: None,
+        needs: CLIPPY,
         work: Work::Check {
             arguments: &[
                 "--no-default-features",

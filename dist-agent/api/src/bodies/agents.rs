@@ -1,6 +1,6 @@
 //! The bodies for agents, their effects, and quotas.
 
-use super::RawJson;
+use super::{RawJson, even_null};
 
 /// The maximum number of commands in one request.
 pub const MAX_BATCH_COMMANDS: usize = 1_000;
@@ -123,9 +123,4 @@ answers! {
 pub enum ListedQuota {
     Name(String),
     Details(QuotaRow),
-}
-
-/// Distinguishes the value `null` from a missing field.
-fn even_null<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<RawJson>, D::Error> {
-    serde::Deserialize::deserialize(field).map(Some)
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::even_null;
+
 answers! {
     Force {
         /// Proceeds even if the node's data may be needed by groups that have lost their majority.
@@ -40,7 +42,7 @@ answers! {
         places: Vec<String>,
         /// The assigned nodes whose program is too old to host a replica.
         unable: Vec<String>,
-        /// `active`, `hibernating` or `leaderless`.
+        #[schemars(extend("enum" = ["active", "hibernating", "leaderless"]))]
         state: String,
     }
     Redundancy {
@@ -72,6 +74,7 @@ answers! {
         shows_state: bool,
     }
     WhoAmI {
+        #[schemars(extend("enum" = ["read", "write", "admin"]))]
         role: String,
         /// The client's name; null if the node has no list of clients.
         name: Option<String>,
@@ -85,7 +88,9 @@ answers! {
     /// `type` is `group` or `registry`. A registry has `mode` and `nodes`, and a group has the other optional fields.
     WorkerRow {
         name: String, r#type: String, kind: String, node: String, workers: usize, mode?: String, nodes?: Vec<String>,
-        balance: Option<String>, busy?: usize, waiting?: usize, restarts?: u64,
-        failed_at: Option<String>, failure: Option<String>,
+        busy?: usize, waiting?: usize, restarts?: u64,
+        #[serde(deserialize_with = "even_null")] balance?: Option<String>,
+        #[serde(deserialize_with = "even_null")] failed_at?: Option<String>,
+        #[serde(deserialize_with = "even_null")] failure?: Option<String>,
     }
 }

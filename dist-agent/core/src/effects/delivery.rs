@@ -2,7 +2,7 @@
 //! handler's request to send a command to another agent, or data to a *sink* (an external system). Effects wait in the
 //! *outbox* of the sending agent.
 //!
-//! This task finds the waiting effects. `effect_schedule.rs` decides which of them go next, and `effect_turn.rs`
+//! This task finds the waiting effects. `schedule.rs` decides which of them go next, and `turn.rs`
 //! carries them out. The effects of one agent to one target form a *lane*, and a *turn* is one attempt to carry out a
 //! lane's effects.
 //!

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Because the outbox is part of the stored agent, a command and its effects are committed together. The leader of the
-//! shard carries out the waiting effects (`agents/effect_delivery.rs`).
+//! shard carries out the waiting effects (`delivery.rs`).
 
 use std::ops::Range;
 

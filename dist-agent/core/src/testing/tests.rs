@@ -201,7 +201,9 @@ fn a_timeout_that_panics_fails_the_test() {
 }
 
 #[test]
-#[should_panic(expected = "the module \"diary\" is not in this test: add .with::<dist_agent::testing::tests::Diary>()")]
+#[should_panic(
+    expected = "the module \"diary\" is not in this test: add .with::<dist_agent_core::testing::tests::Diary>()"
+)]
 fn a_forgotten_module_is_named() {
     TestAgents::new().agent::<Diary>(QUOTA, "ann");
 }

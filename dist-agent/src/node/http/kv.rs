@@ -20,6 +20,9 @@ use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::{Shared, expiry};
 use crate::node::http::answer::Answer;
 
+// The limit on bodies enforces the limit on values.
+const _: () = assert!(dist_agent_api::bodies::MAX_BODY_BYTES == dist_agent_core::blob::MAX_VALUE_BYTES);
+
 /// Lists keys in byte order, or watches them.
 pub(super) async fn list(
     State(shared): State<Shared>,

@@ -33,7 +33,7 @@ impl Harness {
     }
 
     fn moment(&self) -> Moment {
-        Moment { log_time: LogTime::from_millis(self.now), tick_interval: Duration::from_secs(1) }
+        Moment::new(LogTime::from_millis(self.now), Duration::from_secs(1))
     }
 
     fn command(&mut self, command: Value) -> Value {
@@ -42,7 +42,7 @@ impl Harness {
         let state = self.state.as_deref().map(|bytes| StoredState { version: 1, form: 0, bytes });
         let module = self.registry.module(self.id.module()).unwrap();
         let handled = module.command(self.moment(), &self.id, state, (1, &bytes), &crate::Caller::Program).unwrap();
-        self.schedule = self.schedule.after_command(handled.on_tick, self.moment().tick());
+        self.schedule = self.schedule.after_command(handled.on_tick, self.now / 1_000);
         self.put(handled.next);
         serde_json::from_str(codec.reply(&handled.reply).unwrap().get()).unwrap()
     }
@@ -62,7 +62,12 @@ impl Harness {
         let query = codec.query(query.to_string().as_bytes(), Integers::Exact).unwrap();
         let module = self.registry.module(self.id.module()).unwrap();
         let answer = module
-            .query(Moment::ZERO, &self.id, StoredState { version: 1, form: 0, bytes }, (module.query_version(), &query))
+            .query(
+                Moment::new(Default::default(), Duration::from_secs(1)),
+                &self.id,
+                StoredState { version: 1, form: 0, bytes },
+                (module.query_version(), &query),
+            )
             .unwrap();
         serde_json::from_str(codec.answer(&answer).unwrap().get()).unwrap()
     }
@@ -70,7 +75,7 @@ impl Harness {
     fn pass_seconds(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now += 1_000;
-            if self.schedule.due().is_some_and(|due| due <= self.moment().tick()) {
+            if self.schedule.due().is_some_and(|due| due <= self.now / 1_000) {
                 self.fire();
             }
         }
@@ -85,7 +90,7 @@ impl Harness {
         let module = self.registry.module(self.id.module()).unwrap();
         let bytes = self.state.as_deref().unwrap();
         let handled = module.timeout(self.moment(), &self.id, StoredState { version: 1, form: 0, bytes }).unwrap();
-        self.schedule = Schedule::after_timeout(handled.on_tick, self.moment().tick());
+        self.schedule = Schedule::after_timeout(handled.on_tick, self.now / 1_000);
         self.put(handled.next);
     }
 

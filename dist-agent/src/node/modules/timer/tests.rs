@@ -39,7 +39,8 @@ fn many_or_large_notes_all_get_out_in_order_and_the_timer_then_ends() {
         let mut state = Some(SinkTimer { pending: pending.collect(), fired: Vec::new() });
         let mut sent = Vec::new();
         while let Some(before) = state {
-            let outcome: Outcome<SinkTimer, ()> = before.fire(Moment::ZERO);
+            let outcome: Outcome<SinkTimer, ()> =
+                before.fire(Moment::new(Default::default(), std::time::Duration::from_secs(1)));
             let bytes: usize = outcome.effects().iter().map(dist_agent_core::effects::bytes_of).sum();
             assert!((1..=MAX_NOTES_PER_TICK).contains(&outcome.effects().len()) && bytes <= MAX_EFFECT_BYTES);
             sent.extend_from_slice(outcome.effects());
