@@ -136,8 +136,10 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
             run_cargo(&["test", "--no-fail-fast"].into_iter().chain(packages).collect::<Vec<_>>(), &[])
         }
         Work::LongTests => {
+            // Long tests put more load on the machine than quick ones, so fewer run at the same time.
+            let threads = format!("--test-threads={}", std::thread::available_parallelism()?.get() + 2);
             let skip: &[&str] = if tier == Tier::All { &[] } else { &["--skip", "::heavy_"] };
-            run_cargo(&[&["test", "--no-fail-fast", "--tests", "--", "--ignored"], skip].concat(), &[])
+            run_cargo(&[&["test", "--no-fail-fast", "--tests", "--", "--ignored", &threads], skip].concat(), &[])
         }
         Work::Tidy => Ok(tidy::run() == ExitCode::SUCCESS),
         Work::Cargo { arguments, environment } => run_cargo(arguments, environment),

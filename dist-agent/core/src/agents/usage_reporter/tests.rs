@@ -63,7 +63,7 @@ async fn failing_reports_are_a_health_problem_until_the_counts_are_right_again()
 
     let began = Instant::now();
     fleet.remove_group(GROUP_NAME).await.unwrap();
-    let ended = crate::AgentId::new(DEFAULT_QUOTA, "counter", "a").unwrap();
+    let ended = AgentId::new(DEFAULT_QUOTA, Present::MODULE, "a").unwrap();
     agents.inner.keyspace.command(ended.as_stored(), AgentCommand::Drop { incarnation }).await.unwrap();
     until("the problem appears", async || problem().is_some()).await;
     assert!(began.elapsed() >= STALE_AFTER);
