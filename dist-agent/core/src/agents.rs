@@ -442,7 +442,7 @@ impl Agents {
 
     /// Runs an encoded command once. With an idempotency key, the command runs only once even if another process sends
     /// it again. The agent's module must be registered on this node. The command and the reply are values of the
-    /// module's types, encoded with [`Wire`](crate::wire::Wire).
+    /// module's types, encoded with [`Wire`](crate::Wire).
     pub async fn command_bytes(
         &self,
         id: &AgentId,

@@ -53,5 +53,6 @@ pub(crate) const WIDE_BUDGET_FORMS: u32 = 4;
 /// Refused effects become dead letters, and single effects can be changed.
 pub const LOSSLESS_FORMS: u32 = 4;
 
-#[cfg(all(test, feature = "node"))]
+#[cfg(test)]
+#[cfg(feature = "node")]
 mod tests;

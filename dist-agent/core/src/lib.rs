@@ -38,7 +38,7 @@ pub use crate::builder::AgentsBuilder;
 pub use crate::caller::Caller;
 pub use crate::config::AgentsConfig;
 pub use crate::effects::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
-pub use crate::error::AgentError;
+pub use crate::error::{AgentError, IdempotencyKey};
 pub use crate::id::AgentId;
 pub use crate::listeners::Tells;
 pub use crate::listeners::feed::Position;

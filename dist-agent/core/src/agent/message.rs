@@ -54,7 +54,7 @@ rafted_value::messages! {
         pub tick_millis: u64,
         pub schedule: Schedule,
         /// The encoded state, or `None` if the agent has ended (its state was removed). The cell of an ended agent may
-        /// be kept for a while; see [`AgentCell::end_agent`].
+        /// be kept for a while; see `AgentCell::end_agent`.
         pub state: Option<Vec<u8>>,
         pub outbox: Option<Box<Outbox>>,
         /// A random number that identifies this state among all states that the agent ever has. It is 0 unless the
@@ -145,7 +145,7 @@ rafted_value::messages! {
         FromProgram(UserCommand),
         /// A command for the module's handler, from any other caller. As in `Decided`, the box must come first.
         From { sender: Box<Sender>, command: UserCommand },
-        /// Takes or releases a [`Claim`].
+        /// Takes or releases a `Claim`.
         Claim(Box<ClaimRequest>),
         /// Turns the dead letters into waiting effects if `send` is `true`. Otherwise, drops them.
         DeadLetters { incarnation: u64, send: bool },

@@ -419,7 +419,7 @@ pub trait Module: Send + Sync {
         state: StoredState<'_>,
         query: (u32, &[u8]),
     ) -> Result<Vec<u8>, HandlerError>;
-    /// Prepares a query for a node that has refused its version; see [`conversions::adapt_query`].
+    /// Prepares a query for a node that has refused its version; see `conversions::adapt_query`.
     fn adapt_query(&self, refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)>;
     /// Converts an answer from the format of the earlier `version` to the module's current format.
     fn read_answer(&self, version: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError>;

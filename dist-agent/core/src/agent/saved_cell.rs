@@ -1,5 +1,5 @@
 //! The formats in which earlier releases of dist-agent stored an agent. Backups, and messages between nodes, still use
-//! the format of the first two releases, [`SavedCell`].
+//! the format of the first two releases, `SavedCell`.
 
 use raft_kv::OlderForm;
 use rafted_value::{WireError, decode, encode_to_vec};
@@ -21,12 +21,12 @@ rafted_value::messages! {
 }
 
 impl AgentCell {
-    /// Encodes the agent as a [`SavedCell`].
+    /// Encodes the agent as a `SavedCell`.
     pub fn to_saved(&self) -> Result<Vec<u8>, WireError> {
         encode_to_vec(&SavedCell::from(self.clone()))
     }
 
-    /// Decodes a [`SavedCell`]. The fields `name` and `form` of the result are 0.
+    /// Decodes a `SavedCell`. The fields `name` and `form` of the result are 0.
     pub(crate) fn from_saved(bytes: &[u8]) -> Result<Self, WireError> {
         decode::<SavedCell>(bytes).map(OlderForm::upgrade)
     }

@@ -27,7 +27,7 @@ pub(crate) const MAX_NEW_EFFECTS: usize = 10_000;
 /// Replaces [`MAX_EFFECTS`] for a command whose refusal is final, such as an effect or a sink's answer. The agent's own
 /// effects may be waiting for such a command, so it must have room even after the largest ordinary command.
 pub(crate) const MAX_EFFECTS_FOR_FOLLOW_UPS: usize = MAX_EFFECTS + MAX_NEW_EFFECTS;
-/// The maximum number of waiting effects, including the new ones, before [`LOSSLESS_SINCE`].
+/// The maximum number of waiting effects, including the new ones, before `LOSSLESS_SINCE`.
 pub const FORMER_MAX_EFFECTS: usize = 256;
 /// The maximum total size of an agent's waiting effects.
 pub const MAX_EFFECT_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ pub(crate) const MAX_HOPS: u8 = 32;
 /// The maximum number of dead letters before [`KEEPS_LETTERS_SINCE`].
 const FORMER_MAX_DEAD: usize = 16;
 /// The serial number of an effect also stores when the effect was made: in the n-th hour of an epoch, the numbers are
-/// above `n * SERIALS_PER_HOUR`. An effect with a number below this constant is from before [`LOSSLESS_SINCE`].
+/// above `n * SERIALS_PER_HOUR`. An effect with a number below this constant is from before `LOSSLESS_SINCE`.
 const SERIALS_PER_HOUR: u64 = 10_000_000_000;
 /// Within an hour, the numbers rise by at least this much per millisecond, which is more effects than an agent can
 /// make. A recovery from a lost majority may roll an outbox back. Its new effects then still get higher numbers than
@@ -125,7 +125,7 @@ impl EffectId {
     }
 
     /// Returns the position by which a target detects duplicates, or `None` for an effect from before
-    /// [`LOSSLESS_SINCE`].
+    /// `LOSSLESS_SINCE`.
     pub(crate) fn position(self) -> Option<Position> {
         let Self { epoch: OutboxEpoch { log_time, index }, serial } = self;
         let hours = (serial / SERIALS_PER_HOUR).checked_sub(1)?;
@@ -187,7 +187,7 @@ impl Outbox {
         }
     }
 
-    /// Whether the rules of [`LOSSLESS_SINCE`] apply. Once they do, they also apply to commands from older programs.
+    /// Whether the rules of `LOSSLESS_SINCE` apply. Once they do, they also apply to commands from older programs.
     pub(crate) fn is_lossless(&self, context: &Context<'_>) -> bool {
         written_version(context) >= LOSSLESS_SINCE || self.was_lossless()
     }
@@ -380,7 +380,7 @@ impl Outbox {
         self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum()
     }
 
-    /// Adds a letter even if there is no room. Before [`LOSSLESS_SINCE`], this evicts the oldest letters.
+    /// Adds a letter even if there is no room. Before `LOSSLESS_SINCE`, this evicts the oldest letters.
     fn force_letter(&mut self, context: &Context<'_>, letter: DeadLetter) {
         self.dead.push(letter);
         let is_over_limit = |outbox: &Self| match written_version(context) >= KEEPS_LETTERS_SINCE {

@@ -63,7 +63,7 @@ const NO_EXPIRY: u64 = u64::MAX;
 /// The error for bytes that are not a valid backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// The file does not begin with [`MAGIC`] and a version.
+    /// The file does not begin with `MAGIC` and a version.
     #[error("it is not a dist-agent backup")]
     NoBackup,
     /// The file must be unpacked first.

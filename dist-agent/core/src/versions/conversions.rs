@@ -4,7 +4,7 @@
 //! [`Agent::upgrade`].
 //!
 //! No hand-written function converts replies, queries or answers. Across such a change, they are identified by
-//! fingerprints of their types instead ([`TypeFingerprints`]). So they still work if only the state has changed.
+//! fingerprints of their types instead (`TypeFingerprints`). So they still work if only the state has changed.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;

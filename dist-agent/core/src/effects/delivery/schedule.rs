@@ -66,7 +66,7 @@ pub(super) enum TurnEnd {
     Failed(String),
 }
 
-/// A summary of the agents whose effects have been waiting for at least [`STUCK_AFTER`].
+/// A summary of the agents whose effects have been waiting for at least `STUCK_AFTER`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StuckEffects {
     /// The number of agents with stuck effects.

@@ -14,7 +14,7 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 /// Older pages leave the copy early if the newer ones have this many bytes.
 const MAX_BYTES: usize = 4 << 20;
 
-/// A message in a [`Page`].
+/// A message in a `Page`.
 #[derive(Debug)]
 pub struct CopiedMessage {
     pub told: Told,
