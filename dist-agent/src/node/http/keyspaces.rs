@@ -1,5 +1,7 @@
 //! The routes for keyspaces and their shards.
 
+use std::collections::BTreeMap;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -10,7 +12,8 @@ use dist_agent_core::blob::Blob;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, Kv, KvError, Policy, PutOutcome};
-use serde_json::{Map, Value, json};
+use serde::de::IgnoredAny;
+use serde_json::json;
 
 use super::Shared;
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
@@ -133,7 +136,7 @@ fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
         return Ok(None);
     }
     // Accept only a JSON object. serde would also accept an array, and take its items as the fields in order.
-    let fields: Map<String, Value> = from_json(body)?;
+    let fields: BTreeMap<String, IgnoredAny> = from_json(body)?;
     if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) }
 }
 

@@ -157,6 +157,7 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
 }
 
 fn from_json<T: Wire + DeserializeOwned + Serialize>(json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
+    losses::check_reserved(json).map_err(CodecError)?;
     let value: T = read_json(json).map_err(|error| CodecError(plain(&error.to_string())))?;
     losses::check(json, &value, integers).map_err(CodecError)?;
     encode_to_vec(&value).map_err(error)
@@ -254,6 +255,15 @@ fn plain(message: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_inside_a_string_is_never_parsed() {
+        let read = |text: &str| from_json::<crate::Json>(text.as_bytes(), Integers::Exact);
+        for name in ["$serde_json::private::RawValue", r"\u0024serde_json::private::RawValue"] {
+            assert!(read(&format!(r#"[{{ "{name}": "1"}}]"#)).unwrap_err().0.contains("is reserved"), "{name}");
+            assert!(read(&format!(r#"{{"text": "{name}"}}"#)).is_ok(), "{name}");
+        }
+    }
 
     #[test]
     fn a_result_may_have_its_names_in_either_case() {
