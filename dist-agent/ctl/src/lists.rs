@@ -92,8 +92,8 @@ pub(super) fn agents(client: &Client, quota: Option<&str>, module: Option<&str>)
     let mut all = match quota {
         Some(name) => agents_of(client, &[name.to_owned()], query.module)?,
         None => match client.list(&routes::ALL_AGENTS.at(&[]).query(&query)) {
-            // Nodes of earlier releases lack this route.
-            Err(CtlError::Refused { code: Some(Code::NotFound), .. }) => {
+            // Nodes of earlier releases lack this route. The first release answers 403 for an unknown route.
+            Err(CtlError::Refused { code: Some(Code::NotFound | Code::Forbidden), .. }) => {
                 agents_of(client, &quota::names(client)?, query.module)?
             }
             listed => listed?.body.agents,

@@ -20,8 +20,8 @@ pub enum Detail {
     NotPaused,
     /// The backup cannot continue, but a new backup may succeed.
     BackUpAgain,
+    /// A detail that only a newer node knows.
     #[serde(other)]
-    #[schemars(skip)]
     Unknown,
 }
 

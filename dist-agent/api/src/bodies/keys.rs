@@ -1,5 +1,7 @@
 //! The bodies for keys, keyspaces and shards.
 
+const PHASES: [&str; 7] = ["fresh", "serving", "receiving", "sending", "frozen", "dropped", "unknown"];
+
 requests! {
     KeyListQuery {
         prefix?: String, cursor?: String, limit?: u32,
@@ -14,7 +16,8 @@ answers! {
     /// is created without any field begins with one shard, and adapts to the load.
     #[schemars(deny_unknown_fields)]
     Policy {
-        min_shards?: u32, max_shards?: u32, replicas?: u32, max_keys_per_shard?: u64, max_bytes_per_shard?: u64,
+        #[schemars(range(min = 1, max = 4_096))] min_shards?: u32,
+        max_shards?: u32, replicas?: u32, max_keys_per_shard?: u64, max_bytes_per_shard?: u64,
         /// A shard that gets more commands and queries per second is split. With the special value 700000, a shard is
         /// split if it uses 70 % of a core.
         max_load_per_shard?: u64,
@@ -34,8 +37,7 @@ answers! {
         group: String, lower: u32, upper: u32, keys: Option<u64>, bytes: Option<u64>,
         /// The cumulative load. An ordinary command or query adds 1. The total drops when the leader changes.
         load: Option<u64>,
-        /// `fresh`, `serving`, `receiving`, `sending`, `frozen`, `dropped` or `unknown`.
-        phase: String,
+        #[schemars(extend("enum" = PHASES))] phase: String,
         /// The hashes that are moving to or from the shard.
         moving?: RangeRow,
     }
@@ -43,7 +45,8 @@ answers! {
     AllShards { shards: Vec<ShardOfAll>, missing: Vec<String>, next?: String }
     /// A shard with the hashes from `lower` to `upper`. Its numbers are null if its leader did not answer.
     ShardOfAll {
-        keyspace: String, group: String, lower: u32, upper: u32, leader: Option<String>, phase: String,
+        keyspace: String, group: String, lower: u32, upper: u32, leader: Option<String>,
+        #[schemars(extend("enum" = PHASES))] phase: String,
         keys: Option<u64>, bytes: Option<u64>, load_per_second: Option<f64>,
         /// The hashes that are moving to another shard.
         moving?: RangeRow,
