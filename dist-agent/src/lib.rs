@@ -19,13 +19,13 @@ extern crate self as dist_agent;
 mod node;
 
 pub use dist_agent_core::{
-    Agent, AgentError, AgentHandle, AgentHook, AgentId, Agents, AgentsBuilder, AgentsConfig, Caller, Change, Delivery,
-    Effect, Identity, Keys, Listener, LogTime, Moment, NotDelivered, OnTick, Outcome, Position, QuotaLimits, Quotas,
-    Rate, Received, Role, Sink, SinkAnswer, Tells, budget, messages, testing, versions,
+    Agent, AgentError, AgentHandle, AgentHook, AgentId, Agents, AgentsBuilder, AgentsConfig, Caller, Change, Context,
+    Delivery, Effect, Identity, Keys, List, Listener, LogTime, Map, Moment, NotDelivered, OnTick, Outcome, Position,
+    QuotaLimits, Quotas, Rate, Received, Role, Sink, SinkAnswer, Tells, Upgrade, budget, messages, testing, versions,
 };
 #[cfg(feature = "workers")]
 pub use {dist_agent_core::AgentStateStore, fleet_workers};
-pub use {raft_fleet, raft_kv};
+pub use {dist_agent_core::dist_agent_macros::agent, raft_fleet, raft_kv};
 
 #[cfg(feature = "node")]
 pub use crate::node::{Node, NodeBuilder, NodeHandle, axum, modules};
@@ -44,6 +44,7 @@ pub mod requests {
     };
     pub use dist_agent_core::error::IdempotencyKey;
     pub use dist_agent_core::listeners::listening::ListenRequest;
+    pub use dist_agent_core::methods::context::{Sent, Timer};
     pub use dist_agent_core::quotas::client::Quota;
     pub use raft_kv::request::KeyChange;
 }
@@ -83,14 +84,14 @@ pub use dist_agent_core::agent::message::AGENTS_KEYSPACE;
 #[doc(hidden)]
 pub use dist_agent_core::agent::module_registry::Registry;
 #[doc(hidden)]
-pub use dist_agent_core::dist_agent_macros;
-#[doc(hidden)]
 pub use dist_agent_core::error::MAX_CLIENT_BYTES;
 #[doc(hidden)]
 #[allow(deprecated, reason = "programs may use it")]
 pub use dist_agent_core::former_names::*;
 #[doc(hidden)]
 pub use dist_agent_core::id::{MAX_KEY_BYTES, MAX_NAME_BYTES, check_name};
+#[doc(hidden)]
+pub use dist_agent_core::{dist_agent_macros, generated};
 #[doc(hidden)]
 pub use rafted_value;
 #[cfg(feature = "node")]

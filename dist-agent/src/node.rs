@@ -203,6 +203,12 @@ impl NodeBuilder {
         if !self.modules.has_name(<modules::Topic as dist_agent_core::agent::Agent>::MODULE) {
             self = self.agent::<modules::Topic>().show_state::<modules::Topic>().listeners::<modules::Topic>();
         }
+        if !self.modules.has_name(<modules::JsonList as crate::Agent>::MODULE) {
+            self = self.agent::<modules::JsonList>().show_state::<modules::JsonList>();
+        }
+        if !self.modules.has_name(<modules::Schedule as crate::Agent>::MODULE) {
+            self = self.agent::<modules::Schedule>().show_state::<modules::Schedule>().listeners::<modules::Schedule>();
+        }
         // The node runs version 2 of the module `timer`, whose state type is `SinkTimer`. The program may have called
         // `show_state` with `Timer`, the type of version 1, which cannot read these states. So override that call.
         self.show_state::<modules::SinkTimer>()

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use rafted_value::{Context, LogTime, Wire};
 
+use crate::rows::Rows;
+
 pub use self::older::{OlderForm, OlderForms};
 
 /// The value of one key in a keyspace.
@@ -24,8 +26,7 @@ pub use self::older::{OlderForm, OlderForms};
 /// entry was written. [`KeyedValue::deadline`] cannot call `written_version`, so the behaviour of `deadline` must never
 /// change. If you need new rules for deadlines, let your commands compute the deadline and store it in the value.
 ///
-/// A command replaces the value as a whole. Keep the parts of a large value behind `Arc`s, so that the new value is
-/// cheap to build.
+/// A command replaces the value as a whole. So keep data that grows in [`Rows`].
 pub trait KeyedValue: Wire + Clone {
     /// The name of the type in keyspaces and in messages: 1 to 128 characters from `A-Z a-z 0-9 _ . -`. Never change
     /// it.
@@ -235,6 +236,16 @@ pub trait KeyedValue: Wire + Clone {
     /// shard's bytes. The default implementation does not count memory behind pointers.
     fn size(&self) -> u64 {
         size_of::<Self>() as u64
+    }
+
+    /// Returns the value's field of the type [`Rows`], if it has one. Implement [`KeyedValue::rows_mut`], too.
+    fn rows(&self) -> Option<&Rows> {
+        None
+    }
+
+    /// Returns the same field as [`KeyedValue::rows`].
+    fn rows_mut(&mut self) -> Option<&mut Rows> {
+        None
     }
 
     /// Returns the log time at which [`KeyedValue::timeout`] should run, if any. The result must depend on the value

@@ -17,6 +17,7 @@ mod shard;
 mod blocking;
 mod policy;
 mod keyed_value;
+mod rows;
 mod hash;
 mod forms;
 
@@ -27,6 +28,7 @@ pub use crate::kv::client::Client;
 pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
 pub use crate::policy::{Policy, PolicyBuilder, PolicyError};
+pub use crate::rows::{Collection, RowError, Rows};
 pub use crate::shard::{Precondition, ShardId, ShardStats, written_version};
 pub use crate::types::hook::{KeyEvent, KeyedHook};
 pub use crate::types::registry::KeyedTypes;
@@ -48,6 +50,7 @@ pub mod limits {
     pub use crate::kv::keyspace::MAX_WATCHED_KEYS;
     pub use crate::policy::MAX_SHARDS;
     pub use crate::routing::request::DEFAULT_TIMEOUT;
+    pub use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES};
     pub use crate::shard::{
         KEPT_FOR as REPLIES_KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES,
         MAX_KEYS_PER_REQUEST, MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, WINDOW as MAX_OPEN_SERIALS,
@@ -70,6 +73,7 @@ pub use crate::{
     kv::data_meter::DataMeter,
     kv::keyspace::{PrefixCursor, Subscription},
     routing::admission::Permit,
+    rows::{RowChanges, batch::RowBatch},
     shard::{
         Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
         Position, Remembered, ShardActivity, TEXT, Tally, Tenure, Ticked, time_of_version,

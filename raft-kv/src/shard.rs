@@ -33,6 +33,8 @@ mod copying;
 mod decisions;
 mod timeouts;
 mod sequences;
+mod row_store;
+mod moving_rows;
 mod cells;
 mod load;
 mod changes;
@@ -53,7 +55,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{
-    Context, Decider, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode,
+    Context, Decider, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table, UpgradeError, Value, decode,
+    encode,
 };
 
 use self::archive::Key;
@@ -70,12 +73,14 @@ use self::load::QueryLoads;
 use self::named_requests::Rules;
 use self::ownership::{Owner, Ownership};
 use self::receipts::{NameHash, hash_name};
+use self::row_store::RowUpdate;
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::forms::{
-    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, RECEIPTS_SINCE, SEQUENCES_SINCE, SHARD, SHARED_ENTRIES_SINCE,
+    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, RECEIPTS_SINCE, ROWS_SINCE, SEQUENCES_SINCE, SHARD, SHARED_ENTRIES_SINCE,
 };
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next, Outcome};
+use crate::rows::Rows;
 
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
@@ -90,7 +95,7 @@ pub use self::message::{
     PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
     ShardStats, StepTaken, Ticked, VersionedReply,
 };
-pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace};
+pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace, StagedRows};
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::sequences::Position;
@@ -109,6 +114,10 @@ pub struct Shard<K: KeyedValue> {
     cells: Cells<K>,
     /// The keys that this shard has received so far as the target of a move.
     received: Cells<K>,
+    /// The rows of the keys in `cells` and `received`.
+    table: Table,
+    /// The log time, in µs, up to which writers have used the rate that a move allows them (`moving_rows.rs`).
+    rate_used_until: u64,
     /// The fragments received so far of a key that is too large for one chunk.
     partial: Option<Partial>,
     /// The changes since the current round of a move began.
@@ -153,6 +162,8 @@ impl<K: KeyedValue> Default for Shard<K> {
             load: 0,
             cells: Cells::default(),
             received: Cells::default(),
+            table: Table::default(),
+            rate_used_until: 0,
             partial: None,
             changed: Changes::default(),
             round: Changes::default(),
@@ -201,6 +212,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             {
                 ShardReply::Moved { wait: true, to: None }
             }
+            ShardCommand::StageRows(page) => self.stage_rows(context, *page),
             ShardCommand::Pause { id } => self.pause(context, id),
             ShardCommand::Resume { id, keep_ms } => self.resume(context, id, keep_ms),
             ShardCommand::Run(run) if run.is_in_sequence() => self.run_in_sequence(context, run),
@@ -253,6 +265,11 @@ impl<K: KeyedValue> Value for Shard<K> {
         }
         if matches!(command, ShardCommand::Run(run) if run.is_in_sequence()) && version >> SCHEMA_BITS < SEQUENCES_SINCE
         {
+            return None;
+        }
+        let has_rows =
+            matches!(command, ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }));
+        if has_rows && version >> SCHEMA_BITS < ROWS_SINCE {
             return None;
         }
         let has_retention = matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.has_retention());
@@ -425,10 +442,12 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.next_deadline(self.ownership.served()?)
     }
 
-    /// Whether the shard needs a `Tick` command to remove expired checkpoints or records of named requests.
+    /// Whether the shard needs a `Tick` command to remove garbage rows, expired checkpoints or records of named requests.
     pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
         let earlier = LogTime::from_millis(now.as_millis().saturating_sub(CLEANED_AFTER.as_millis() as u64));
-        self.checkpoints.needs_cleaning(now) || (has_receipts(context) && self.cells.has_expired_requests(earlier))
+        self.checkpoints.needs_cleaning(now)
+            || self.has_garbage(now)
+            || (has_receipts(context) && self.cells.has_expired_requests(earlier))
     }
 
     /// Runs a user's command. Sets `has_run` if the command counts as run ([`Outcome::ran`]).
@@ -445,6 +464,11 @@ impl<K: KeyedValue> Shard<K> {
             return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
         let now = context.log_time();
+        if self.is_throttled(hash, now)
+            && self.value(&key).is_none_or(|value| value.rows().and_then(Rows::identity).is_some())
+        {
+            return ShardReply::Moved { wait: true, to: None };
+        }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
         if let Some(once) = &once {
             match self.cells.check(hash, &key, once, rules, now) {
@@ -468,9 +492,11 @@ impl<K: KeyedValue> Shard<K> {
         }
         let before = context.is_hooked().then(|| self.cells.record_of(&key).cloned());
         let next_version = self.next_version(now);
-        let (reply, version, ran) = self.cells.update(hash, &key, (next_version, now), |current| {
+        let (reply, version, ran, rows) = self.cells.update(hash, &key, (next_version, now), |current| {
             let value = current.map(|record| &record.value);
-            let Outcome { next, reply, load, ran } = K::command_in(context, value, &key, command);
+            let context = context.with_table(&self.table, next_version);
+            let Outcome { mut next, reply, load, ran } = K::command_in(&context, value, &key, command);
+            let rows = RowUpdate::take(value, &mut next);
             self.load = self.load.saturating_add(u64::from(load));
             let version = match &next {
                 Next::Keep => current.map(|record| record.version),
@@ -480,8 +506,9 @@ impl<K: KeyedValue> Shard<K> {
             if version != current.map(|record| record.version) {
                 self.journal.add(&key, now);
             }
-            (next, (load, (reply, version, ran)))
+            (next, (load, (reply, version, ran, rows)))
         });
+        self.update_rows(&key, rows, now);
         (self.last_version, *has_run) = (next_version, ran);
         self.mark_changed(hash, &key);
         if let Some(before) = before.filter(|_| ran) {
@@ -507,7 +534,9 @@ impl<K: KeyedValue> Shard<K> {
         keys.truncate(limit);
         for key in &keys {
             let hash = KeyHash::of(key.as_str());
+            let rows = RowUpdate::take(self.value(key.as_str()), &mut Next::Remove);
             self.cells.apply(hash, key.as_str(), Next::Remove, 0, (1, LogTime::default()));
+            self.update_rows(key.as_str(), rows, context.log_time());
             self.mark_changed(hash, key.as_str());
             self.journal.add(key.as_str(), context.log_time());
         }
@@ -546,7 +575,7 @@ impl<K: KeyedValue> Shard<K> {
     /// If the key's range is being copied to another shard, marks the key as changed, so that the next round copies it
     /// again.
     fn mark_changed(&mut self, hash: KeyHash, key: &str) {
-        if self.ownership.tracked_range().is_some_and(|range| range.contains(hash)) {
+        if self.is_copying(hash) {
             self.changed.keys.insert(Key::new(key));
         }
     }
@@ -554,7 +583,7 @@ impl<K: KeyedValue> Shard<K> {
     /// Like [`Self::mark_changed`], but for one receipt of the key (`receipts.rs`).
     fn mark_receipt_changed(&mut self, hash: KeyHash, key: &str, receipt: Option<NameHash>) {
         if let Some(name) = receipt
-            && self.ownership.tracked_range().is_some_and(|range| range.contains(hash))
+            && self.is_copying(hash)
         {
             self.changed.receipts.insert((Key::new(key), name));
         }

@@ -161,6 +161,7 @@ pub use crate::{
     transport::{Body, BoxFuture, Handler, Transport, TransportError},
     value::encoded_value::EncodedValue,
     value::erased_value::ValueFactory,
+    value::table::Table,
     value::wire::{WireError, decode, encode, encode_to_vec, encoded_size},
     value::{MalformedRecords, SessionRecords},
 };

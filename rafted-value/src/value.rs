@@ -7,12 +7,14 @@ pub(crate) mod hook;
 pub(crate) mod snapshot_pieces;
 pub(crate) mod version_parts;
 pub(crate) mod kept_outcome;
+pub(crate) mod table;
 pub(crate) mod wire;
 
 use std::any::Any;
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use self::table::Table;
 use crate::value::decider::Decider;
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceWriter};
 use crate::value::wire::{Wire, WireError, decode};
@@ -278,8 +280,18 @@ pub type LongQuery<A> = Box<dyn FnOnce(&Context<'_>) -> A + Send>;
 
 /// The time of a group, in milliseconds since the Unix epoch. The leader writes it into the log with each command, so
 /// every replica sees the same time. It never goes back, and stays close to wall-clock time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
+)]
+#[rkyv(derive(PartialEq, Eq, PartialOrd, Ord, Hash))]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct LogTime(u64);
+
+impl From<LogTime> for std::time::SystemTime {
+    fn from(time: LogTime) -> Self {
+        Self::UNIX_EPOCH + std::time::Duration::from_millis(time.0)
+    }
+}
 
 impl LogTime {
     /// Makes a time from milliseconds since the Unix epoch.
@@ -317,6 +329,7 @@ pub struct Context<'a> {
     written_version: Option<u32>,
     /// The source of [`Context::query_time`]. Commands have none, because they must be deterministic.
     clock: Option<&'a (dyn Fn() -> LogTime + Sync)>,
+    table: Option<(&'a Table, u64)>,
 }
 
 impl<'a> Context<'a> {
@@ -331,6 +344,7 @@ impl<'a> Context<'a> {
             keeps_log: false,
             written_version: None,
             clock: None,
+            table: None,
         }
     }
 
@@ -353,6 +367,24 @@ impl<'a> Context<'a> {
 
     pub(crate) fn with_clock(self, clock: &'a (dyn Fn() -> LogTime + Sync)) -> Self {
         Self { clock: Some(clock), ..self }
+    }
+
+    /// Lets code read a table. Ids for new rows are derived from `seed`, so each command needs a different seed.
+    #[doc(hidden)]
+    pub fn with_table(self, table: &'a Table, seed: u64) -> Self {
+        Self { table: Some((table, seed)), ..self }
+    }
+
+    /// The table of [`Context::with_table`].
+    #[doc(hidden)]
+    pub fn table(&self) -> Option<&'a Table> {
+        self.table.map(|(table, _)| table)
+    }
+
+    /// The seed of [`Context::with_table`].
+    #[doc(hidden)]
+    pub fn table_seed(&self) -> u64 {
+        self.table.map_or(self.index, |(_, seed)| seed)
     }
 
     /// The command's log index. In a query, this is the index of the last applied entry.

@@ -65,6 +65,8 @@ codes! {
     WrongState = 409 "wrong_state",
     /// Every node refuses the request until an upgrade is finished. With status 503, clients would retry in vain.
     UpgradePending = 409 "upgrade_pending",
+    /// The agent's method has returned an error, and has changed nothing.
+    Refused = 409 "refused",
     /// The value does not meet the request's condition.
     PreconditionFailed = 412 "precondition_failed",
     /// The request exceeds a size limit.

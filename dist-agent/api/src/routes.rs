@@ -55,7 +55,7 @@ routes! {
         headers: &[RateLimit, ExactIntegers];
     /// Runs a query, which is linearizable by default. A query never creates an agent.
     QUERY = POST "/v1/agents/{quota}/{module}/{key}/query", READ, agents::query((), Value) -> QueryAnswer,
-        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[500];
+        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[409, 500];
     /// Sends a query to all agents of one module in a quota. Each page is read at a different moment. A page may be
     /// empty although more pages follow.
     QUERY_ALL = POST "/v1/query_all/{quota}/{module}", READ, agents::query_all(PageQuery, Value) -> Answers,
@@ -72,6 +72,8 @@ routes! {
         headers: &[LastEventId], media: Some(EVENTS), errors: &[409];
     /// Reads the state of an agent linearizably, without running the agent's code. A missing agent is not an error.
     AGENT = GET "/v1/agents/{quota}/{module}/{key}", READ, agents::inspect((), ()) -> StoredAgent;
+    /// Reads a page of one collection of an agent, in the order of its keys. The module must show its state.
+    ROWS = GET "/v1/agents/{quota}/{module}/{key}/collections/{name}", READ, agents::rows(RowPageQuery, ()) -> RowPage;
     /// Ends an agent: deletes its state, timeout, pending effects and dead letters. A missing agent gives 404.
     END_AGENT = DELETE "/v1/agents/{quota}/{module}/{key}", WRITE, agents::end((), ()) -> (),
         headers: &[IdempotencyKey, Keep], statuses: &[204];

@@ -3,6 +3,8 @@
 pub(crate) mod hook_adapter;
 pub(crate) mod replicated_state;
 pub(crate) mod saved_cell;
+mod row_queries;
+pub mod size_warning;
 mod decision;
 mod due_timeout;
 mod restoring;
@@ -17,6 +19,7 @@ pub mod failed_timeouts;
 pub mod hook;
 pub mod timers;
 
+use std::any::Any;
 use std::time::Duration;
 
 use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
@@ -24,12 +27,16 @@ use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
 use crate::agent::module_registry::{RegisterError, Registry};
 use crate::agent::timers::{OnTick, tick_at, tick_begins};
 use crate::caller::Caller;
-use crate::effects::{Effect, EffectKind, EncodedCommand, SinkAnswer};
+use crate::collections::Field;
+use crate::effects::{Effect, EffectKind, EncodedCommand, SinkAnswer, VersionedCommand};
 use crate::id::AgentId;
 use crate::listeners::feed::Told;
+use crate::methods::context::Context;
 use crate::versions::Versions;
+use crate::versions::stored_state::HandlerError;
 
-/// An agent type. A value of the implementing type is the state of one agent.
+/// An agent type. A value of the implementing type is the state of one agent. Most programs let
+/// [`#[agent]`](macro@crate::agent) implement this trait.
 ///
 /// A *handler* is a method that runs a command or a timeout. It runs only on the leader of the agent's shard, and all
 /// replicas store its result. So a handler may read the clock and draw random numbers. But a handler may run more than
@@ -67,8 +74,16 @@ pub trait Agent: Wire {
     /// By default, the oldest refused effects make room for new letters. If this is `true`, they stay until you send or
     /// drop them. Further effects then wait, and finally the agent's commands are refused.
     const KEEPS_REFUSED_EFFECTS: bool = false;
+    /// The maximum size of all collections of one agent, in bytes. A command that would exceed it fails.
+    const MAX_COLLECTION_BYTES: u64 = 10_000_000_000;
+
+    /// The methods and collections, for the HTTP interface.
+    #[cfg(feature = "node")]
+    #[doc(hidden)]
+    const METHODS_DESCRIBED: Option<&'static crate::methods::description::Description> = None;
+
     /// The minimum version of the cluster's data formats that this agent type needs. The agent type's commands are
-    /// refused until an upgrade allows the cluster to write these formats. Only built-in agent types set this.
+    /// refused until an upgrade allows the cluster to write these formats.
     #[doc(hidden)]
     const FORMS: u32 = Forms::FIRST;
     /// Like `FORMS`, but only the newest version of the agent type needs these data formats. Until the cluster may
@@ -96,7 +111,11 @@ pub trait Agent: Wire {
     }
 
     /// Answers a query. It is called only for agents that exist.
-    fn handle_query(&self, id: &AgentId, query: Self::Query) -> Self::Answer;
+    #[allow(clippy::panic, reason = "the panic becomes the error of the query")]
+    fn handle_query(&self, id: &AgentId, query: Self::Query) -> Self::Answer {
+        let _ = (id, query);
+        panic!("the module {:?} has no handler for queries: implement Agent::handle_query", Self::MODULE)
+    }
 
     /// Runs when an [`OnTick::Timeout`] is due. The timeout fires only once. To repeat it, set a new timeout in the
     /// outcome. The default, [`OnTick::Keep`], does not repeat it.
@@ -165,6 +184,67 @@ pub trait Agent: Wire {
         let _ = moment;
         self.handle_query(id, query)
     }
+
+    /// The handler that the runtime calls for a command. To use collections, or the actions of the context, it must
+    /// return [`Context::commit`].
+    #[doc(hidden)]
+    fn handle_command_in(
+        cx: &mut Context<'_, Self>,
+        state: Option<Self>,
+        command: Self::Command,
+    ) -> Result<Outcome<Self, Self::Reply>, HandlerError> {
+        Ok(Self::handle_command_from(cx.caller, cx.moment, cx.id, state.as_ref(), command))
+    }
+
+    /// The handler that the runtime calls for a query.
+    #[doc(hidden)]
+    fn handle_query_in(&self, cx: &Context<'_, Self>, query: Self::Query) -> Self::Answer {
+        self.handle_query_at(cx.moment, cx.id, query)
+    }
+
+    /// Passes each collection of the state to `visit`.
+    #[doc(hidden)]
+    fn visit_collections(&mut self, _visit: &mut dyn FnMut(Field<'_>)) {}
+
+    /// Whether HTTP clients are forbidden to send this command.
+    #[doc(hidden)]
+    fn is_internal_command(_: &Self::Command) -> bool {
+        false
+    }
+
+    /// Whether the HTTP interface reports this reply as the error `refused`.
+    #[doc(hidden)]
+    fn is_refusing_reply(_: &Self::Reply) -> bool {
+        false
+    }
+
+    /// Like `is_refusing_reply`, for the answer to a query.
+    #[doc(hidden)]
+    fn is_refusing_answer(_: &Self::Answer) -> bool {
+        false
+    }
+
+    /// Returns the part of a reply that the calling agent gets.
+    #[doc(hidden)]
+    fn reply_for_agent(reply: Self::Reply) -> Box<dyn Any> {
+        Box::new(reply)
+    }
+
+    /// Puts the result of another agent's `reply_for_agent` into a command. Returns `None` if it has the wrong type.
+    #[doc(hidden)]
+    fn insert_reply(_: &mut Self::Command, _: Box<dyn Any>) -> Option<()> {
+        None
+    }
+
+    /// The module of [`Upgrade::Former`](crate::Upgrade::Former).
+    #[doc(hidden)]
+    fn former() -> Option<module_registry::Successor> {
+        None
+    }
+
+    /// Calls [`Upgrade::converted`](crate::Upgrade::converted).
+    #[doc(hidden)]
+    fn handle_conversion(&mut self, _: &mut Context<'_, Self>) {}
 
     /// If `reply` means that the command was invalid, returns the reason. The command then changes nothing, and its
     /// caller gets [`AgentError::Malformed`](crate::AgentError::Malformed) instead of the reply.
@@ -264,9 +344,8 @@ impl Effect {
     pub fn command<A: Agent>(quota: &str, key: &str, command: &A::Command) -> Self {
         let effect = || {
             let id = AgentId::new(quota, A::MODULE, key).map_err(|error| error.to_string())?;
-            let (quota, module, key) = (id.quota().to_owned(), id.module().to_owned(), id.key().to_owned());
-            let command = encode(command).map_err(|error| error.to_string())?.to_vec();
-            Ok(EffectKind::Command { quota, module, key, version: A::VERSION, command })
+            let bytes = encode(command).map_err(|error| error.to_string())?.to_vec();
+            Ok(EffectKind::to(&id, VersionedCommand { version: A::VERSION, bytes }))
         };
         Self(effect())
     }

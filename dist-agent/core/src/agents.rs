@@ -23,6 +23,7 @@
 pub mod usage_reporter;
 pub(crate) mod active_agents;
 mod saving;
+pub mod saved_rows;
 mod requests;
 mod query_all;
 mod listing;
@@ -34,7 +35,7 @@ pub(crate) mod command_execution;
 mod remembered_keys;
 pub mod data_limit;
 mod watch;
-pub(crate) mod replies;
+pub mod replies;
 pub(crate) mod inspection;
 pub mod client_counts;
 pub mod request_counts;
@@ -69,6 +70,7 @@ use crate::error::cause::{ASK_ANOTHER_NODE, REPLY_GONE};
 use crate::error::{AgentError, COMMAND_TOKENS, IdempotencyKey, UNKNOWN_ROOM_WAIT};
 use crate::id::{AgentId, IdError};
 use crate::listeners::listening;
+use crate::methods::Methods;
 use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
 use crate::versions::nodes::{self, Nodes, Source};
@@ -317,6 +319,12 @@ impl Agents {
     /// command that sets a state creates it.
     pub fn agent<A: Agent>(&self, quota: &str, key: &str) -> Result<AgentHandle<A>, IdError> {
         Ok(AgentHandle::new(self.clone(), AgentId::of(quota, A::MODULE, key)?))
+    }
+
+    /// Returns a handle with the methods of the agent `A`: `agents.get::<Room>("acme", "lobby")?.say(text).await?`. The
+    /// agent does not have to exist. The handle also has the methods of [`AgentHandle`], such as `listen` and `end`.
+    pub fn get<A: Methods>(&self, quota: &str, key: &str) -> Result<A::Handle<AgentHandle<A>>, IdError> {
+        self.agent(quota, key).map(A::handle)
     }
 
     /// The quotas, which limit the number of agents and the rate of requests to them.

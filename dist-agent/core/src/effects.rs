@@ -9,6 +9,7 @@ pub(crate) mod new_effects;
 pub mod health;
 pub mod outbox;
 pub mod dead_letter;
+mod follow_ups;
 
 use std::any::Any;
 use std::fmt;
@@ -17,6 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::id::{AgentId, check_name};
+
+pub(crate) use self::follow_ups::{FollowUps, Linked, VersionedCommand};
 
 rafted_value::messages! {
     /// The kind of an effect, with its target.
@@ -27,6 +30,8 @@ rafted_value::messages! {
         Command { quota: String, module: String, key: String, version: u32, command: Vec<u8> },
         /// A delivery to the sink that is registered under the name `sink`.
         Deliver { sink: String, payload: Vec<u8> },
+        /// A command to an agent that has follow-ups, or that is one (`follow_ups.rs`).
+        Linked(Box<Linked>),
     }
 }
 
@@ -49,10 +54,10 @@ impl Effect {
 impl fmt::Debug for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Ok(kind @ EffectKind::Command { command, .. }) => write!(f, "{kind}: \"{}\"", command.escape_ascii()),
             Ok(kind @ EffectKind::Deliver { payload, .. }) => {
                 write!(f, "{kind}: {:?}", String::from_utf8_lossy(payload))
             }
+            Ok(kind) => write!(f, "{kind}: \"{}\"", kind.payload().escape_ascii()),
             Err(reason) => write!(f, "an invalid effect: {reason}"),
         }
     }
@@ -64,12 +69,35 @@ pub fn bytes_of(effect: &Effect) -> usize {
 }
 
 impl EffectKind {
+    pub(crate) fn to(target: &AgentId, VersionedCommand { version, bytes }: VersionedCommand) -> Self {
+        let [quota, module, key] = [target.quota(), target.module(), target.key()].map(str::to_owned);
+        Self::Command { quota, module, key, version, command: bytes }
+    }
+
+    /// If the target is an agent, returns the version and the bytes of the command.
+    pub fn command(&self) -> Option<(u32, &[u8])> {
+        match self {
+            Self::Command { version, command, .. } => Some((*version, command)),
+            Self::Linked(linked) => Some((linked.command.version, &linked.command.bytes)),
+            Self::Deliver { .. } => None,
+        }
+    }
+
+    /// Returns the encoded command, or the payload for the sink.
+    pub fn payload(&self) -> &[u8] {
+        match self {
+            Self::Command { command: payload, .. } | Self::Deliver { payload, .. } => payload,
+            Self::Linked(linked) => &linked.command.bytes,
+        }
+    }
+
     /// Returns the address of the target agent, or the name of the sink. An agent's effects to the same target are
     /// carried out in order.
     pub fn target(&self) -> String {
         match self {
             Self::Command { quota, module, key, .. } => format!("{quota}/{module}/{key}"),
             Self::Deliver { sink, .. } => sink.clone(),
+            Self::Linked(linked) => linked.target.clone(),
         }
     }
 
@@ -80,6 +108,7 @@ impl EffectKind {
                 target.splitn(3, '/').eq([quota, module, key].map(String::as_str))
             }
             Self::Deliver { sink, .. } => sink == target,
+            Self::Linked(linked) => linked.target == target,
         }
     }
 
@@ -87,6 +116,7 @@ impl EffectKind {
         match self {
             Self::Command { quota, module, key, command, .. } => quota.len() + module.len() + key.len() + command.len(),
             Self::Deliver { sink, payload } => sink.len() + payload.len(),
+            Self::Linked(linked) => linked.bytes(),
         }
     }
 }
@@ -185,7 +215,7 @@ impl AnySink {
 impl fmt::Display for EffectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Command { .. } => write!(f, "a command to {}", self.target()),
+            Self::Command { .. } | Self::Linked(_) => write!(f, "a command to {}", self.target()),
             Self::Deliver { sink, .. } => write!(f, "a delivery to {sink}"),
         }
     }

@@ -69,7 +69,7 @@ pub enum AgentError {
         used: u64,
     },
     /// The agent does not exist. A query does not create an agent.
-    #[error("the agent {id} is not active: send it a command first")]
+    #[error("the agent {id} is not active: send it a command first, one that creates it")]
     AgentNotFound {
         /// The agent.
         id: Box<AgentId>,
@@ -149,6 +149,7 @@ impl AgentError {
             (_, Some(Cause::UpgradePending)) => Code::UpgradePending,
             (_, Some(Cause::OtherVersion)) => Code::OtherVersion,
             (_, Some(Cause::LeaderUnable)) => Code::NotReady,
+            (_, Some(Cause::Exists)) => Code::AlreadyExists,
             (_, Some(Cause::NotAllowed)) => Code::Forbidden,
             (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,
             (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,

@@ -22,6 +22,8 @@ pub(crate) const KEEPS_LETTERS_SINCE: u32 = CELL.at(3);
 pub(crate) const LOSSLESS_SINCE: u32 = CELL.at(LOSSLESS_FORMS);
 /// Messages for listeners may be large.
 pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
+/// An agent can have rows, and its effects can have follow-ups.
+pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3]);
@@ -52,6 +54,8 @@ pub(crate) const BUDGET_FORMS: u32 = 3;
 pub(crate) const WIDE_BUDGET_FORMS: u32 = 4;
 /// Refused effects become dead letters, and single effects can be changed.
 pub const LOSSLESS_FORMS: u32 = 4;
+/// Agents with methods can run.
+pub const ROWS_FORMS: u32 = 4;
 
 #[cfg(test)]
 #[cfg(feature = "node")]

@@ -1,5 +1,7 @@
 //! [`AgentId`]: the logical address of an agent, made of a quota (the tenant), a module (the agent type) and a key.
 
+mod encoding;
+
 use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;

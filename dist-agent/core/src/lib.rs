@@ -18,7 +18,9 @@ pub mod agents;
 pub mod quotas;
 pub mod blob;
 pub mod agent;
-// These three topics have the rank of `agent`. The first submodule of each sends requests, and has the rank of `agents`.
+// These topics have the rank of `agent`. Their submodules that send requests have the rank of `agents`.
+pub mod methods;
+pub mod collections;
 pub mod effects;
 pub mod listeners;
 #[doc(hidden)]
@@ -36,6 +38,7 @@ pub use crate::agents::keys::Keys;
 pub use crate::agents::{AgentHandle, Agents};
 pub use crate::builder::AgentsBuilder;
 pub use crate::caller::Caller;
+pub use crate::collections::{List, Map};
 pub use crate::config::AgentsConfig;
 pub use crate::effects::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
 pub use crate::error::{AgentError, IdempotencyKey};
@@ -43,10 +46,13 @@ pub use crate::id::AgentId;
 pub use crate::listeners::Tells;
 pub use crate::listeners::feed::Position;
 pub use crate::listeners::listening::{Listener, Received};
+pub use crate::methods::Upgrade;
+pub use crate::methods::context::Context;
 pub use crate::quotas::client::{QuotaLimits, Quotas};
 #[cfg(feature = "workers")]
 pub use crate::state_store::AgentStateStore;
 pub use dist_agent_api::Role;
+pub use dist_agent_macros::agent;
 pub use quota::Rate;
 pub use raft_fleet::batched_comm::Identity;
 pub use rafted_value::{LogTime, Wire};
@@ -54,4 +60,4 @@ pub use rafted_value::{LogTime, Wire};
 // The code that the macros generate uses these crates.
 #[cfg(feature = "node")]
 pub use serde;
-pub use {dist_agent_macros, rafted_value};
+pub use {crate::methods::generated, dist_agent_macros, rafted_value};

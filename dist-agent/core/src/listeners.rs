@@ -8,16 +8,11 @@ pub mod listening;
 pub(crate) mod evicted_messages;
 pub mod feed;
 
-use std::any::TypeId;
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-use parking_lot::RwLock;
 use raft_kv::written_version;
 use rafted_value::Context;
 
 use self::feed::{MAX_MESSAGE_BYTES, SMALL_MESSAGE_BYTES, Told};
-use super::versions::{FIRST_VERSION, Part, Versioned, decode_version, encode_version};
+use super::versions::{FIRST_VERSION, Versioned, decode_version, encode_oldest, format_ids};
 use crate::agent::{Agent, Outcome};
 use crate::forms::LARGE_MESSAGES_SINCE;
 
@@ -51,6 +46,9 @@ use crate::forms::LARGE_MESSAGES_SINCE;
 ///     // …
 /// }
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no type of messages: write `#[dist_agent::agent(\"..\", tells = TYPE)]`, or `impl Tells`"
+)]
 pub trait Tells: Agent {
     /// The type of the messages: a type of [`messages!`](crate::messages), a string or a number. To add a field or a
     /// variant, mark it with `#[since]`. After any other change, listeners cannot read the older messages, and get
@@ -78,10 +76,8 @@ impl<A: Tells, R> Outcome<A, R> {
 }
 
 /// Encodes a message in the oldest format that can represent it, so that nodes with an older program can read it.
-fn write<T: Versioned>(message: &T) -> Result<Told, String> {
-    let formats = format_ids::<T>();
-    let mut versions = (FIRST_VERSION..).zip(formats.iter());
-    let told = versions.find_map(|(version, &form)| Some(Told { form, bytes: encode_version(version, message)? }));
+pub(crate) fn write<T: Versioned>(message: &T) -> Result<Told, String> {
+    let told = encode_oldest(message).map(|(_, form, bytes)| Told { form, bytes });
     match told {
         Some(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
         Some(Told { bytes, .. }) => Err(format!(
@@ -110,17 +106,6 @@ pub fn read<T: Versioned>(told: &Told) -> Option<T> {
     let formats = format_ids::<T>();
     let (version, _) = (FIRST_VERSION..).zip(formats.iter()).find(|(_, form)| **form == told.form)?;
     decode_version(version, &told.bytes).ok()
-}
-
-/// Returns the format id of each version of `T`, oldest first. The ids are cached, because describing a type is slow.
-fn format_ids<T: Versioned>() -> Arc<[u32]> {
-    static IDS: RwLock<BTreeMap<TypeId, Arc<[u32]>>> = RwLock::new(BTreeMap::new());
-    if let Some(ids) = IDS.read().get(&TypeId::of::<T>()) {
-        return ids.clone();
-    }
-    let part = Part::<T>::new(T::NUMBER);
-    let ids = (FIRST_VERSION..=T::NUMBER).map(|version| part.describe(version).form()).collect();
-    IDS.write().entry(TypeId::of::<T>()).or_insert(ids).clone()
 }
 
 #[cfg(test)]

@@ -5,42 +5,37 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use dist_agent::testing::TestAgents;
-//! use dist_agent::{Agent, AgentId, Effect, OnTick, Outcome, messages};
+//! use dist_agent::{Effect, testing::TestAgents};
 //!
-//! messages! { pub struct Reminder { text: String } }
+//! #[dist_agent::agent("reminder")]
+//! mod reminder {
+//!     use dist_agent::Context;
 //!
-//! impl Agent for Reminder {
-//!     const MODULE: &'static str = "reminder";
-//!     type Command = String;
-//!     type Reply = ();
-//!     type Query = ();
-//!     type Answer = String;
+//!     #[derive(Default)]
+//!     pub struct Reminder;
 //!
-//!     fn handle_command(_: &AgentId, _: Option<&Self>, text: String) -> Outcome<Self, ()> {
-//!         Outcome::set(Self { text }, ()).on_tick(OnTick::Timeout { ticks: 3_600 })
-//!     }
+//!     impl Reminder {
+//!         pub fn set(&mut self, cx: &mut Context<Self>, text: String) {
+//!             cx.timer("due").after(std::time::Duration::from_secs(3_600)).remind(text);
+//!         }
 //!
-//!     fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
-//!         Outcome::remove(()).effect(Effect::deliver("mail", self.text.clone()))
-//!     }
-//!
-//!     fn handle_query(&self, _: &AgentId, (): ()) -> String {
-//!         self.text.clone()
+//!         pub fn remind(&mut self, cx: &mut Context<Self>, text: String) {
+//!             cx.deliver("mail", text);
+//!             cx.end();
+//!         }
 //!     }
 //! }
 //!
-//! let agents = TestAgents::new().with::<Reminder>();
-//! let tea = agents.agent::<Reminder>("acme", "tea");
-//! tea.command("drink it".into()).unwrap();
-//! assert_eq!(tea.query(()).unwrap(), "drink it");
+//! let agents = TestAgents::new().with::<reminder::Reminder>();
+//! let tea = agents.get::<reminder::Reminder>("acme", "tea");
+//! tea.set("drink it".into()).unwrap();
 //!
 //! agents.pass(Duration::from_secs(3_600));
 //! assert_eq!(tea.state(), None);
 //! assert_eq!(agents.take_effects(), [Effect::deliver("mail", "drink it")]);
 //! ```
 //!
-//! A handler can also be called as a function. [`Outcome`](crate::Outcome) has methods to read what it returned:
+//! A handler of the trait can also be called as a function. [`Outcome`](crate::Outcome) shows what it returned:
 //!
 //! ```
 //! # use dist_agent::{Agent, AgentId, Effect, OnTick, Outcome, messages};
@@ -78,13 +73,15 @@ use crate::effects::{Effect, EffectKind};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::listeners::{self, Tells};
+use crate::methods::{Methods, TakesCommands, TakesQueries};
+use crate::versions::conversions::read_command;
 
 /// A test environment that runs agents in memory.
 ///
 /// Commands, queries, timeouts and effects have the same results and errors as in a cluster, with these differences:
 ///
 /// - **Time** advances only when you call [`TestAgents::pass`]. It starts on 2026-01-01. `SystemTime::now()` in a
-///   handler returns the machine's time; [`Agent::handle_command_at`] gets the simulated time.
+///   handler returns the machine's time; [`Context::now`](crate::Context::now) returns the simulated time.
 /// - **Effects** (outgoing messages) are carried out before the method that caused them returns. There are two
 ///   exceptions: deliveries to sinks (other systems), and commands to an agent whose module (agent type) was not added
 ///   to the test. These effects are kept for [`TestAgents::take_effects`].
@@ -125,6 +122,12 @@ impl TestAgents {
         assert!(is_known, "the module {:?} is not in this test: add .with::<{name}>() to TestAgents::new()", A::MODULE);
         let id = AgentId::of(quota, A::MODULE, key).unwrap_or_else(|error| panic!("{error}"));
         TestAgent { agents: self, id, agent: PhantomData }
+    }
+
+    /// Like [`TestAgents::agent`], but the handle also has the agent's methods.
+    #[track_caller]
+    pub fn get<A: Methods>(&self, quota: &str, key: &str) -> A::Handle<TestAgent<'_, A>> {
+        A::handle(self.agent(quota, key))
     }
 
     /// Advances the simulated clock. Timeouts run one after another as they become due. An agent that has set
@@ -209,6 +212,23 @@ impl<A: Agent> TestAgent<'_, A> {
     }
 }
 
+impl<A: Agent> TakesCommands<A> for TestAgent<'_, A> {
+    type Output<R: 'static, T> = Result<R, AgentError>;
+
+    #[track_caller]
+    fn take<R: 'static, T>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Result<R, AgentError> {
+        read(self.command(command)?).ok_or_else(|| self.malformed("the reply is that of another method"))
+    }
+}
+
+impl<A: Agent> TakesQueries<A> for TestAgent<'_, A> {
+    type Output<R: 'static> = Result<R, AgentError>;
+
+    fn take<R: 'static>(&self, query: A::Query, read: fn(A::Answer) -> Option<R>) -> Result<R, AgentError> {
+        read(self.query(query)?).ok_or_else(|| self.malformed("the answer is that of another method"))
+    }
+}
+
 impl<A: Tells> TestAgent<'_, A> {
     /// Returns the messages that the agent has sent with [`Outcome::tell`](crate::Outcome::tell) since the last call,
     /// in order.
@@ -220,23 +240,18 @@ impl<A: Tells> TestAgent<'_, A> {
 
 impl Effect {
     /// Decodes the command that this effect sends to an agent of type `A`. Returns `None` if the effect is not a
-    /// command to such an agent, or if the command's version is not `A::VERSION`.
+    /// command to such an agent, or if `A` cannot read the command's version.
     pub fn as_command<A: Agent>(&self) -> Option<(AgentId, A::Command)> {
-        match self.0.as_ref().ok()? {
-            EffectKind::Command { quota, module, key, version, command }
-                if module == A::MODULE && *version == A::VERSION =>
-            {
-                Some((AgentId::of(quota, module, key).ok()?, decode(command).ok()?))
-            }
-            _ => None,
-        }
+        let kind = self.0.as_ref().ok()?;
+        let (id, (version, command)) = (AgentId::from_stored(&kind.target()).ok()?, kind.command()?);
+        (id.module() == A::MODULE).then(|| Some((id, read_command::<A>(version, command).ok()?)))?
     }
 
     /// The sink and the payload; `None` if this effect is a command.
     pub fn as_delivery(&self) -> Option<(&str, &[u8])> {
         match self.0.as_ref().ok()? {
             EffectKind::Deliver { sink, payload } => Some((sink, payload)),
-            EffectKind::Command { .. } => None,
+            _ => None,
         }
     }
 }

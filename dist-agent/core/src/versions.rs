@@ -6,11 +6,16 @@ pub mod nodes;
 pub mod conversions;
 pub mod stored_state;
 mod containers;
+pub mod foreign;
 pub(crate) mod known_types;
 pub(crate) mod description;
 
+use std::any::TypeId;
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rafted_value::{UpgradeError, Wire, decode, encode_to_vec};
 
 use self::description::Description;
@@ -29,9 +34,11 @@ use crate::agent::Agent;
 /// [`messages!`](crate::messages) implements it for each type without generic parameters. It is also implemented for
 /// numbers and strings. Lists, maps and options implement it if their elements do.
 #[diagnostic::on_unimplemented(
-    message = "the earlier versions of `{Self}` are not known",
-    label = "`versions!` and types with `#[since]` need the earlier versions of this type",
-    note = "declare the type in the `messages!` of the agent, or wrap it in a type that is declared there"
+    message = "an agent cannot store or send `{Self}`: declare it together with the agent, or mark it as `#[foreign]`",
+    label = "the format and the earlier versions of this type are not known",
+    note = "in an `#[agent]` module, a type with serde's traits works with `#[foreign]` before its `use` line, or before \
+            the field, argument or method",
+    note = "with `versions!`, wrap the type in one that is declared in the `messages!` of the agent"
 )]
 pub trait Versioned: Wire + Clone {
     /// The highest `since` version in the `messages!` block that declares the type, or 1 if the block has no `since`.
@@ -108,27 +115,46 @@ pub struct Part<T> {
     /// The newest version in the `messages!` block that declares the type.
     number: u32,
     read: fn(u32, &[u8]) -> Result<T, UpgradeError>,
-    write: fn(u32, T) -> Option<Vec<u8>>,
+    write: fn(u32, &T) -> Option<Vec<u8>>,
     fits: fn(&T, u32) -> bool,
-    clone: fn(&T) -> T,
     describe: fn(u32) -> Description,
     describe_newest: fn() -> Description,
 }
 
 impl<A: Agent> Versions<A>
 where
-    A: Versioned,
     A::Command: Versioned,
     A::Reply: Versioned,
     A::Query: Versioned,
     A::Answer: Versioned,
 {
     /// Creates the conversions for the types of `A`. They cover version `first` and all later versions.
-    pub fn since(first: u32) -> Self {
-        let number = newest::<A>(FIRST_VERSION);
+    pub fn since(first: u32) -> Self
+    where
+        A: Versioned,
+    {
+        Self::with_state(first, Part::new(newest::<A>(FIRST_VERSION)))
+    }
+
+    /// Like [`Self::since`], for a state with collections, which cannot be cloned. `S` has the same encoding.
+    pub fn stored_as<S: Versioned + Into<A> + for<'a> From<&'a A>>(first: u32) -> Self {
+        let Part { number, describe, describe_newest, .. } = Part::<S>::new(S::NUMBER);
+        let state = Part {
+            number,
+            read: |steps, bytes| read::<S::Forms>(steps, bytes).map(S::into),
+            write: |steps, state| write::<S::Forms>(steps, S::from(state)),
+            fits: |state, version| S::from(state).fits(version),
+            describe,
+            describe_newest,
+        };
+        Self::with_state(first, state)
+    }
+
+    fn with_state(first: u32, state: Part<A>) -> Self {
+        let number = state.number;
         Self {
             first,
-            state: Part::new(number),
+            state,
             command: Part::new(number),
             reply: Part::new(number),
             query: Part::new(number),
@@ -158,9 +184,8 @@ impl<T: Wire> Part<T> {
         Self {
             number,
             read: read::<T::Forms>,
-            write: write::<T::Forms>,
+            write: |steps, value| write::<T::Forms>(steps, value.clone()),
             fits: T::fits,
-            clone: T::clone,
             describe: describe::<T::Forms>,
             describe_newest: || Description::new::<T>(T::describe),
         }
@@ -189,7 +214,7 @@ impl<T: Wire> Part<T> {
     /// the value is an enum variant that the earlier version does not have.
     pub fn write_lossy(&self, version: u32, value: &T) -> Option<Vec<u8>> {
         match self.steps(version) {
-            Some(steps) => (self.write)(steps, (self.clone)(value)),
+            Some(steps) => (self.write)(steps, value),
             None => encode_to_vec(value).ok(),
         }
     }
@@ -231,6 +256,25 @@ pub fn decode_version<T: Versioned>(version: u32, bytes: &[u8]) -> Result<T, Upg
 /// [`Agent::downgrade`]. It is the counterpart of [`decode_version`], which is for [`Agent::upgrade`].
 pub fn encode_version<T: Versioned>(version: u32, value: &T) -> Option<Vec<u8>> {
     Part::new(T::NUMBER).write(version, value)
+}
+
+/// Encodes a value in the oldest version that can represent it. Returns that version, its format id, and the bytes.
+pub(crate) fn encode_oldest<T: Versioned>(value: &T) -> Option<(u32, u32, Vec<u8>)> {
+    let formats = format_ids::<T>();
+    (FIRST_VERSION..)
+        .zip(formats.iter())
+        .find_map(|(version, &form)| Some((version, form, encode_version(version, value)?)))
+}
+
+/// Returns the format id of each version of `T`, oldest first. The ids are cached, because describing a type is slow.
+pub(crate) fn format_ids<T: Versioned>() -> Arc<[u32]> {
+    static IDS: RwLock<BTreeMap<TypeId, Arc<[u32]>>> = RwLock::new(BTreeMap::new());
+    if let Some(ids) = IDS.read().get(&TypeId::of::<T>()) {
+        return ids.clone();
+    }
+    let part = Part::<T>::new(T::NUMBER);
+    let ids = (FIRST_VERSION..=T::NUMBER).map(|version| part.describe(version).form()).collect();
+    IDS.write().entry(TypeId::of::<T>()).or_insert(ids).clone()
 }
 
 fn read<F: Forms>(steps: u32, bytes: &[u8]) -> Result<F::Latest, UpgradeError> {

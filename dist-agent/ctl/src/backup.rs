@@ -278,7 +278,7 @@ impl Counts {
             Block::Keys { keys, .. } => self.keys += all(keys.len()),
             Block::ExpiringKeys { keys, .. } => self.keys += all(keys.len()),
             Block::Agents { agents, .. } => self.agents += all(agents.len()),
-            Block::Moment { .. } | Block::End => {}
+            Block::Rows { .. } | Block::Moment { .. } | Block::End => {}
         }
     }
 

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use heck::{ToKebabCase as _, ToLowerCamelCase as _, ToShoutySnakeCase as _, ToSnakeCase as _, ToUpperCamelCase as _};
 use proc_macro2::{Delimiter, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote};
 use syn::parse::{Parse, ParseStream};
+use syn::punctuated::Punctuated;
 use syn::spanned::Spanned;
 use syn::{Attribute, Data, DeriveInput, Expr, Fields, Member, Token, Type, Visibility};
 
@@ -17,7 +19,7 @@ pub const MAX_VERSION: u32 = 256;
 
 /// A type as the user wrote it, but with the `#[since]` attributes removed.
 pub struct Item {
-    written: DeriveInput,
+    pub written: DeriveInput,
     pub is_enum: bool,
     /// The variants of an enum. A struct is represented as a single variant without a name.
     pub variants: Vec<Variant>,
@@ -25,6 +27,8 @@ pub struct Item {
 
 pub struct Variant {
     pub name: Option<Ident>,
+    /// The names from `#[was]`, oldest first.
+    former_names: Vec<String>,
     pub style: Style,
     pub since: u32,
     pub fields: Vec<Field>,
@@ -51,7 +55,11 @@ impl Style {
 
 pub struct Field {
     pub member: Member,
+    /// The names from `#[was]`, oldest first.
+    former_names: Vec<String>,
     pub ty: Type,
+    /// Whether `#[agent]` stores the field with serde.
+    pub is_foreign: bool,
     pub since: u32,
     pub default: Option<Expr>,
     pub attributes: Vec<Attribute>,
@@ -60,9 +68,9 @@ pub struct Field {
 }
 
 /// A parsed `#[since(2)]` or `#[since(2, default = VALUE)]`.
-struct Since {
-    version: u32,
-    default: Option<Expr>,
+pub struct Since {
+    pub version: u32,
+    pub default: Option<Expr>,
 }
 
 impl Parse for Since {
@@ -88,20 +96,61 @@ impl Parse for Since {
 }
 
 /// Removes `#[since]` from the attributes, and returns it.
-fn take_since(attributes: &mut Vec<Attribute>) -> syn::Result<Option<(Since, Span)>> {
-    let mut found = None;
-    let mut rest = Vec::new();
-    for attribute in attributes.drain(..) {
-        if !attribute.path().is_ident("since") {
-            rest.push(attribute);
-        } else if found.is_some() {
-            return Err(syn::Error::new(attribute.span(), "duplicate `since` attribute: remove one"));
-        } else {
-            found = Some((attribute.parse_args::<Since>()?, attribute.span()));
-        }
+pub fn take_since(attributes: &mut Vec<Attribute>) -> syn::Result<Option<(Since, Span)>> {
+    match &take(attributes, "since")[..] {
+        [] => Ok(None),
+        [only] => Ok(Some((only.parse_args()?, only.span()))),
+        [_, second, ..] => Err(syn::Error::new(second.span(), "duplicate `since` attribute: remove one")),
     }
-    *attributes = rest;
-    Ok(found)
+}
+
+/// Removes `#[was("first", "second")]` from the attributes, and returns the names.
+pub fn take_former_names(attributes: &mut Vec<Attribute>) -> syn::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for attribute in take(attributes, "was") {
+        let list = attribute.parse_args_with(Punctuated::<syn::LitStr, Token![,]>::parse_terminated);
+        let list =
+            list.map_err(|_| syn::Error::new(attribute.span(), "quote the former name: write `#[was(\"name\")]`"))?;
+        names.extend(list.iter().map(syn::LitStr::value));
+    }
+    Ok(names)
+}
+
+/// Removes the attributes of this name, and returns them.
+pub fn take(attributes: &mut Vec<Attribute>, name: &str) -> Vec<Attribute> {
+    attributes.extract_if(.., |attribute| attribute.path().is_ident(name)).collect()
+}
+
+pub fn has_serde_option(attributes: &[Attribute], name: &str) -> bool {
+    let mut of_serde = attributes.iter().filter(|attribute| attribute.path().is_ident("serde"));
+    of_serde.any(|attribute| mentions(attribute.meta.to_token_stream(), &|option| option == name))
+}
+
+/// Returns the options for serde's derives, without those that the user has set.
+pub fn serde_options(ty: &DeriveInput) -> TokenStream {
+    let defaults =
+        [("rename_all", quote!(rename_all = "snake_case")), ("deny_unknown_fields", quote!(deny_unknown_fields))];
+    let options = defaults.into_iter().filter(|(name, _)| !has_serde_option(&ty.attrs, name)).map(|(_, option)| option);
+    // Spell out the crate's path, because serde takes it as a string, in which `$crate` does not work.
+    quote!(#[serde(crate = "::dist_agent::serde", #(#options),*)])
+}
+
+/// Lets JSON use the former names. If the type has serde's `rename_all`, each name is accepted in the usual spellings.
+fn aliases(names: &[String], has_other_case: bool) -> impl Iterator<Item = Attribute> {
+    let spellings = |name: &String| match has_other_case {
+        true => vec![
+            name.to_snake_case(),
+            name.to_lower_camel_case(),
+            name.to_upper_camel_case(),
+            name.to_kebab_case(),
+            name.to_shouty_snake_case(),
+            name.to_lowercase(),
+        ],
+        false => vec![name.to_snake_case(), name.clone()],
+    };
+    BTreeSet::from_iter(names.iter().flat_map(spellings))
+        .into_iter()
+        .map(|name| syn::parse_quote!(#[serde(alias = #name)]))
 }
 
 /// Returns the `rkyv` and `cfg` attributes. The macro copies them to the types that it generates for earlier versions.
@@ -119,7 +168,14 @@ impl Item {
         let is_enum = match &mut written.data {
             Data::Struct(data) => {
                 let (style, fields) = (Style::of(&data.fields), fields(&mut data.fields, FIRST)?);
-                variants.push(Variant { name: None, style, since: FIRST, fields, attributes: Vec::new() });
+                variants.push(Variant {
+                    name: None,
+                    former_names: Vec::new(),
+                    style,
+                    since: FIRST,
+                    fields,
+                    attributes: Vec::new(),
+                });
                 false
             }
             Data::Enum(data) => {
@@ -131,7 +187,14 @@ impl Item {
                     let since = since.map_or(FIRST, |(since, _)| since.version);
                     let (style, fields) = (Style::of(&variant.fields), fields(&mut variant.fields, since)?);
                     let attributes = inherited_attributes(&variant.attrs);
-                    variants.push(Variant { name: Some(variant.ident.clone()), style, since, fields, attributes });
+                    variants.push(Variant {
+                        name: Some(variant.ident.clone()),
+                        former_names: take_former_names(&mut variant.attrs)?,
+                        style,
+                        since,
+                        fields,
+                        attributes,
+                    });
                 }
                 true
             }
@@ -192,6 +255,13 @@ impl Item {
         let mut written = self.written.clone();
         if is_json {
             let name = self.name();
+            let has_other_case =
+                ["rename_all", "rename_all_fields"].iter().any(|name| has_serde_option(&written.attrs, name));
+            if let Data::Enum(data) = &mut written.data {
+                for (written, variant) in data.variants.iter_mut().zip(&self.variants) {
+                    written.attrs.extend(aliases(&variant.former_names, has_other_case));
+                }
+            }
             let all = match &mut written.data {
                 Data::Struct(data) => vec![&mut data.fields],
                 Data::Enum(data) => data.variants.iter_mut().map(|variant| &mut variant.fields).collect(),
@@ -199,7 +269,8 @@ impl Item {
             };
             for (fields, variant) in all.into_iter().zip(&self.variants) {
                 for (written, field) in fields.iter_mut().zip(&variant.fields) {
-                    if field.since > variant.since {
+                    written.attrs.extend(aliases(&field.former_names, has_other_case));
+                    if field.since > variant.since && !has_serde_option(&written.attrs, "default") {
                         let function = format!("{name}::{}", variant.default_function(field));
                         written.attrs.push(syn::parse_quote!(#[serde(default = #function)]));
                     }
@@ -211,6 +282,11 @@ impl Item {
 }
 
 impl Variant {
+    /// Returns the name in the type's description, which a rename does not change.
+    pub fn described(&self) -> String {
+        self.former_names.first().cloned().or_else(|| self.name.as_ref().map(ToString::to_string)).unwrap_or_default()
+    }
+
     /// Returns the name of the generated function that returns the field's default value.
     pub fn default_function(&self, field: &Field) -> Ident {
         let variant = self.name.as_ref().map_or(String::new(), |name| format!("{name}_"));
@@ -226,9 +302,12 @@ impl Field {
     pub fn described(&self) -> String {
         let member = &self.member;
         let name = match member {
-            Member::Named(name) => name.to_string(),
+            Member::Named(name) => self.former_names.first().cloned().unwrap_or_else(|| name.to_string()),
             Member::Unnamed(_) => String::new(),
         };
+        if self.is_foreign {
+            return name;
+        }
         let ways = self.attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
         let ways = ways.map(|list| text(list.tokens.clone()));
         let ways = ways.filter_map(|settings| Some(settings[settings.find("with=")?..].to_owned()));
@@ -256,7 +335,18 @@ fn fields(fields: &mut Fields, first: u32) -> syn::Result<Vec<Field>> {
         let (version, default) = since.map_or((first, None), |(since, _)| (since.version, since.default));
         let attributes = inherited_attributes(&field.attrs);
         let variable = format_ident!("__field_{index}");
-        Ok(Field { member, ty: field.ty.clone(), since: version, default, attributes, variable })
+        // `#[agent]` adds rkyv's attribute. Elsewhere, `foreign` stays, and the compiler reports it as unknown.
+        let is_foreign = !attributes.is_empty() && !take(&mut field.attrs, "foreign").is_empty();
+        Ok(Field {
+            former_names: take_former_names(&mut field.attrs)?,
+            is_foreign,
+            member,
+            ty: field.ty.clone(),
+            since: version,
+            default,
+            attributes,
+            variable,
+        })
     });
     each.collect()
 }

@@ -1,5 +1,6 @@
-//! The macro behind `dist_agent::messages!`. Do not use this crate directly.
+//! The macros behind `#[dist_agent::agent]` and `dist_agent::messages!`. Do not use this crate directly.
 
+mod agent;
 mod versions;
 mod item;
 
@@ -7,8 +8,31 @@ use proc_macro2::{Ident, TokenStream, TokenTree};
 use quote::quote;
 use syn::parse::{Parse, ParseStream};
 
-use crate::item::Item;
+use crate::item::{Item, serde_options};
 use crate::versions::Block;
+
+/// Turns a module with a struct and its methods into an agent.
+///
+/// | you write | meaning |
+/// |---|---|
+/// | `pub fn` with `&mut self` | a command |
+/// | `pub fn` with `&self` | a query |
+/// | `pub fn` that returns `Self` | the command that creates the agent; without one, `Default` does |
+/// | `Result<T, E>` | `Err` discards all changes, and the caller gets the error |
+/// | `cx: &mut Context<Self>` | an optional first argument, for timers, calls, sinks and listeners |
+/// | `#[internal]` | HTTP clients may not call the method |
+/// | `#[reply]` | the argument gets another agent's reply |
+/// | `#[foreign]` | the type is stored with serde |
+/// | `#[since(2)]`, `#[was("name")]` | an addition, and a rename |
+///
+/// The option `tells = TYPE` sets the type of the messages for listeners. The option `version = N` belongs to the trait
+/// `Upgrade`. For a struct `Room`, the macro adds `RoomHandle`, `RoomCommand` and `RoomQuery`. See
+/// [Writing agents](https://github.com/dist-agent/dist-agent/blob/main/docs/agents.md).
+#[proc_macro_attribute]
+pub fn agent(options: proc_macro::TokenStream, module: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    let expanded = syn::parse(options).and_then(|options| agent::expand(options, syn::parse(module)?));
+    expanded.unwrap_or_else(syn::Error::into_compile_error).into()
+}
 
 /// Declares types. For each type, also generates the conversions between its versions, and a text that describes its
 /// format.
@@ -46,13 +70,10 @@ impl Parse for Input {
 impl Input {
     fn declare(self) -> syn::Result<TokenStream> {
         let Self { dist_agent, is_json, items } = self;
-        let json = is_json.then(|| {
-            quote! {
-                #[derive(#dist_agent::serde::Serialize, #dist_agent::serde::Deserialize)]
-                // Spell out the crate's path, because serde takes it as a string, in which `$crate` does not work.
-                #[serde(crate = "::dist_agent::serde", rename_all = "snake_case", deny_unknown_fields)]
-            }
-        });
+        let derive = quote!(#[derive(#dist_agent::serde::Serialize, #dist_agent::serde::Deserialize)]);
+        let json = items
+            .iter()
+            .map(|item| is_json.then(|| serde_options(&item.written)).map(|options| quote!(#derive #options)));
         let declared = items.iter().map(|item| item.declared(is_json));
         let versions = Block::new(&dist_agent, &items)?.declared();
         Ok(quote! {

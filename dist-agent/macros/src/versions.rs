@@ -14,10 +14,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Ident, TokenStream};
-use quote::{ToTokens as _, format_ident, quote};
+use quote::{ToTokens as _, format_ident, quote, quote_spanned};
+use syn::spanned::Spanned as _;
 use syn::{Attribute, Member};
 
 use crate::item::{FIRST, Field, Item, Style, mentions, text};
+
+const CHANGES_ELSEWHERE: &str =
+    "this type has the `#[since]` versions of another module: write `#[foreign]` before its `use` line";
 
 /// The types of one `messages!` invocation.
 pub struct Block<'a> {
@@ -27,6 +31,8 @@ pub struct Block<'a> {
     number: u32,
     /// The versions in which each type changes.
     changes: BTreeMap<String, BTreeSet<u32>>,
+    /// Whether the type of each field must implement `Versioned`, unless the field is foreign.
+    has_known_fields: bool,
 }
 
 impl<'a> Block<'a> {
@@ -41,9 +47,13 @@ impl<'a> Block<'a> {
         let changes: BTreeMap<String, BTreeSet<u32>> =
             with_versions.map(|item| (item.name().to_string(), item.changes())).collect();
         let number = changes.values().flatten().copied().max().unwrap_or(FIRST);
-        let mut block = Self { dist_agent, items, number, changes };
+        let mut block = Self { dist_agent, items, number, changes, has_known_fields: false };
         while block.propagate_changes() {}
         Ok(block)
+    }
+
+    pub fn with_known_fields(self) -> Self {
+        Self { has_known_fields: true, ..self }
     }
 
     /// Propagates each type's changes to the types that contain it. Returns whether this added any change.
@@ -51,7 +61,7 @@ impl<'a> Block<'a> {
         let mut has_changed = false;
         for item in self.items.iter().filter(|item| item.has_versions()) {
             let mut changes = BTreeSet::<u32>::new();
-            for field in item.fields() {
+            for field in item.fields().filter(|field| !field.is_foreign) {
                 for (name, of_field) in &self.changes {
                     if mentions(field.ty.to_token_stream(), &|ident| ident == name) {
                         changes.extend(of_field.iter().copied().filter(|version| *version > field.since));
@@ -72,7 +82,7 @@ impl<'a> Block<'a> {
 
     /// Whether the field's type has changed in any version.
     fn changes_in(&self, field: &Field) -> bool {
-        mentions(field.ty.to_token_stream(), &|name| self.changes_of(name).is_some())
+        !field.is_foreign && mentions(field.ty.to_token_stream(), &|name| self.changes_of(name).is_some())
     }
 
     pub fn declared(&self) -> TokenStream {
@@ -99,7 +109,7 @@ impl<'a> Block<'a> {
         let dist_agent = self.dist_agent;
         let is_there = |since: u32| since <= version;
         let variants = item.variants.iter().filter(|variant| is_there(variant.since)).map(|variant| {
-            let name = variant.name.as_ref().map(ToString::to_string).unwrap_or_default();
+            let name = variant.described();
             let fields = variant.fields.iter().filter(|field| is_there(field.since)).map(|field| {
                 let (name, ty, conditions) = (field.described(), &field.ty, conditions(&field.attributes));
                 let described = match self.field_type(field, version).1 {
@@ -107,6 +117,11 @@ impl<'a> Block<'a> {
                     None if self.changes_in(field) => {
                         quote!(<#ty as #dist_agent::versions::Versioned>::describe(types))
                     }
+                    None if field.is_foreign => quote!(::std::string::String::from("Foreign")),
+                    None if self.has_known_fields => quote_spanned! {ty.span()=> {
+                        const _: () = assert!(!<#ty as #dist_agent::versions::Versioned>::CHANGES, #CHANGES_ELSEWHERE);
+                        <#ty as #dist_agent::versions::Versioned>::describe(types)
+                    }},
                     None => quote!((&&#dist_agent::versions::Described::<#ty>::NEW).describe(types)),
                 };
                 // Include the default in the description, so that a changed default is detected. A value that was
@@ -121,8 +136,9 @@ impl<'a> Block<'a> {
             let conditions = conditions(&variant.attributes);
             quote!(#(#conditions)* { let variant = variants.variant(#name); let _ = &variant; #(#fields)* })
         });
-        let name = item.name().to_string();
-        let is_named = item.fields().any(|field| is_there(field.since) && !self.changes_in(field));
+        let name = item.name().to_string().trim_start_matches("__").to_owned();
+        let is_named =
+            !self.has_known_fields && item.fields().any(|field| is_there(field.since) && !self.changes_in(field));
         // The import may be unused, because `cfg` may remove all fields that need it.
         let may_be_unused = item.cfg_span().map(|_| quote!(#[allow(unused_imports)]));
         let import = is_named.then(|| quote!(#may_be_unused use #dist_agent::versions::describe::*;));
@@ -183,7 +199,7 @@ impl<'a> Block<'a> {
         });
         quote! {
             #(#conditions)*
-            #[allow(clippy::all, dead_code, missing_docs, non_local_definitions, non_snake_case, private_interfaces)]
+            #[allow(clippy::all, dead_code, missing_docs, non_camel_case_types, non_local_definitions, non_snake_case, private_interfaces)]
             const _: () = {
             impl #name { #(#defaults)* }
             impl #dist_agent::versions::Versioned for #name {

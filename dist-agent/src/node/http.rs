@@ -63,6 +63,7 @@ use super::json::codec::Codecs;
 use super::measuring::Measurements;
 use super::measuring::history::TimeLine;
 use super::traces;
+use crate::node::json::methods::add_to_openapi;
 
 pub(crate) use self::admission::Admission;
 
@@ -338,9 +339,17 @@ async fn page(State(shared): State<Shared>, headers: HeaderMap) -> Response {
     }
 }
 
-async fn openapi() -> Response {
-    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}", dist_agent_api::openapi()));
-    ([(header::CONTENT_TYPE, "application/json")], TEXT.as_str()).into_response()
+async fn openapi(State(shared): State<Shared>) -> Response {
+    static GENERAL: LazyLock<serde_json::Value> = LazyLock::new(dist_agent_api::openapi);
+    let describe = move || {
+        let mut openapi = GENERAL.clone();
+        for module in shared.codecs.names() {
+            let methods = shared.codecs.get(module).and_then(|codec| codec.description());
+            methods.into_iter().for_each(|methods| add_to_openapi(&mut openapi, module, methods));
+        }
+        format!("{openapi:#}")
+    };
+    ([(header::CONTENT_TYPE, "application/json")], raft_kv::run_blocking(describe).await).into_response()
 }
 
 async fn not_found(uri: Uri) -> ApiError {

@@ -1,6 +1,7 @@
 //! [`Json`]: any JSON value as a type that can be replicated. It is stored as a tree, not as text.
 
 pub(crate) mod codec;
+pub(crate) mod methods;
 mod losses;
 #[cfg(test)]
 mod random_versions;

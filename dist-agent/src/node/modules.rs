@@ -1,8 +1,10 @@
 //! The modules (agent types) that are built into the program `dist-agent`: counter, register, log, lease, timer, topic
-//! and [budget](dist_agent_core::budget).
+//! and [budget](dist_agent_core::budget). The modules list and schedule are for HTTP clients, and have no public types.
 //!
 //! Leases and timers measure time in *ticks*, which last one second by default.
 
+mod list;
+mod schedule;
 mod timer;
 mod topic;
 
@@ -10,6 +12,8 @@ use dist_agent_core::agent::timers::OnTick;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::id::AgentId;
 
+pub(crate) use self::list::JsonList;
+pub(crate) use self::schedule::Schedule;
 pub(crate) use self::timer::SinkTimer;
 pub use self::topic::{Published, Topic, TopicCommand, TopicQuery};
 pub use crate::node::json::Json;

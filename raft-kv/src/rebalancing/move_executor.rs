@@ -118,11 +118,17 @@ impl Mover<'_> {
     }
 
     async fn freeze(&self) -> Result<Ended, EffectError> {
-        // Copy the keys that have changed since the last copy, so that few are left to copy while the range is frozen.
-        let finished = self.copy().await?;
-        let freeze = Step::Freeze { workflow: self.workflow, finished };
-        let StepTaken { round, last_version, log_time, .. } = self.step_at_source(freeze).await?;
-        Ok(Ended::Frozen(Frozen { round, last_version, log_time }))
+        let workflow = self.workflow;
+        loop {
+            // Copy the latest changes, so that few are left to copy while the range is frozen.
+            let finished = self.copy().await?;
+            let taken = self.step_at_source(Step::Freeze { workflow, finished }).await;
+            if !matches!(taken, Err(EffectError::Refused(StepRefused::HasBacklog))) {
+                let StepTaken { round, last_version, log_time, .. } = taken?;
+                return Ok(Ended::Frozen(Frozen { round, last_version, log_time }));
+            }
+            self.step_at_source(Step::Round { workflow, round: finished + 1 }).await?;
+        }
     }
 
     async fn sweep(&self, shard: u64) -> Result<(), EffectError> {

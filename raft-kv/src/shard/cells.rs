@@ -612,7 +612,7 @@ impl<K: KeyedValue> Cell<K> {
             let hash = KeyHash::of(key.as_str());
             let weight = match measure {
                 Measure::Keys => 1,
-                Measure::Bytes => record.size,
+                Measure::Bytes => record.weight(),
                 // If several keys have the hot hash, the first of them gets all of that hash's load.
                 Measure::Load => each.saturating_add(hot.take_if(|(hot, _)| *hot == hash).map_or(0, |(_, load)| load)),
             };

@@ -1,5 +1,7 @@
 //! The changes that still have to be copied during a *move*, which transfers a hash range to another shard.
 
+use std::sync::Arc;
+
 use imbl::OrdSet;
 
 use super::archive::Key;
@@ -12,15 +14,21 @@ use super::receipts::NameHash;
 pub(super) struct Changes {
     pub(super) keys: OrdSet<Key>,
     pub(super) receipts: OrdSet<(Key, NameHash)>,
+    /// Keys of the table.
+    pub(super) rows: OrdSet<Arc<[u8]>>,
+    /// The size of the writes to `rows`.
+    pub(super) row_bytes: u64,
 }
 
 impl Changes {
     pub(super) fn len(&self) -> usize {
-        self.keys.len() + self.receipts.len()
+        self.keys.len() + self.receipts.len() + self.rows.len()
     }
 
     pub(super) fn extend(&mut self, other: Self) {
         self.keys.extend(other.keys);
         self.receipts.extend(other.receipts);
+        self.rows.extend(other.rows);
+        self.row_bytes += other.row_bytes;
     }
 }

@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime};
+use rafted_value::{Context, LogTime, Table};
 
 use super::cells::Cells;
 use super::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
@@ -59,6 +59,7 @@ pub(super) struct Checkpoints<K> {
 #[derive(Debug, Clone)]
 struct Copied<K> {
     cells: Cells<K>,
+    table: Table,
     /// The hash range that the shard served.
     range: Option<HashRange>,
     at: LogTime,
@@ -118,7 +119,9 @@ impl<K: KeyedValue> Shard<K> {
             checkpoints.delete(|lease| lease.id == oldest);
         }
         let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
-        checkpoints.kept.push((lease, Some(Copied { cells: self.cells.clone(), range, at })));
+        checkpoints
+            .kept
+            .push((lease, Some(Copied { cells: self.cells.clone(), table: self.table.clone(), range, at })));
         ShardReply::Paused(range)
     }
 
@@ -137,17 +140,22 @@ impl<K: KeyedValue> Shard<K> {
             return ShardAnswer::Moved { wait, to: self.redirects.find(query.from).filter(|_| !wait) };
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
-        let Some((_, Some(Copied { cells, range, at }))) = found else { return ShardAnswer::NotFound };
+        let Some((_, Some(Copied { cells, table, range, at }))) = found else { return ShardAnswer::NotFound };
         // This shard's range may have grown since the checkpoint. A neighbouring shard can move its keys here once its
         // own part of the checkpoint has expired. This shard's copy does not have those keys.
         if *range != self.ownership.served() {
             return ShardAnswer::NotFound;
         }
-        let copy = Self { ownership: self.ownership.clone(), cells: cells.clone(), ..Self::default() };
+        let copy =
+            Self { ownership: self.ownership.clone(), cells: cells.clone(), table: table.clone(), ..Self::default() };
         match query.read {
             CheckpointRead::Scan { range, after, limit, query } => {
                 copy.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query })
             }
+            CheckpointRead::Get { key, query } => match rafted_value::decode(&query) {
+                Ok(query) => copy.answer(context, ShardQuery::Get { key, query }),
+                Err(error) => ShardAnswer::Unreadable(error.to_string()),
+            },
             CheckpointRead::Requests(requests) => {
                 let is_here = |(key, _): &&(String, Once)| self.ownership.owner(KeyHash::of(key)) == Owner::Here;
                 let here = requests.iter().take_while(is_here);

@@ -7,7 +7,7 @@
 //! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next.
 //!
 //! A request with a name but no serial number is recorded separately, in a *receipt* (`receipts.rs`). A key may have
-//! millions of receipts, so they are sent after the keys, in separate chunks.
+//! millions of receipts, so they are sent after the keys, in separate chunks. Rows follow them (`moving_rows.rs`).
 //!
 //! The user's value type has a version. A chunk encodes its values in the version that the source uses for its
 //! snapshots. During an upgrade, the source keeps using the old version until it has run a command of the new version.
@@ -28,6 +28,7 @@ use super::receipts::{NameHash, PageId, Receipt, take_pages};
 use super::step::{Cursor, StepRefused};
 use crate::hash::{HashRange, fingerprint};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+use crate::rows::batch::RowBatch;
 
 /// The maximum number of keys in a chunk.
 const MAX_KEYS_PER_CHUNK: usize = 512;
@@ -111,17 +112,24 @@ impl<K: KeyedValue> Shard<K> {
         };
         let schema = context.written_version().and_then(Self::schema_of).unwrap_or(K::VERSION);
         let mut sessions = Vec::new();
+        let after_rows = if is_last { Cursor::Sessions(None) } else { Cursor::End };
+        let has_rows = self.rows_to_copy(range, round, &[]).next().is_some();
+        let after_receipts = if has_rows { Cursor::Rows(Vec::new()) } else { after_rows.clone() };
         let content = match &from {
+            Cursor::Rows(from) => {
+                let (RowBatch(keys), next) = self.export_rows(range, round, from);
+                ChunkContent { keys, fragment: None, to: next.map_or(after_rows, Cursor::Rows) }
+            }
             Cursor::Sessions(after) => {
                 let found = context.session_records(range.lower().0..=range.upper().0, *after);
                 sessions = found.bytes;
                 let to = found.next.map_or(Cursor::End, |next| Cursor::Sessions(Some(next)));
                 ChunkContent { keys: Vec::new(), fragment: None, to }
             }
-            Cursor::Start => self.export_keys(range, round, None, is_last, schema)?,
-            Cursor::Key(key) => self.export_keys(range, round, Some(key), is_last, schema)?,
+            Cursor::Start => self.export_keys(range, round, None, after_receipts, schema)?,
+            Cursor::Key(key) => self.export_keys(range, round, Some(key), after_receipts, schema)?,
             Cursor::Within { key, offset, stamp } => self.export_fragment(key, *offset, *stamp, schema)?,
-            Cursor::Receipts(from) => self.export_receipts(range, round, from.as_ref(), is_last)?,
+            Cursor::Receipts(from) => self.export_receipts(range, round, from.as_ref(), after_receipts)?,
             Cursor::End => return Err(format!("round {round} of workflow {workflow} has no more chunks").into()),
         };
         let ChunkContent { keys, fragment, to } = content;
@@ -134,7 +142,7 @@ impl<K: KeyedValue> Shard<K> {
         range: HashRange,
         round: u32,
         after: Option<&str>,
-        is_last: bool,
+        after_receipts: Cursor,
         schema: u32,
     ) -> Result<ChunkContent, NotExported> {
         let following = (after.map_or(Unbounded, Excluded), Unbounded);
@@ -159,7 +167,7 @@ impl<K: KeyedValue> Shard<K> {
             0 => self.cells.receipt_pages(range, None).next().is_some(),
             _ => !self.round.receipts.is_empty(),
         };
-        let after_keys = || if has_receipts() { Cursor::Receipts(None) } else { after_receipts(is_last) };
+        let after_keys = || if has_receipts() { Cursor::Receipts(None) } else { after_receipts };
         let Some(last) = keys.last().map(|key| key.as_str().to_owned()) else {
             return Ok(ChunkContent { keys: Vec::new(), fragment: None, to: after_keys() });
         };
@@ -177,7 +185,7 @@ impl<K: KeyedValue> Shard<K> {
         range: HashRange,
         round: u32,
         from: Option<&(String, NameHash)>,
-        is_last: bool,
+        after_receipts: Cursor,
     ) -> Result<ChunkContent, NotExported> {
         let from = from.map(|(key, name)| (Key::new(key), *name));
         let mut batch = ReceiptBatch::default();
@@ -205,8 +213,7 @@ impl<K: KeyedValue> Shard<K> {
             }
             changed.next().cloned()
         };
-        let to =
-            next.map_or(after_receipts(is_last), |(key, name)| Cursor::Receipts(Some((key.as_str().into(), name))));
+        let to = next.map_or(after_receipts, |(key, name)| Cursor::Receipts(Some((key.as_str().into(), name))));
         let keys = encode(&batch).map_err(|error| error.to_string())?.to_vec();
         Ok(ChunkContent { keys, fragment: None, to })
     }
@@ -276,6 +283,11 @@ impl<K: KeyedValue> Shard<K> {
         // First check everything that may be refused, and only then change the shard.
         let mut ownership = self.ownership.clone();
         if !ownership.install(chunk.workflow, (chunk.round, chunk.chunk), &chunk.from, &chunk.to)? {
+            return Ok(());
+        }
+        if let Cursor::Rows(_) = chunk.from {
+            self.ownership = ownership;
+            RowBatch(chunk.keys).write_to(&mut self.table, &[]);
             return Ok(());
         }
         if let Cursor::Receipts(_) = chunk.from {
@@ -388,10 +400,6 @@ impl<K: KeyedValue> OlderForms<K> for ReadBatch<'_> {
     fn unknown(self) -> Self::Found {
         Err("this program does not know the version of the chunk's values".to_owned())
     }
-}
-
-fn after_receipts(is_last: bool) -> Cursor {
-    if is_last { Cursor::Sessions(None) } else { Cursor::End }
 }
 
 fn fragment(key: String, bytes: &[u8], offset: usize, stamp: u64) -> ChunkContent {

@@ -20,6 +20,8 @@
 //! The skipped command is retried in each later round, until its late result is available. The command stops waiting if
 //! the call takes longer than [`KeyedValue::decision_limit`].
 
+mod planned_rows;
+
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,8 +29,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round};
+use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table};
 
+use self::planned_rows::PlannedRows;
 use super::keys::Record;
 use super::message::{DueKey, Run, ShardCommand};
 use super::{SCHEMA_BITS, SCHEMA_MASK, Shard, clamp_limit};
@@ -84,6 +87,7 @@ enum Expected<K> {
         /// value, and each later one is based on the previous prediction.
         since: u64,
         value: BaseValue<K>,
+        rows: Option<Box<PlannedRows>>,
     },
     /// The pending commands were based on a wrong prediction, so they will be rejected. The key therefore keeps its
     /// applied value.
@@ -113,7 +117,12 @@ struct Busy<K: KeyedValue> {
 struct LateResult<K: KeyedValue> {
     at: Duration,
     decided: Decided<K>,
+    /// The rows that the decision has read.
+    rows: Option<Box<PlannedRows>>,
 }
+
+/// A key's applied record, and the table at the same moment.
+type Applied<'a, K> = (Option<Arc<Record<K>>>, &'a Table);
 
 /// The value on which a decision is based, and the other inputs that the plan provides.
 struct DecisionInputs<K> {
@@ -121,6 +130,7 @@ struct DecisionInputs<K> {
     since: u64,
     /// The key's value; `None` if it cannot be predicted.
     base: Option<BaseValue<K>>,
+    rows: Option<Box<PlannedRows>>,
     is_settled: bool,
     is_overdue: bool,
 }
@@ -154,7 +164,7 @@ impl<K: KeyedValue> Default for ShardDecider<K> {
 
 impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
     fn decide(&self, round: &Round<'_, Shard<K>>, commands: Vec<Candidate<ShardCommand<K::Command>>>) {
-        let applied = {
+        let (applied, table) = {
             let mut plan = self.plan.lock();
             plan.forget_ended(round.ended());
             plan.forget_late(round.monotonic(), &commands);
@@ -163,12 +173,13 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
         };
         for (Candidate { place, id, command, .. }, applied) in commands.into_iter().zip(applied) {
             let decision = match command {
-                ShardCommand::Run(run) => self.decide_command(round, (place, id), run, applied),
+                ShardCommand::Run(run) => self.decide_command(round, (place, id), run, (applied, &table)),
                 ShardCommand::Tick { limit } => self.decide_timeouts(round, place, limit),
                 // These commands change no value.
-                ShardCommand::ForgetClient { .. } | ShardCommand::Pause { .. } | ShardCommand::Resume { .. } => {
-                    Ok(Decision::Unchanged)
-                }
+                ShardCommand::ForgetClient { .. }
+                | ShardCommand::Pause { .. }
+                | ShardCommand::Resume { .. }
+                | ShardCommand::StageRows(_) => Ok(Decision::Unchanged),
                 _ => {
                     self.plan.lock().last_for_all = round.number();
                     Ok(Decision::Unchanged)
@@ -196,7 +207,7 @@ impl<K: KeyedValue> ShardDecider<K> {
         round: &Round<'_, Shard<K>>,
         at: (usize, u128),
         Run { key, precondition, once, command }: Run<K::Command>,
-        applied: Option<Arc<Record<K>>>,
+        applied: Applied<'_, K>,
     ) -> Result<Decision<ShardCommand<K::Command>>, Late<()>> {
         let decide = |deciding: &Deciding<'_, K>| K::decide(deciding, &key, command);
         let decided = self.decide_key(round, at, &key, applied, MAX_DECIDED_BYTES, decide)?;
@@ -217,7 +228,8 @@ impl<K: KeyedValue> ShardDecider<K> {
         limit: u32,
     ) -> Result<Decision<ShardCommand<K::Command>>, Late<()>> {
         let now = round.context().log_time();
-        let (due, mut more) = round.read(|shard| shard.due_records(now, clamp_limit(limit))).unwrap_or_default();
+        let ((due, mut more), table) =
+            round.read(|shard| (shard.due_records(now, clamp_limit(limit)), shard.table.clone())).unwrap_or_default();
         let (mut keys, mut bytes) = (Vec::with_capacity(due.len()), 0);
         let started = round.monotonic();
         let mut has_late = false;
@@ -232,7 +244,8 @@ impl<K: KeyedValue> ShardDecider<K> {
             has_late = self.plan.lock().has_late(&key);
             let max_bytes = MAX_DECIDED_BYTES.saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
             let decide = |deciding: &Deciding<'_, K>| K::decide_timeout(deciding, &key);
-            match self.decide_key(round, (place, TIMEOUT_COMMAND_ID), &key, Some(record.clone()), max_bytes, decide)? {
+            let applied = (Some(record.clone()), &table);
+            match self.decide_key(round, (place, TIMEOUT_COMMAND_ID), &key, applied, max_bytes, decide)? {
                 Planned::Command(command) => {
                     bytes += key.len() as u64 + record.value.size().max(self.planned_size(&key));
                     keys.push(DueKey { key, command: Some(command) });
@@ -248,7 +261,9 @@ impl<K: KeyedValue> ShardDecider<K> {
 
     fn planned_size(&self, key: &str) -> u64 {
         match self.plan.lock().keys.get(key).map(|planned| &planned.expected) {
-            Some(Expected::Predicted { value, .. }) => value.value().map_or(0, K::size),
+            Some(Expected::Predicted { value, rows, .. }) => {
+                value.value().map_or(0, K::size) + rows.as_ref().map_or(0, |rows| rows.last_bytes())
+            }
             _ => 0,
         }
     }
@@ -259,7 +274,7 @@ impl<K: KeyedValue> ShardDecider<K> {
         round: &Round<'_, Shard<K>>,
         (place, id): (usize, u128),
         key: &str,
-        applied: Option<Arc<Record<K>>>,
+        applied: Applied<'_, K>,
         max_bytes: usize,
         decide: impl FnOnce(&Deciding<'_, K>) -> Decided<K>,
     ) -> Result<Planned<K::Command>, Late<()>> {
@@ -269,13 +284,15 @@ impl<K: KeyedValue> ShardDecider<K> {
             NextStep::Busy => return Ok(Planned::Busy),
             NextStep::Late(inputs, decided) => (inputs, decided),
             NextStep::Run(inputs) => {
-                let DecisionInputs { base, is_settled, is_overdue, .. } = &inputs;
+                let DecisionInputs { base, rows, is_settled, is_overdue, .. } = &inputs;
                 let basis = match base {
                     Some(base) => Basis::Known { value: base.value(), is_settled: *is_settled },
                     None => Basis::Unknown,
                 };
                 let hands_over = Cell::new(false);
                 let (random, is_overdue) = (round.random(), *is_overdue);
+                let no_rows = Table::default();
+                let context = context.with_table(rows.as_ref().map_or(&no_rows, |rows| &rows.table), random);
                 let deciding = Deciding { basis, context, now, random, max_bytes, is_overdue, hands_over: &hands_over };
                 // The `KeyedValue` implementation should catch panics in user code, and return them as results. A panic
                 // that reaches this point is a bug in that implementation. The command then goes into the log
@@ -288,7 +305,7 @@ impl<K: KeyedValue> ShardDecider<K> {
                 match ran {
                     Ok(decided) => (inputs, decided),
                     Err(Late(decided)) => {
-                        let late = LateResult { at: round.monotonic(), decided };
+                        let late = LateResult { at: round.monotonic(), decided, rows: inputs.rows };
                         self.plan.lock().store_late_result((id, round.number()), key, late);
                         return Err(Late(()));
                     }
@@ -340,28 +357,37 @@ impl<K: KeyedValue> Plan<K> {
         }
     }
 
-    /// Returns the applied record of each command's key. An element is `None` if the key has no value, or if the plan
-    /// has a prediction for the key.
+    /// Returns the applied record of each command's key, and the table. A record is `None` if the key has no value. It
+    /// may also be `None` if the plan has a prediction for the key. Brings the predicted rows up to date.
     fn read_applied(
-        &self,
+        &mut self,
         round: &Round<'_, Shard<K>>,
         commands: &[Candidate<ShardCommand<K::Command>>],
-    ) -> Vec<Option<Arc<Record<K>>>> {
-        let keys: Vec<Option<&str>> =
-            commands.iter().map(|candidate| self.without_prediction(&candidate.command)).collect();
-        let nothing = || commands.iter().map(|_| None).collect();
-        if keys.iter().all(Option::is_none) {
-            return nothing();
-        }
+    ) -> (Vec<Option<Arc<Record<K>>>>, Table) {
+        let keys: Vec<Option<&str>> = commands.iter().map(|candidate| self.key_to_read(&candidate.command)).collect();
         let record = |shard: &Shard<K>, key: Option<&str>| shard.cells.record_of(key?).cloned();
-        round.read(|shard| keys.iter().map(|key| record(shard, *key)).collect()).unwrap_or_else(nothing)
+        let read =
+            |shard: &Shard<K>| (keys.iter().map(|key| record(shard, *key)).collect::<Vec<_>>(), shard.table.clone());
+        let Some((records, table)) = keys.iter().any(Option::is_some).then(|| round.read(read)).flatten() else {
+            return (vec![None; commands.len()], Table::default());
+        };
+        for (key, record) in keys.iter().zip(&records) {
+            if let Some(key) = *key
+                && let Some(PlannedKey { expected: Expected::Predicted { rows: Some(rows), .. }, .. }) =
+                    self.keys.get_mut(key)
+            {
+                let applied = record.as_ref().and_then(|record| record.value.rows()?.identity());
+                rows.refresh(round.number(), key, applied, &table);
+            }
+        }
+        (records, table)
     }
 
-    /// Returns the command's key, unless the plan has a prediction for that key.
-    fn without_prediction<'a>(&self, command: &'a ShardCommand<K::Command>) -> Option<&'a str> {
+    /// Returns the command's key, unless the plan predicts a value without rows for that key.
+    fn key_to_read<'a>(&self, command: &'a ShardCommand<K::Command>) -> Option<&'a str> {
         let ShardCommand::Run(Run { key, .. }) = command else { return None };
         match self.keys.get(key.as_str()) {
-            Some(PlannedKey { expected: Expected::Predicted { .. }, .. }) => None,
+            Some(PlannedKey { expected: Expected::Predicted { rows: None, .. }, .. }) => None,
             _ => Some(key),
         }
     }
@@ -373,7 +399,7 @@ impl<K: KeyedValue> Plan<K> {
         (round, now): (&Round<'_, Shard<K>>, Duration),
         id: u128,
         key: &str,
-        applied: Option<Arc<Record<K>>>,
+        (applied, table): Applied<'_, K>,
         limit: Duration,
     ) -> NextStep<K> {
         let planned = self.keys.get(key);
@@ -403,15 +429,21 @@ impl<K: KeyedValue> Plan<K> {
             // the round in which the slow decision began, discard the late result.
             late = busy.late.filter(|_| self.last_for_all <= busy.round);
         }
-        let applied = || Some(applied.map_or(BaseValue::Nothing, BaseValue::Applied));
-        let (since, base) = match planned.map(|planned| &planned.expected) {
-            None | Some(Expected::Applied) => (round.number(), applied()),
-            Some(Expected::Predicted { since, value }) => (*since, Some(value.clone())),
-            Some(Expected::Unknown) => (round.number(), None),
+        let (since, rows, base) = match planned.map(|planned| &planned.expected) {
+            None | Some(Expected::Applied) => {
+                let rows = PlannedRows::applied(applied.as_ref().and_then(|record| record.value.rows()), table);
+                (round.number(), rows, Some(applied.map_or(BaseValue::Nothing, BaseValue::Applied)))
+            }
+            Some(Expected::Predicted { since, value, rows }) => (*since, rows.clone(), Some(value.clone())),
+            Some(Expected::Unknown) => (round.number(), None, None),
         };
         let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
-        let inputs = DecisionInputs { since, base, is_settled, is_overdue };
+        let inputs = DecisionInputs { since, base, rows, is_settled, is_overdue };
         match late {
+            // The writes of the new value continue the rows that its decision has read.
+            Some(LateResult { decided: decided @ Decided::Command { next: Next::Set(_), .. }, rows, .. }) => {
+                NextStep::Late(DecisionInputs { rows, ..inputs }, decided)
+            }
             Some(LateResult { decided, .. }) => NextStep::Late(inputs, decided),
             None => {
                 let (key, round) = (key.into(), round.number());
@@ -439,21 +471,27 @@ impl<K: KeyedValue> Plan<K> {
     ) -> Planned<K::Command> {
         let busy_key = self.busy.iter().rposition(|busy| *busy.key == *key).map(|at| self.busy.swap_remove(at).key);
         let key = busy_key.unwrap_or_else(|| key.into());
-        let DecisionInputs { since, base, .. } = inputs;
+        let DecisionInputs { since, base, rows, .. } = inputs;
         let (planned, expected) = match decided {
             Decided::Later => return Planned::Later,
             Decided::Elsewhere(reason) => return Planned::Elsewhere(reason),
             Decided::Unchanged => (Planned::Unchanged, Expected::Unknown),
             Decided::Neutral => {
-                (Planned::Unchanged, base.map_or(Expected::Unknown, |value| Expected::Predicted { since, value }))
+                (Planned::Unchanged, base.map_or(Expected::Unknown, |value| Expected::Predicted { since, value, rows }))
             }
             Decided::Command { command, next } => {
-                let value = match next {
-                    Next::Keep => base.unwrap_or(BaseValue::Nothing),
-                    Next::Set(value) => BaseValue::Predicted(Arc::new(value)),
-                    Next::Remove => BaseValue::Nothing,
+                let (rows, value) = match next {
+                    Next::Keep => (rows, base.unwrap_or(BaseValue::Nothing)),
+                    Next::Set(mut value) => {
+                        // Drop the previous prediction first, so that the table is not shared while it changes.
+                        if rows.is_some() {
+                            self.keys.remove(&key);
+                        }
+                        (PlannedRows::followed_by(rows, &key, value.rows_mut()), BaseValue::Predicted(Arc::new(value)))
+                    }
+                    Next::Remove => (None, BaseValue::Nothing),
                 };
-                (Planned::Command(command), Expected::Predicted { since, value })
+                (Planned::Command(command), Expected::Predicted { since, value, rows })
             }
         };
         self.keys.insert(key, PlannedKey { last: round, id, expected });

@@ -13,6 +13,7 @@ use super::archive::{Entries, Key, SharedMap};
 use super::tally::CellTally;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next, OlderForm};
+use crate::rows::Rows;
 
 /// The keys of a cell.
 #[derive(Debug, Clone)]
@@ -24,7 +25,7 @@ pub(crate) struct Keys<K> {
     working: OrdSet<Key>,
     /// The number of keys of each account (`KeyedValue::account`).
     pub(super) tally: CellTally,
-    /// The sum of the records' sizes.
+    /// The sum of the records' sizes, including their rows.
     bytes: u64,
 }
 
@@ -44,6 +45,11 @@ impl<K: KeyedValue> Record<K> {
     pub(super) fn new(key: &str, value: K, version: u64) -> Self {
         let size = value.size().saturating_add(key.len() as u64);
         Self { value, version, size }
+    }
+
+    /// The size including the key's rows.
+    pub(super) fn weight(&self) -> u64 {
+        self.size.saturating_add(self.value.rows().map_or(0, Rows::memory_bytes))
     }
 
     /// Whether the value has expired ([`KeyedValue::EXPIRES_SINCE`]). `now` is called only if the value can expire.
@@ -102,8 +108,8 @@ impl<K: KeyedValue> Keys<K> {
             (Next::Set(value), None) => self.insert_new(Key::new(key), Arc::new(Record::new(key, value, version))),
             (Next::Set(value), Some((key, known))) => {
                 let record = Record::new(key.as_str(), value, version);
-                let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.size);
-                let (old_deadline, old_size) = (known.value.deadline(), known.size);
+                let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.weight());
+                let (old_deadline, old_size) = (known.value.deadline(), known.weight());
                 let (label, old_label) = (record.value.label(), known.value.label());
                 if label != old_label {
                     let account = K::account(key.as_str());
@@ -169,7 +175,7 @@ impl<K: KeyedValue> Keys<K> {
 
     pub(crate) fn remove(&mut self, key: &str) {
         let Some((key, old)) = self.by_key.get_key_value(key) else { return };
-        let (key, size, deadline) = (key.clone(), old.size, old.value.deadline());
+        let (key, size, deadline) = (key.clone(), old.weight(), old.value.deadline());
         self.tally.count(K::account(key.as_str()), old.value.label(), -1);
         self.bytes = self.bytes.saturating_sub(size);
         update_index(&mut self.deadlines, &key, deadline, None);
@@ -191,7 +197,7 @@ impl<K: KeyedValue> Keys<K> {
     fn insert_new(&mut self, key: Key, record: Arc<Record<K>>) {
         let (deadline, has_work, account) =
             (record.value.deadline(), record.value.has_work(), K::account(key.as_str()));
-        self.bytes = self.bytes.saturating_add(record.size);
+        self.bytes = self.bytes.saturating_add(record.weight());
         update_index(&mut self.deadlines, &key, None, deadline);
         self.set_working(&key, has_work);
         self.tally.count(account, record.value.label(), 1);

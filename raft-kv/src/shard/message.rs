@@ -17,6 +17,7 @@ use super::change_clock::ReadAt;
 use super::forwarding::Destination;
 use super::step::{Cursor, Phase, Step, StepRefused};
 use crate::hash::{HashRange, KeyHash};
+use crate::rows::batch::RowBatch;
 
 /// The maximum number of keys that one listing, tick or bulk removal handles.
 pub const MAX_KEYS_PER_REQUEST: u32 = 1_000;
@@ -74,6 +75,16 @@ rafted_value::messages! {
             /// The time in milliseconds, counted from now. The value 0 deletes the checkpoint.
             keep_ms: u64,
         },
+        /// Stores rows of a backup, before their value is restored.
+        StageRows(Box<StagedRows>),
+    }
+
+    /// The arguments of [`ShardCommand::StageRows`].
+    pub struct StagedRows {
+        pub(crate) key: String,
+        /// The stamp of the saved directory.
+        pub(crate) stamp: u64,
+        pub(crate) rows: RowBatch,
     }
 
     /// A key whose timeout is due.
@@ -197,6 +208,8 @@ rafted_value::messages! {
         Paused(Option<HashRange>),
         /// The result of `Resume`: whether the shard still had the checkpoint.
         Resumed(bool),
+        /// The result of `StageRows`.
+        Staged,
     }
 
     /// The reply to a command, and the version of the value after the command.
@@ -437,6 +450,8 @@ rafted_value::messages! {
         /// Asks whether these named requests had run before the checkpoint. They are sorted by the hashes of their
         /// keys.
         Requests(Vec<(String, Once)>),
+        /// An encoded query on one key.
+        Get { key: String, query: Vec<u8> },
     }
 
     /// Whether a key remembers a named request.
@@ -539,7 +554,7 @@ rafted_value::messages! {
         pub load: u64,
         /// The hash range that the shard owns, and its role in a move.
         pub phase: Phase,
-        /// The number of keys that have changed since the current round of a move began.
+        /// The number of keys and rows that have changed since the current round of a move began.
         pub noted: u64,
     }
 }

@@ -7,6 +7,7 @@ use super::cells::Cells;
 use super::forwarding::Destination;
 use super::message::StepTaken;
 use super::ownership::KeyAction;
+use super::row_store::SWEPT_PER_TICK;
 use super::step::{MAX_TIME_JUMP, Phase, Step, StepRefused};
 use super::{SWEPT_AT_ONCE, Shard};
 use crate::keyed_value::KeyedValue;
@@ -29,6 +30,12 @@ impl<K: KeyedValue> Shard<K> {
             && !self.checkpoints.is_empty()
         {
             return Err(StepRefused::HasCheckpoint);
+        }
+        match step {
+            Step::Freeze { finished, .. } if self.has_backlog(finished) => return Err(StepRefused::HasBacklog),
+            // Normally, the previous move has left no strays.
+            Step::Receive { .. } => self.delete_strays(usize::MAX),
+            _ => {}
         }
         let served = self.ownership.served();
         let taken = self.ownership.take(step)?;
@@ -82,6 +89,7 @@ impl<K: KeyedValue> Shard<K> {
                 self.discard(received);
             }
             KeyAction::Sweep => {
+                self.delete_strays(SWEPT_PER_TICK);
                 let mut left = SWEPT_AT_ONCE;
                 while let Some(cells) = self.garbage.last_mut() {
                     left -= cells.drop_cells(left);
@@ -102,7 +110,7 @@ impl<K: KeyedValue> Shard<K> {
             Phase::Sending { round, .. } | Phase::Frozen { round, .. } => *round,
             _ => 0,
         };
-        let (last_version, unswept) = (self.last_version, self.unswept);
+        let (last_version, unswept) = (self.last_version, self.unswept + u64::from(self.strays().next().is_some()));
         StepTaken { log_time: context.log_time().as_millis(), last_version, round, unswept }
     }
 

@@ -15,6 +15,7 @@
 //! 4. the keys and receipts that were recorded as changed during a move
 //! 5. the new owners of ranges that have moved to other shards
 //! 6. the checkpoints, without their copies of the keys
+//! 7. the table of rows, and its changes during a move
 //! ```
 
 use std::sync::Arc;
@@ -35,7 +36,9 @@ use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::ownership::Ownership;
 use super::receipts::{NameHash, PageId, take_pages};
+use crate::hash::HashRange;
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+use crate::rows::batch::RowBatch;
 
 /// A piece ends as soon as its entries reach this size. The size is an estimate, based on the sizes that values report.
 const PIECE_BYTES: u64 = 128 << 10;
@@ -77,6 +80,14 @@ enum Piece<K: Archive> {
         receipts: Vec<(Key, NameHash)>,
     },
     Checkpoints(Vec<Lease>),
+    Rows(RowBatch),
+    /// Like `ChangedKeys`, but for the keys of the table.
+    ChangedRows {
+        since: bool,
+        rows: Vec<Vec<u8>>,
+    },
+    /// `row_bytes` of the current and the next round, and `rate_used_until`. The box keeps the layout of this enum.
+    RowCounters(Box<[u64; 3]>),
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -136,6 +147,29 @@ fn write_as<K: KeyedValue, V: Wire>(
     if !shard.checkpoints.is_empty() {
         pieces.write(&Piece::<V>::Checkpoints(shard.checkpoints.leases()))?;
     }
+    write_rows(shard, |piece: Piece<V>| pieces.write(&piece))
+}
+
+fn write_rows<K: KeyedValue, V: Wire>(
+    shard: &Shard<K>,
+    mut write: impl FnMut(Piece<V>) -> Result<(), PieceError>,
+) -> Result<(), PieceError> {
+    let mut next = (!shard.table.is_empty()).then(Vec::new);
+    while let Some(from) = next {
+        let rows;
+        (rows, next) = shard.export_rows(HashRange::ALL, 0, &from);
+        write(Piece::Rows(rows))?;
+    }
+    for (since, changed) in [(false, &shard.round), (true, &shard.changed)] {
+        let mut rows = changed.rows.iter().map(|row| row.to_vec()).peekable();
+        while rows.peek().is_some() {
+            write(Piece::ChangedRows { since, rows: rows.by_ref().take(PIECE_ENTRIES).collect() })?;
+        }
+    }
+    let counters = [shard.round.row_bytes, shard.changed.row_bytes, shard.rate_used_until];
+    if counters != [0; 3] {
+        write(Piece::RowCounters(Box::new(counters)))?;
+    }
     Ok(())
 }
 
@@ -168,6 +202,13 @@ fn read_as<K: KeyedValue, V: Wire>(
             }
             Piece::ChangedReceipts { since, receipts } => {
                 if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
+            }
+            Piece::Rows(rows) => rows.write_to(&mut shard.table, &[]),
+            Piece::ChangedRows { since, rows } => {
+                if since { &mut shard.changed } else { &mut shard.round }.rows.extend(rows)
+            }
+            Piece::RowCounters(counters) => {
+                [shard.round.row_bytes, shard.changed.row_bytes, shard.rate_used_until] = *counters
             }
             Piece::Redirects(redirects) => redirects.into_iter().for_each(|redirect| shard.redirects.add(redirect)),
             Piece::Checkpoints(leases) => shard.checkpoints = Checkpoints::without_copies(leases),

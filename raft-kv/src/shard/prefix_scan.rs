@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, LongQuery, decode, encode_to_vec};
+use rafted_value::{Context, LogTime, LongQuery, Table, decode, encode_to_vec};
 
 use super::Shard;
 use super::cells::Cell;
@@ -38,6 +38,7 @@ struct PageCells<K> {
     /// The hashes that the page covers if it reaches no limit. The first and last cell may have other hashes, too.
     range: HashRange,
     cells: Vec<Arc<Cell<K>>>,
+    table: Table,
     /// The time that all queries of the page see. With a later time, a query could show a state that never existed.
     copied_at: LogTime,
 }
@@ -75,7 +76,12 @@ impl<K: KeyedValue> Shard<K> {
         let cells = all.by_ref().take(PAGE_CELLS).map(|(_, cell)| cell.clone()).collect();
         // The subtraction cannot underflow, because only the first cell can begin at hash 0.
         let covered = all.next().and_then(|(next, _)| HashRange::new(from, KeyHash(next.0 - 1)));
-        Some(PageCells { range: covered.unwrap_or(range), cells, copied_at: K::query_time(context) })
+        Some(PageCells {
+            range: covered.unwrap_or(range),
+            cells,
+            table: self.table.clone(),
+            copied_at: K::query_time(context),
+        })
     }
 }
 
@@ -87,7 +93,7 @@ impl PrefixScan {
 
 impl<K: KeyedValue> PageCells<K> {
     fn answer(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
-        ShardAnswer::PrefixPage(Box::new(self.read(context, scan)))
+        ShardAnswer::PrefixPage(Box::new(self.read(&context.with_table(&self.table, 0), scan)))
     }
 
     /// Reads the page. Each page makes progress: it has at least one key, or covers all its cells.

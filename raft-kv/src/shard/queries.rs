@@ -20,6 +20,7 @@ const ANSWER_BYTES: usize = 256 << 10;
 
 impl<K: KeyedValue> Shard<K> {
     pub(super) fn answer(&self, context: &Context<'_>, query: ShardQuery<K::Query>) -> ShardAnswer<K::Answer> {
+        let context = &context.with_table(&self.table, 0);
         match query {
             ShardQuery::Get { key, query } => self.get(context, &key, query),
             ShardQuery::List { prefix, after, limit } => {

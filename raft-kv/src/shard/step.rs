@@ -82,6 +82,8 @@ rafted_value::messages! {
         /// copied after the keys and before the session records. The field identifies the next receipt to copy, by its
         /// key and the hash of the request's name. It is `None` before the first receipt.
         Receipts(Option<(String, u128)>),
+        /// At this key of the table of rows, which is copied after the receipts.
+        Rows(Vec<u8>),
     }
 
     /// The state of the source when it stopped serving the moving range. Before the target serves the range, it must
@@ -285,6 +287,9 @@ rafted_value::messages! {
         /// checkpoints are deleted.
         #[error("the keys cannot move while a backup reads them")]
         HasCheckpoint,
+        /// The range cannot be frozen before another round has copied the changed rows.
+        #[error("too many changed rows are left to copy")]
+        HasBacklog,
     }
 }
 

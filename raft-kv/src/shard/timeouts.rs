@@ -8,6 +8,7 @@ use rafted_value::{Context, LogTime};
 use super::archive::Key;
 use super::keys::Record;
 use super::message::{DueKey, ShardReply, Ticked};
+use super::row_store::RowUpdate;
 use super::{Shard, clamp_limit, has_receipts, written_version};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Next, Outcome};
@@ -37,7 +38,7 @@ impl<K: KeyedValue> Shard<K> {
     pub(super) fn tick(&mut self, context: &Context<'_>, limit: u32) -> ShardReply<K::Reply> {
         self.clean(context);
         let (due, more) = self.due_records(context.log_time(), clamp_limit(limit));
-        let mut ticked = Ticked { more, ..Ticked::default() };
+        let mut ticked = Ticked { more: more || self.has_garbage(context.log_time()), ..Ticked::default() };
         for (key, current) in due {
             self.run_timeout(context, key, &current, K::timeout, &mut ticked);
         }
@@ -53,7 +54,7 @@ impl<K: KeyedValue> Shard<K> {
         more: bool,
     ) -> ShardReply<K::Reply> {
         self.clean(context);
-        let mut ticked = Ticked { more, ..Ticked::default() };
+        let mut ticked = Ticked { more: more || self.has_garbage(context.log_time()), ..Ticked::default() };
         for DueKey { key, command } in keys {
             let is_served = self.ownership.served().is_some_and(|range| range.contains(KeyHash::of(&key)));
             let Some(current) = self.cells.record_of(&key).filter(|_| is_served).cloned() else { continue };
@@ -86,8 +87,9 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 
-    /// Removes expired records of requests. Users' commands do this, too, but an idle shard gets no such commands.
+    /// Removes garbage rows and expired records of requests. Users' commands do this, too, but an idle shard gets none.
     fn clean(&mut self, context: &Context<'_>) {
+        self.clean_rows(context.log_time());
         if has_receipts(context) {
             self.cells.forget_idle(context.log_time(), FORGOTTEN_PER_TICK);
         }
@@ -101,10 +103,12 @@ impl<K: KeyedValue> Shard<K> {
         run: impl FnOnce(&Context<'_>, &K, &str) -> Outcome<K, ()>,
         ticked: &mut Ticked,
     ) {
+        let version = self.next_version(context.log_time());
         // Catching a panic is safe: the user's code gets only a shared reference to the current value, so it cannot
         // leave the value half changed.
-        let outcome = catch_unwind(AssertUnwindSafe(|| run(context, &current.value, &key)));
-        let Ok(outcome) = outcome else {
+        let outcome =
+            catch_unwind(AssertUnwindSafe(|| run(&context.with_table(&self.table, version), &current.value, &key)));
+        let Ok(mut outcome) = outcome else {
             ticked.failed.push(key);
             return;
         };
@@ -113,11 +117,12 @@ impl<K: KeyedValue> Shard<K> {
         }
         let (now, hash) = (context.log_time(), KeyHash::of(&key));
         self.load = self.load.saturating_add(u64::from(outcome.load));
-        let version = self.next_version(now);
+        let rows = RowUpdate::take(Some(&current.value), &mut outcome.next);
         if !matches!(outcome.next, Next::Keep) {
             self.journal.add(&key, now);
         }
         self.cells.apply(hash, &key, outcome.next, version, (outcome.load, now));
+        self.update_rows(&key, rows, now);
         self.last_version = version;
         self.mark_changed(hash, &key);
         if context.is_hooked() {

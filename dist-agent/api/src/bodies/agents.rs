@@ -29,6 +29,11 @@ requests! {
         /// keeps. By default, it begins now. `Last-Event-ID` overrides this parameter.
         after?: String,
     }
+    RowPageQuery {
+        cursor?: String, limit?: u32,
+        /// Begins with the highest key, which is the newest item of a list.
+        #[serde(default)] reverse: bool,
+    }
     AllAgentsQuery { module?: String, cursor?: String, limit?: u32 }
     AgentListQuery {
         module?: String, cursor?: String, limit?: u32,
@@ -64,16 +69,26 @@ answers! {
     /// One result for each command, in the given order.
     Results { results: Vec<CommandResult> }
     /// Either `reply`, or the error and the status that a single command would have got.
-    CommandResult { reply?: RawJson, error?: String, message?: String, retry_after_ms?: u64, status?: u16 }
+    CommandResult {
+        reply?: RawJson, error?: String, message?: String, retry_after_ms?: u64, status?: u16,
+        /// With the code `refused`, the error that the agent's method has returned.
+        #[serde(deserialize_with = "even_null")] refusal?: RawJson,
+    }
     Answers { agents: Vec<KeyAnswer>, next?: String }
     /// Either `answer`, or `error` and `message`.
     KeyAnswer {
         key: String,
         #[serde(deserialize_with = "even_null")] answer?: RawJson,
         error?: String, message?: String,
+        /// With the code `refused`, the error that the agent's method has returned.
+        #[serde(deserialize_with = "even_null")] refusal?: RawJson,
     }
     /// The data of the event `agent`.
-    AgentEvent { active: bool, version?: u64, #[serde(deserialize_with = "even_null")] answer?: RawJson }
+    AgentEvent {
+        active: bool, version?: u64, #[serde(deserialize_with = "even_null")] answer?: RawJson,
+        /// In place of `answer`, the error that the agent's method has returned.
+        #[serde(deserialize_with = "even_null")] refusal?: RawJson,
+    }
     StoredAgent {
         active: bool,
         state?: serde_json::Value,
@@ -87,6 +102,15 @@ answers! {
         /// The Raft group of the agent's shard.
         group: Option<String>,
         leader: Option<String>, replicas: Vec<String>,
+        /// The collections, if the agent has any.
+        collections?: Vec<CollectionSize>,
+    }
+    CollectionSize { name: String, rows: u64, bytes: u64 }
+    RowPage { rows: Vec<Row>, next?: String }
+    Row {
+        /// The number of a list's item, or the key of a map.
+        key: serde_json::Value,
+        value: serde_json::Value,
     }
     AgentList { agents: Vec<AgentRow>, next?: String }
     /// `letters` and `last_reason` need the parameter `dead_letters`. `waiting` and `oldest` need `effects_waiting`.

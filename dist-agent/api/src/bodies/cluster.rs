@@ -72,6 +72,16 @@ answers! {
         lacking: Vec<String>,
         /// Whether a GET request for an agent returns its state.
         shows_state: bool,
+        /// The methods that HTTP clients may call, if the module is written with methods.
+        methods?: Vec<MethodRow>,
+    }
+    MethodRow {
+        name: String,
+        #[schemars(extend("enum" = ["command", "query"]))]
+        kind: String,
+        description: String,
+        /// A request with blank arguments.
+        body: serde_json::Value,
     }
     WhoAmI {
         #[schemars(extend("enum" = ["read", "write", "admin"]))]

@@ -8,6 +8,8 @@ answers! {
         message: String,
         retry_after_ms?: u64,
         detail?: Detail,
+        /// With the code `refused`, the error that the agent's method has returned.
+        #[serde(deserialize_with = "super::even_null")] refusal?: super::RawJson,
     }
 }
 
@@ -30,7 +32,7 @@ impl ErrorBody {
     pub fn read(body: &[u8]) -> Option<Self> {
         let json: serde_json::Value = serde_json::from_slice(body).ok()?;
         json.get("error").and(json.get("message"))?;
-        let body: Self = serde_json::from_value(json).ok()?;
+        let body: Self = serde_json::from_slice(body).ok()?;
         Some(Self { detail: body.detail.or_else(|| body.detail_of_older_node()), ..body })
     }
 

@@ -31,16 +31,17 @@ use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
 use super::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
-use super::module_registry::{HandlerOutcome, InUse, Module, Registry, catch_panic};
+use super::module_registry::{HandlerOutcome, InUse, Inputs, Module, Registry, catch_panic};
 use super::results::{
-    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_other_format, run_decided, too_large,
+    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_other_format, run_decided,
 };
 use super::sender::Call;
 use super::timers::Schedule;
 use super::{Moment, StateChange, due_timeout, patch, running_handlers};
+use crate::effects::EffectKind;
 use crate::effects::outbox::check_size;
 use crate::error::cause::UPGRADE_FIRST;
-use crate::forms::LOSSLESS_SINCE;
+use crate::forms::{LOSSLESS_SINCE, ROWS_SINCE};
 use crate::id::AgentId;
 use crate::versions::FIRST_VERSION;
 use crate::versions::stored_state::{HandlerError, StoredState};
@@ -104,7 +105,8 @@ impl Decision {
             && outcome.bytes() + called.len() + MAX_HEAD_BYTES > deciding.max_bytes
         {
             let reason = format!(
-                "the agent's next state, reply, effects and messages would have {} bytes together, and at most {} are allowed",
+                "the agent's next state, reply, rows, effects and messages would have {} bytes together, and at most {} \
+                 are allowed",
                 outcome.bytes(),
                 deciding.max_bytes.saturating_sub(called.len() + MAX_HEAD_BYTES)
             );
@@ -122,6 +124,16 @@ fn truncate_reason(reason: &mut String) {
 
 /// The result of a handler.
 type Handled = Result<HandlerOutcome, HandlerError>;
+
+/// Whether a log entry from before [`ROWS_SINCE`] cannot contain this result.
+fn needs_rows_format(handled: &Handled) -> bool {
+    match handled {
+        Ok(outcome) => {
+            outcome.rows.is_some() || outcome.effects.iter().any(|kind| matches!(kind, EffectKind::Linked(_)))
+        }
+        Err(error) => matches!(error, HandlerError::NotFound | HandlerError::Exists),
+    }
+}
 
 /// The next step for a command that cannot be decided now.
 enum Undecided {
@@ -145,12 +157,13 @@ impl From<Undecided> for Decided<AgentCell> {
 /// decision is applied.
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
     let may_grow = command.may_grow();
-    let Call { caller, answers, mut command } = match Call::try_from(command) {
+    let Call { caller, answers, then, mut command } = match Call::try_from(command) {
         Ok(call) => call,
         // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
         // based on that state stay valid.
         Err(
             AgentCommand::Settle { .. }
+            | AgentCommand::OrElse(_)
             | AgentCommand::Claim(_)
             | AgentCommand::DeadLetters { .. }
             | AgentCommand::Repair { .. }
@@ -185,11 +198,16 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         let Some(on) = StateName::of(known, is_settled, context.term()) else { return Decided::Later };
         let at = moment(context, Duration::from_millis(command.tick_millis));
         let state = known.and_then(AgentCell::stored);
-        let code = || module.command(at, &id, state, (command.version, &command.command), &caller);
+        let inputs = Inputs { id: &id, moment: at, context, rows: known.map(|cell| &cell.rows) };
+        let code = || {
+            let outcome = module.command(inputs, state, (command.version, &command.command), &caller);
+            outcome.map(|outcome| outcome.answering(&caller, then))
+        };
         match run_handler(deciding, (&id, module), (on, state), code) {
             Ok(handled) => {
-                let fitting =
-                    |handled| too_large(context, state, &handled).map(HandlerError::Failed).map_or(Ok(handled), Err);
+                let fitting = |handled: HandlerOutcome| {
+                    handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
+                };
                 Decision::new(on, deciding, (known, called), check_growth(may_grow, known, handled).and_then(fitting))
             }
             Err(undecided) => return undecided.into(),
@@ -211,7 +229,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         command.command = Vec::new();
     }
     let decision = Box::new(Decision { answers: answers.map(Box::new), ..decision });
-    Decided::Command { command: AgentCommand::Decided { decision, command }, next }
+    Decided::Command { command: AgentCommand::Decided { decision, command }.with_rows(), next }
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
@@ -257,7 +275,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Err(_) => Next::Set(AgentCell { schedule: due_timeout::retried(cell, at), ..cell.clone() }),
     };
     let decided = DecidedTimeout { decision, due };
-    Decided::Command { command: AgentCommand::DecidedTimeout(Box::new(decided)), next }
+    Decided::Command { command: AgentCommand::DecidedTimeout(Box::new(decided)).with_rows(), next }
 }
 
 fn decide_handler(
@@ -275,7 +293,8 @@ fn decide_handler(
     let (Some(state), Some(on)) = (cell.stored(), StateName::of(Some(cell), is_settled, context.term())) else {
         return Err(Undecided::Later);
     };
-    let handled = run_handler(deciding, (&id, module), (on, Some(state)), || module.timeout(at, &id, state))?;
+    let inputs = Inputs { id: &id, moment: at, context, rows: Some(&cell.rows) };
+    let handled = run_handler(deciding, (&id, module), (on, Some(state)), || module.timeout(inputs, state))?;
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
 
@@ -295,6 +314,11 @@ fn run_handler(
     }
     let handled = run_code(deciding, id, module, code)?.and_then(|outcome| outcome.check_format(context));
     match &handled {
+        handled if written_version(context) < ROWS_SINCE && needs_rows_format(handled) => {
+            return Err(Undecided::Elsewhere(format!(
+                "agent {id} needs newer data formats than the sender has used: {UPGRADE_FIRST}"
+            )));
+        }
         Ok(outcome) if outcome.is_newer => check_may_log(context, module, outcome.version)?,
         Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),
         Err(HandlerError::Outdated(_)) if is_in_use_everywhere(context, id, module) => {}

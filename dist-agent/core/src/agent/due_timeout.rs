@@ -8,7 +8,7 @@ use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
 use super::message::{AgentCell, AgentReply, DecidedTimeout, Outgoing, Refusal, TIMEOUT_RETRY_AFTER};
-use super::module_registry::{HandlerOutcome, Registry};
+use super::module_registry::{HandlerOutcome, Inputs, Registry};
 use super::results::{
     find_module, is_in_use_everywhere, refuse, report_on_replica, take_outgoing, unknown_module, unreadable,
 };
@@ -24,7 +24,12 @@ pub(super) fn run(context: &Context<'_>, cell: &AgentCell, key: &str, moment: Mo
         unknown_module(context, key);
         return with_schedule(cell, Schedule::Idle);
     };
-    let handled = module.timeout(moment, &id, state).and_then(|outcome| outcome.check_format(context));
+    if cell.rows.stamp() != 0 {
+        return retry_later(context, cell, key, moment, "only the leader may run named timers");
+    }
+    let handled = module
+        .timeout(Inputs::without_rows(&id, moment, context), state)
+        .and_then(|outcome| outcome.check_format(context));
     report_on_replica(context, &id, &handled);
     let handled = match handled {
         Err(HandlerError::Outdated(reason)) if is_in_use_everywhere(context, &id, module) => {
@@ -110,15 +115,17 @@ pub(super) fn store(
     let outgoing =
         take_outgoing(context, Some(cell), &mut handled, None).map_err(|_| HandlerError::OutboxFull.to_string())?;
     let schedule = Schedule::after_timeout(handled.on_tick, moment.tick());
-    let (version, state, name, form) = match handled.next {
-        StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.name, cell.form),
-        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
-            (handled.version, Some(state), name, handled.form)
-        }
+    let (name, rows) = cell.name_and_rows(&mut handled, name);
+    let (version, state, form) = match handled.next {
+        StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.form),
+        StateChange::Set(state) | StateChange::SetAndRefuse(state) => (handled.version, Some(state), handled.form),
         StateChange::Remove => return Ok(cell.end_agent(context, outgoing, ())),
     };
     let (activation, tick_millis, Outgoing { outbox, extras }) = (cell.activation, cell.tick_millis, outgoing);
-    Ok(Outcome::set(AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras }, ()))
+    Ok(Outcome::set(
+        AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows },
+        (),
+    ))
 }
 
 fn retry_later(

@@ -38,6 +38,7 @@ impl KeyedHook<AgentCell> for HookAdapter {
             | AgentCommand::FromProgram(command)
             | AgentCommand::From { command, .. }
             | AgentCommand::WithoutGrowth { command, .. }
+            | AgentCommand::DecidedWithRows { command, .. }
             | AgentCommand::Decided { command, .. } => command,
             _ => return,
         };

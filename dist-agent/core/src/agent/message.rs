@@ -10,12 +10,13 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, written_version};
+use raft_kv::{Outcome, RowBatch, RowChanges, Rows, written_version};
 use rafted_value::Context;
 
-use super::Moment;
 use super::module_registry::HandlerOutcome;
 use super::timers::{Schedule, ticks_of};
+use super::{Moment, StateChange};
+use crate::effects::VersionedCommand;
 use crate::effects::dead_letter::LETTERS_KEPT_FOR;
 use crate::effects::outbox::{Buried, EffectId, Outbox, OutboxEpoch};
 use crate::forms::KEEPS_LETTERS_SINCE;
@@ -31,10 +32,6 @@ pub(crate) const TYPE_NAME: &str = "agent";
 /// The maximum size of an encoded agent in a message between nodes. The whole agent must fit into one message, which
 /// has at most 8 MiB.
 pub(crate) const MAX_SENT_BYTES: usize = 7 << 20;
-
-/// The maximum size of a state that a command may set. It is less than [`MAX_SENT_BYTES`], to leave room for the
-/// agent's effects and dead letters (effects that failed permanently).
-pub(crate) const MAX_STATE_BYTES: usize = 6 << 20;
 
 /// If an agent's timeout handler fails, it is run again after this delay.
 pub const TIMEOUT_RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -63,6 +60,8 @@ rafted_value::messages! {
         /// The id of the state's format (see `conversions::state_format_id`), or 0 if the format is unknown.
         pub form: u32,
         pub extras: Option<Box<Extras>>,
+        /// The collections and the named timers. They belong to the state: `name` changes with them.
+        pub rows: Rows,
     }
 
     /// The parts of a cell that most agents do not need. Backups leave them out.
@@ -104,6 +103,8 @@ rafted_value::messages! {
         Agent(String),
         Sink { name: String, answers: Option<EffectId> },
         Client { name: Option<String>, role: u8 },
+        /// An agent that gets the reply in the command `then`.
+        Asking { agent: String, then: VersionedCommand },
     }
 
     /// The quota slot that the agent took when it was created.
@@ -161,6 +162,12 @@ rafted_value::messages! {
         Repair { incarnation: u64, repair: Repair, id: String },
         /// Like `From`, but the command is refused if it would add data. `sender` is `None` for Rust code.
         WithoutGrowth { sender: Box<Option<Sender>>, command: UserCommand },
+        /// Like `Decided`, for an outcome that changes rows.
+        DecidedWithRows { decision: Box<(Decision, Box<RowChanges>)>, command: UserCommand },
+        /// Like `DecidedTimeout`, for an outcome that changes rows.
+        TimeoutWithRows(Box<DecidedTimeout>, Box<RowChanges>),
+        /// Replaces an effect that its target has rejected with the effect's `or_else`.
+        OrElse(EffectId),
     }
 
     /// An operator's change to an outbox.
@@ -281,6 +288,10 @@ rafted_value::messages! {
         TooLate,
         /// The command was sent as [`AgentCommand::WithoutGrowth`], and would add data.
         WouldGrow,
+        /// The command needs an agent, and there is none.
+        NotFound,
+        /// The command creates an agent, which exists already.
+        Exists,
     }
 
     /// A query to an agent.
@@ -298,6 +309,19 @@ rafted_value::messages! {
         Told { incarnation: u64, after: Box<(u64, u64)> },
         /// Asks the leader why the waiting effects have not been carried out yet.
         EffectFailures,
+        /// Asks for a page of one collection.
+        Rows { incarnation: u64, query: Box<RowsQuery> },
+        /// Asks for a page of all rows, for a backup.
+        SavedRows { from: Vec<u8> },
+    }
+
+    /// The arguments of [`AgentQuery::Rows`].
+    pub struct RowsQuery {
+        pub collection: String,
+        /// The last key of the previous page.
+        pub after: Option<Vec<u8>>,
+        pub limit: u32,
+        pub is_reverse: bool,
     }
 
     /// A query for a module's handler, with the data that dist-agent needs to run it.
@@ -325,6 +349,10 @@ rafted_value::messages! {
         Told(Box<Feed>),
         /// The targets whose effects are being retried, each with the reason.
         EffectFailures(Vec<(String, String)>),
+        /// Keys with their values, and whether more follow.
+        Rows { rows: Vec<(Vec<u8>, Vec<u8>)>, more: bool },
+        /// The stamp of the rows, a page, and the position of the next page.
+        SavedRows(Box<(u64, RowBatch, Option<Vec<u8>>)>),
     }
 }
 
@@ -362,6 +390,39 @@ rafted_value::messages! {
         /// Matches any state. Used when the handler did not run or did not return. The decision then does not depend on
         /// the state.
         Any,
+    }
+}
+
+impl AgentCommand {
+    /// Moves the row changes of a decision to where they are encoded.
+    pub(crate) fn with_rows(self) -> Self {
+        let take = |decision: &mut Decision| decision.outcome.as_mut().ok()?.rows.take();
+        match self {
+            Self::Decided { mut decision, command } => match take(&mut decision) {
+                Some(rows) => Self::DecidedWithRows { decision: Box::new((*decision, rows)), command },
+                None => Self::Decided { decision, command },
+            },
+            Self::DecidedTimeout(mut decided) => match take(&mut decided.decision) {
+                Some(rows) => Self::TimeoutWithRows(decided, rows),
+                None => Self::DecidedTimeout(decided),
+            },
+            other => other,
+        }
+    }
+}
+
+impl AgentReply {
+    /// Whether this reply to an effect means that the effect has changed nothing, and never will.
+    pub(crate) fn is_rejection(&self) -> bool {
+        use Refusal::{Exists, Malformed, NotFound};
+        matches!(self, Self::Declined(_) | Self::Failed(_) | Self::Refused(Malformed(_) | NotFound | Exists))
+    }
+}
+
+impl Decision {
+    /// Reverses [`AgentCommand::with_rows`].
+    pub(crate) fn with(self, rows: Box<RowChanges>) -> Self {
+        Self { outcome: self.outcome.map(|outcome| HandlerOutcome { rows: Some(rows), ..outcome }), ..self }
     }
 }
 
@@ -437,13 +498,23 @@ impl AgentCell {
         self.state.as_ref().map(|state| StoredState { version: self.version, form: self.form, bytes: state })
     }
 
+    /// Returns the agent's name and rows after an outcome. `name` is the name for a changed agent. Changed rows need a
+    /// new name even if the state is kept. Otherwise, a decision that has read the old rows would be accepted.
+    pub(crate) fn name_and_rows(&self, handled: &mut HandlerOutcome, name: u64) -> (u64, Rows) {
+        match (handled.rows.take(), &handled.next) {
+            (Some(changes), _) => (name, self.rows.clone().with(*changes)),
+            (None, StateChange::Keep | StateChange::Refuse) => (self.name, self.rows.clone()),
+            (None, _) => (name, self.rows.clone()),
+        }
+    }
+
     /// Ends the agent. [`Outgoing::schedule_after_end`] decides how long its cell is kept.
     pub(crate) fn end_agent<R>(&self, context: &Context<'_>, outgoing: Outgoing, reply: R) -> Outcome<Self, R> {
         let Some(schedule) = outgoing.schedule_after_end(context, self.moment(context)) else {
             return Outcome::remove(reply);
         };
         let Outgoing { outbox, extras } = outgoing;
-        Outcome::set(Self { schedule, state: None, outbox, extras, ..*self }, reply)
+        Outcome::set(Self { schedule, state: None, outbox, extras, rows: Rows::default(), ..*self }, reply)
     }
 
     pub(crate) fn tick_interval(&self) -> Duration {

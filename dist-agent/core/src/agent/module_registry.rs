@@ -3,6 +3,8 @@
 #![allow(missing_docs, reason = "public only for the node")]
 
 mod builder;
+mod calling;
+mod outcome;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,32 +15,30 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use rafted_value::{Clock, Context, LogTime, UpgradeError, encode_to_vec};
+use raft_kv::Rows;
+use rafted_value::{Clock, LogTime, UpgradeError, decode, encode_to_vec};
 
+use crate::agent::Agent;
 use crate::agent::failed_timeouts::FailedTimeouts;
 use crate::agent::hook::{self, AgentHook, AnyHook};
 use crate::agent::module_events::ModuleEvents;
 use crate::agent::running_handlers::RunningHandlers;
-use crate::agent::timers::OnTick;
-use crate::agent::{Agent, Moment, StateChange};
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::effects::health::EffectHealth;
 use crate::effects::new_effects::NewEffects;
-use crate::effects::{AnySink, EffectKind, Sink};
+use crate::effects::{AnySink, Sink};
 use crate::error::AgentError;
 use crate::error::cause::NOT_ALLOWED;
 use crate::id::{AgentId, IdError, MAX_NAME_BYTES, check_name};
-use crate::listeners;
 use crate::listeners::evicted_messages::EvictedMessages;
-use crate::listeners::feed::Told;
-use crate::versions::conversions::{
-    self, ModuleType, read, read_command, read_former_state, state_format_id, write_command, write_reply, write_state,
-};
+use crate::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::versions::known_types::KnownTypes;
 use crate::versions::stored_state::{HandlerError, StoredState, failed, unable};
 
 pub use self::builder::RegistryBuilder;
+pub use self::calling::Inputs;
+pub use self::outcome::{HandlerOutcome, MAX_STATE_BYTES};
 
 /// The modules that a node knows. All nodes of a cluster need the same modules.
 #[derive(Clone, Default)]
@@ -318,48 +318,14 @@ impl std::fmt::Debug for Registry {
     }
 }
 
-rafted_value::messages! {
-    /// The outcome of a handler, with the state and the reply encoded.
-    pub struct HandlerOutcome {
-        pub next: StateChange<Vec<u8>>,
-        /// The module version in whose format the next state is encoded.
-        pub(crate) version: u32,
-        /// The id of the next state's format ([`state_format_id`]).
-        pub(crate) form: u32,
-        /// Normally, `version` is the command's version or the previous state's version, whichever is higher. If that
-        /// version cannot represent the next state, a newer version is used, and this field is `true`. Programs that
-        /// lack the newer version cannot read the state.
-        pub(crate) is_newer: bool,
-        pub reply: Vec<u8>,
-        pub on_tick: OnTick,
-        pub(crate) effects: Vec<EffectKind>,
-        /// The messages for listeners. `None` is encoded as zeros, which take less space in the log than an empty list.
-        pub(crate) told: Option<Box<[Told]>>,
-    }
-}
-
-impl HandlerOutcome {
-    /// Refuses an outcome that the format of the current log entry does not allow. Call this right after a handler.
-    pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
-        listeners::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
-        Ok(self)
-    }
-
-    /// The total size of the state, the reply, the effects and the messages.
-    pub(crate) fn bytes(&self) -> usize {
-        let state =
-            if let StateChange::Set(state) | StateChange::SetAndRefuse(state) = &self.next { state.len() } else { 0 };
-        let effects: usize = self.effects.iter().map(EffectKind::bytes).sum();
-        state + self.reply.len() + effects + self.told.iter().flatten().map(Told::size).sum::<usize>()
-    }
-}
-
 /// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.
 pub trait Module: Send + Sync {
     fn name(&self) -> &'static str;
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
     fn keeps_refused_effects(&self) -> bool;
+
+    fn max_collection_bytes(&self) -> u64;
     /// The version of the cluster's data formats that the module needs.
     fn forms(&self) -> u32;
     /// The version of the cluster's data formats that the module's newest version needs.
@@ -386,12 +352,17 @@ pub trait Module: Send + Sync {
     fn check(&self, id: &AgentId, state: StoredState<'_>) -> Result<(), HandlerError>;
     fn command(
         &self,
-        moment: Moment,
-        id: &AgentId,
+        inputs: Inputs<'_>,
         state: Option<StoredState<'_>>,
         command: (u32, &[u8]),
         caller: &Caller,
     ) -> Result<HandlerOutcome, HandlerError>;
+    /// Decodes a reply for [`Self::insert_reply`] of the calling agent's module.
+    fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError>;
+
+    /// Completes a command with another agent's reply, and encodes it in the newest version.
+    fn insert_reply(&self, command: (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError>;
+
     /// Converts a command from version `from` to the format of version `to`, which is usually an earlier one.
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
     /// If this is a built-in module, converts a command of an earlier `version` to the newest one. The public types of
@@ -408,17 +379,11 @@ pub trait Module: Send + Sync {
     fn oldest_form(&self, command: &[u8]) -> Option<Vec<u8>>;
     /// Converts a reply from any version's format to the module's current format.
     fn read_reply(&self, reply: Vec<u8>) -> Result<Vec<u8>, HandlerError>;
-    fn timeout(&self, moment: Moment, id: &AgentId, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError>;
-    /// Whether the module can answer queries of `version`.
-    fn answers(&self, version: u32) -> bool;
+    fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError>;
+    /// Whether the module can answer queries of `version` on a state of the version `state`.
+    fn answers(&self, version: u32, state: u32) -> bool;
     /// Runs a query. The answer is encoded for the same version as the query.
-    fn query(
-        &self,
-        moment: Moment,
-        id: &AgentId,
-        state: StoredState<'_>,
-        query: (u32, &[u8]),
-    ) -> Result<Vec<u8>, HandlerError>;
+    fn query(&self, inputs: Inputs<'_>, state: StoredState<'_>, query: (u32, &[u8])) -> Result<Vec<u8>, HandlerError>;
     /// Prepares a query for a node that has refused its version; see `conversions::adapt_query`.
     fn adapt_query(&self, refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)>;
     /// Converts an answer from the format of the earlier `version` to the module's current format.
@@ -451,9 +416,24 @@ pub(crate) fn module_of<A: Agent>() -> &'static dyn Module {
     &TypedModule::<A>(PhantomData)
 }
 
-/// The module that nodes run in place of a built-in one.
+/// A module that runs in place of another one.
 #[allow(missing_debug_implementations, reason = "programs cannot name this type")]
 pub struct Successor(pub(crate) &'static dyn Module);
+
+impl Successor {
+    pub fn of<A: Agent>() -> Self {
+        Self(module_of::<A>())
+    }
+}
+
+/// Returns the module's former code (`Upgrade`), if that code knows this version.
+fn former<A: Agent>(version: u32) -> Option<&'static dyn Module> {
+    A::former().map(|former| former.0).filter(|former| version <= former.version())
+}
+
+fn former_for_query<A: Agent>(version: u32, state: u32) -> Option<&'static dyn Module> {
+    former::<A>(state).filter(|former| former.answers(version, state))
+}
 
 impl<A: Agent> Module for TypedModule<A> {
     fn name(&self) -> &'static str {
@@ -470,6 +450,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn keeps_refused_effects(&self) -> bool {
         A::KEEPS_REFUSED_EFFECTS
+    }
+
+    fn max_collection_bytes(&self) -> u64 {
+        A::MAX_COLLECTION_BYTES
     }
 
     fn forms(&self) -> u32 {
@@ -515,24 +499,31 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn command(
         &self,
-        moment: Moment,
-        id: &AgentId,
+        inputs: Inputs<'_>,
         state: Option<StoredState<'_>>,
         (version, command): (u32, &[u8]),
         caller: &Caller,
     ) -> Result<HandlerOutcome, HandlerError> {
-        let command = read_command::<A>(version, command).map_err(unable)?;
-        // Encode the next state in the command's version. All nodes can read that version, because senders use only
-        // versions that all nodes support. If the current state has a newer version, use the state's version instead.
-        let written = state.map_or(version, |state| state.version.max(version));
-        let state = state.map(read::<A>).transpose()?;
-        catch_panic(id, || {
-            let outcome = A::handle_command_from(caller, moment, id, state.as_ref(), command);
-            match A::invalid_command(&outcome.reply) {
-                Some(reason) => Err(HandlerError::Malformed(reason.to_owned())),
-                None => encode_outcome(outcome, written, |reply| write_reply::<A>(version, reply)),
-            }
-        })?
+        if let Some(former) = former::<A>(state.map_or(version, |state| state.version.max(version))) {
+            return former.command(inputs, state, (version, command), caller);
+        }
+        let (outcome, rows) = calling::command::<A>(inputs, state, (version, command), caller)?;
+        Ok(HandlerOutcome {
+            rows: rows.changes_since(inputs.rows.unwrap_or(&Rows::default())).map(Box::new),
+            ..outcome
+        })
+    }
+
+    fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError> {
+        decode(&self.read_reply(reply)?).map(A::reply_for_agent).map_err(failed)
+    }
+
+    fn insert_reply(&self, (version, command): (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError> {
+        let mut command = read_command::<A>(version, command).map_err(unable)?;
+        let other_type =
+            || HandlerError::Malformed("the reply does not have the type of the `#[reply]` argument".into());
+        A::insert_reply(&mut command, reply).ok_or_else(other_type)?;
+        encode_to_vec(&command).map_err(failed)
     }
 
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>> {
@@ -548,28 +539,26 @@ impl<A: Agent> Module for TypedModule<A> {
         conversions::read_reply::<A>(reply)
     }
 
-    fn timeout(&self, moment: Moment, id: &AgentId, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError> {
-        let written = state.version;
-        let state = read::<A>(state)?;
-        catch_panic(id, || {
-            encode_outcome(state.handle_timeout_at(moment, id), written, |()| encode_to_vec(&()).map_err(failed))
-        })?
+    fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError> {
+        former::<A>(state.version)
+            .map_or_else(|| calling::timeout::<A>(inputs, state), |former| former.timeout(inputs, state))
     }
 
-    fn answers(&self, version: u32) -> bool {
-        conversions::answers::<A>(version)
+    fn answers(&self, version: u32, state: u32) -> bool {
+        former_for_query::<A>(version, state).is_some() || conversions::answers::<A>(version)
     }
 
     fn query(
         &self,
-        moment: Moment,
-        id: &AgentId,
+        inputs: Inputs<'_>,
         state: StoredState<'_>,
         (version, query): (u32, &[u8]),
     ) -> Result<Vec<u8>, HandlerError> {
+        if let Some(former) = former_for_query::<A>(version, state.version) {
+            return former.query(inputs, state, (version, query));
+        }
         let query = conversions::read_query::<A>(version, query)?;
-        let state = read::<A>(state)?;
-        let answer = catch_panic(id, || state.handle_query_at(moment, id, query))?;
+        let answer = catch_panic(inputs.id, || calling::query::<A>(inputs, state, query))??;
         conversions::write_answer::<A>(version, &answer)
     }
 
@@ -586,12 +575,15 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 
     fn types(&self) -> Vec<ModuleType> {
-        conversions::types::<A>()
+        A::former().into_iter().flat_map(|former| former.0.types()).chain(conversions::types::<A>()).collect()
     }
 }
 
 /// Returns the reason why `caller` may not send this command, if there is one.
 fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<String> {
+    if A::is_internal_command(command) && matches!(caller, Caller::Client { .. } | Caller::Unknown) {
+        return Some(format!("the method is `#[internal]`, so {caller} {NOT_ALLOWED}"));
+    }
     if !A::allows(caller, command) {
         return Some(format!("{caller} {NOT_ALLOWED}"));
     }
@@ -615,56 +607,13 @@ fn oldest_read(newest: u32, read: impl Fn(u32) -> Result<(), UpgradeError>) -> u
     earlier.take_while(|version| !is_unknown(version)).last().unwrap_or(newest)
 }
 
-/// Encodes the outcome of a handler. The next state is written in the format of `version`. If that would lose data, the
-/// state is written in a newer format instead.
-fn encode_outcome<A: Agent, R>(
-    outcome: crate::agent::Outcome<A, R>,
-    mut version: u32,
-    write_reply: impl FnOnce(&R) -> Result<Vec<u8>, HandlerError>,
-) -> Result<HandlerOutcome, HandlerError> {
-    let mut is_newer = false;
-    let is_refusal = matches!(outcome.next, StateChange::SetAndRefuse(_));
-    let next = match outcome.next {
-        StateChange::Keep => StateChange::Keep,
-        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
-            // With `versions!()`, try each version from `version` upwards, and use the first one that can represent the
-            // state. The older the version, the more nodes can read the state.
-            let tried = if A::versions().is_some() { A::VERSION } else { A::VERSION.min(version.saturating_add(1)) };
-            let older = (version..tried).find_map(|older| Some((older, write_state(older, &state)?)));
-            let (written, bytes) = match older {
-                Some(older) => older,
-                None => (A::VERSION, encode_to_vec(&state).map_err(failed)?),
-            };
-            (is_newer, version) = (written > version, written);
-            if is_refusal { StateChange::SetAndRefuse(bytes) } else { StateChange::Set(bytes) }
-        }
-        StateChange::Remove => StateChange::Remove,
-        StateChange::Refuse
-            if outcome.effects.is_empty() && outcome.told.is_empty() && outcome.on_tick == OnTick::Keep =>
-        {
-            StateChange::Refuse
-        }
-        StateChange::Refuse => {
-            return Err(failed(
-                "Outcome::refuse cannot have effects, tell or set the timer: use Outcome::keep for that",
-            ));
-        }
-    };
-    let reply = write_reply(&outcome.reply)?;
-    let effects = outcome.effects.into_iter().map(|effect| effect.0).collect::<Result<_, _>>();
-    let effects = effects.map_err(|reason| HandlerError::Failed(format!("an effect is invalid: {reason}")))?;
-    let told = (!outcome.told.is_empty())
-        .then(|| outcome.told.into_iter().collect())
-        .transpose()
-        .map_err(HandlerError::Malformed)?;
-    let form = state_format_id::<A>(version);
-    Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick: outcome.on_tick, effects, told })
-}
-
-/// Runs a handler, and turns a panic into an error. The handler gets only a shared reference to the state. So a panic
+/// Runs a handler, and turns a panic into an error. The handler gets only a decoded copy of the state. So a panic
 /// leaves the state unchanged, and every replica has the same result.
 pub(super) fn catch_panic<T>(id: &AgentId, handler: impl FnOnce() -> T) -> Result<T, HandlerError> {
     catch_unwind(AssertUnwindSafe(handler)).map_err(|panic| {
+        if let Some(error) = panic.downcast_ref::<HandlerError>() {
+            return error.clone();
+        }
         let reason = panic_message(panic.as_ref());
         // The default of `Agent::handle_command` has to panic, because it cannot make up a reply.
         if reason.ends_with("implement Agent::handle_command") {

@@ -39,18 +39,18 @@
 
 use std::time::Duration;
 
-use raft_kv::{Decided, Deciding, KeyedValue, Label, Next, OlderForms, Outcome};
+use raft_kv::{Decided, Deciding, KeyedValue, Label, Next, OlderForms, Outcome, Rows};
 use rafted_value::{Context, LogTime};
 
 use super::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Outgoing, Refusal, Repair, TYPE_NAME,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Outgoing, Refusal, Repair, TYPE_NAME,
 };
-use super::module_registry::Registry;
+use super::module_registry::{Inputs, Registry};
 use super::results::{
     check_growth, find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided,
     run_handled, unknown_module,
 };
-use super::saved_cell::SavedCell;
+use super::saved_cell::{CellWithoutRows, SavedCell};
 use super::sender::Call;
 use super::timers::{Schedule, tick_begins};
 use super::{decision, due_timeout, restoring};
@@ -75,7 +75,7 @@ impl KeyedValue for AgentCell {
     fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
         match version {
             SAVED_VERSION => forms.form::<SavedCell>(),
-            4 => forms.form::<Self>(),
+            4 => forms.form::<CellWithoutRows>(),
             _ => forms.unknown(),
         }
     }
@@ -88,7 +88,10 @@ impl KeyedValue for AgentCell {
     }
 
     fn finishes_work(command: &AgentCommand) -> bool {
-        matches!(command, AgentCommand::Settle { .. } | AgentCommand::Claim(_) | AgentCommand::Drop { .. })
+        matches!(
+            command,
+            AgentCommand::Settle { .. } | AgentCommand::OrElse(_) | AgentCommand::Claim(_) | AgentCommand::Drop { .. }
+        )
     }
 
     fn shares_entries(_: u32) -> bool {
@@ -150,23 +153,20 @@ impl KeyedValue for AgentCell {
     fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
         let query = match query {
             AgentQuery::User(query) => query,
-            AgentQuery::Cell => {
-                return match self.to_saved() {
-                    Ok(cell) if cell.len() > MAX_SENT_BYTES => AgentAnswer::Failed(format!(
-                        "the agent has {} bytes, and at most {MAX_SENT_BYTES} can be sent between nodes",
-                        cell.len()
-                    )),
-                    Ok(cell) => AgentAnswer::Cell { incarnation: self.activation.incarnation, cell },
-                    Err(error) => AgentAnswer::Failed(error.to_string()),
-                };
-            }
-            AgentQuery::CheckExists { incarnation } | AgentQuery::Told { incarnation, .. }
+            AgentQuery::Cell => return self.saved(context, key),
+            AgentQuery::SavedRows { from } => return self.saved_rows(context, key, &from),
+            AgentQuery::Rows { incarnation, .. }
+            | AgentQuery::CheckExists { incarnation }
+            | AgentQuery::Told { incarnation, .. }
                 if incarnation != self.activation.incarnation =>
             {
                 return AgentAnswer::NotFound { newer: self.activation.incarnation > incarnation };
             }
-            AgentQuery::CheckExists { .. } if self.state.is_none() => return AgentAnswer::NotFound { newer: false },
+            AgentQuery::Rows { .. } | AgentQuery::CheckExists { .. } if self.state.is_none() => {
+                return AgentAnswer::NotFound { newer: false };
+            }
             AgentQuery::CheckExists { .. } => return AgentAnswer::Answer(Vec::new()),
+            AgentQuery::Rows { query, .. } => return self.page(context, key, &query),
             AgentQuery::Told { after, .. } => {
                 let Some(feed) = self.feed() else { return AgentAnswer::NotFound { newer: false } };
                 let after = Position { epoch: after.0, number: after.1 };
@@ -191,13 +191,17 @@ impl KeyedValue for AgentCell {
             unknown_module(context, key);
             return AgentAnswer::UnknownModule;
         };
-        if !module.answers(query.version) {
+        if !module.answers(query.version, self.version) {
             return AgentAnswer::OtherVersion { known: module.query_version() };
         }
         let Some(state) = self.stored() else { return AgentAnswer::NotFound { newer: false } };
         let mut moment = self.moment(context);
         moment.log_time = moment.log_time.max(now);
-        match module.query(moment, &id, state, (query.version, &query.query)) {
+        match module.query(
+            Inputs { id: &id, moment, context, rows: Some(&self.rows) },
+            state,
+            (query.version, &query.query),
+        ) {
             Ok(answer) => AgentAnswer::Answer(answer),
             Err(HandlerError::Malformed(reason)) => AgentAnswer::Malformed(reason),
             Err(error) => {
@@ -223,11 +227,21 @@ impl KeyedValue for AgentCell {
         (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + self.feed().map_or(0, Feed::bytes)) as u64
     }
 
-    /// The leader carries out waiting effects, and reports dead letters.
+    fn rows(&self) -> Option<&Rows> {
+        Some(&self.rows)
+    }
+
+    fn rows_mut(&mut self) -> Option<&mut Rows> {
+        Some(&mut self.rows)
+    }
+
+    /// The leader carries out waiting effects, and reports dead letters and large agents.
     fn has_work(&self) -> bool {
-        self.outbox
-            .as_ref()
-            .is_some_and(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
+        self.may_be_near_limit()
+            || self
+                .outbox
+                .as_ref()
+                .is_some_and(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -278,6 +292,17 @@ fn run(
             Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
             None => refuse(Refusal::TooLate),
         },
+        AgentCommand::DecidedWithRows { decision, command } => run(
+            context,
+            current,
+            key,
+            AgentCommand::Decided { decision: Box::new(decision.0.with(decision.1)), command },
+        ),
+        AgentCommand::TimeoutWithRows(mut decided, rows) => {
+            decided.decision = decided.decision.with(rows);
+            run(context, current, key, AgentCommand::DecidedTimeout(decided))
+        }
+        AgentCommand::OrElse(effect) => settling::or_else(context, (key, current), effect),
         AgentCommand::Drop { incarnation } => match current {
             Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
             _ => Outcome::keep(AgentReply::Dropped),
@@ -291,8 +316,8 @@ fn run(
         AgentCommand::Repair { incarnation, repair, id } => {
             settling::repair(context, (key, current), incarnation, (repair, Some(&id)))
         }
-        AgentCommand::Restore(saved) => restoring::restore(context, current, &saved, false),
-        AgentCommand::RestoreHeld(saved) => restoring::restore(context, current, &saved, true),
+        AgentCommand::Restore(saved) => restoring::restore(context, (key, current), &saved, false),
+        AgentCommand::RestoreHeld(saved) => restoring::restore(context, (key, current), &saved, true),
         AgentCommand::Release { sends_effects } => {
             restoring::release(context, current, sends_effects, AgentReply::Released)
         }
@@ -335,7 +360,7 @@ fn run_user_command(
     context: &Context<'_>,
     current: Option<&AgentCell>,
     key: &str,
-    Call { caller, command, .. }: &Call,
+    Call { caller, command, then, .. }: &Call,
     may_grow: bool,
 ) -> Outcome<AgentCell, AgentReply> {
     if let Some(refusal) = find_refusal(context, current, command) {
@@ -347,8 +372,18 @@ fn run_user_command(
     };
     let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
     let moment = moment(context, Duration::from_millis(command.tick_millis));
-    let outcome =
-        module.command(moment, &id, known.and_then(AgentCell::stored), (command.version, &command.command), caller);
+    // Methods need not be deterministic. Only a sender that still writes older formats can get here.
+    if then.is_some() || known.is_some_and(|cell| cell.rows.stamp() != 0) {
+        return Outcome::keep(AgentReply::Failed(
+            "only the leader may run this command: upgrade its sender".to_owned(),
+        ));
+    }
+    let outcome = module.command(
+        Inputs::without_rows(&id, moment, context),
+        known.and_then(AgentCell::stored),
+        (command.version, &command.command),
+        caller,
+    );
     let outcome = outcome.and_then(|outcome| outcome.check_format(context));
     let outcome = check_growth(may_grow, known, outcome);
     report_on_replica(context, &id, &outcome);

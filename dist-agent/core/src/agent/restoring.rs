@@ -49,7 +49,7 @@ impl AgentCell {
 /// waiting effects become dead letters.
 pub(super) fn restore(
     context: &Context<'_>,
-    current: Option<&AgentCell>,
+    (key, current): (&str, Option<&AgentCell>),
     saved: &Restore,
     holds: bool,
 ) -> Outcome<AgentCell, AgentReply> {
@@ -63,7 +63,8 @@ pub(super) fn restore(
     // or waiting effects, the existing agent must also be held. An agent that is not held has been running, and may
     // already have sent the saved effects.
     let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
-        active.state == saved.state && (active.held_until().is_some() || !saved.must_be_held())
+        (&active.state, active.rows.stamp()) == (&saved.state, saved.rows.stamp())
+            && (active.held_until().is_some() || !saved.must_be_held())
     };
     let was_changed = active.is_some_and(|active| !cell.as_ref().is_ok_and(|cell| is_as_saved(active, cell)));
     let reply = |is_written, cell: &AgentCell| match holds {
@@ -77,6 +78,12 @@ pub(super) fn restore(
         Ok(cell) => cell,
         Err(error) => return refuse(Refusal::Malformed(error.to_string())),
     };
+    // A repeated command finds no staged rows, because the first one has used them.
+    let same_rows = active.map(|active| active.rows.clone()).filter(|rows| rows.stamp() == cell.rows.stamp());
+    let Some(rows) = cell.rows.restored(context, key).or(same_rows) else {
+        return refuse(Refusal::Malformed("not all of its rows have arrived: run the restore again".to_owned()));
+    };
+    cell.rows = rows;
     cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
     cell.outbox = match holds && cell.must_be_held() {
         true => Some(Outbox::held(cell.outbox, context)),
@@ -125,8 +132,18 @@ mod tests {
     fn saved(schedule: Schedule, effects: Vec<EffectKind>) -> Restore {
         let (activation, state) = (Activation { incarnation: 1, reservation: 1 }, Some(vec![1]));
         let (outbox, extras) = (Outbox::with(None, &at(1), effects, 1).unwrap(), None);
-        let cell =
-            AgentCell { activation, version: 1, tick_millis: 1, schedule, state, outbox, name: 0, form: 0, extras };
+        let cell = AgentCell {
+            activation,
+            version: 1,
+            tick_millis: 1,
+            schedule,
+            state,
+            outbox,
+            name: 0,
+            form: 0,
+            extras,
+            rows: Default::default(),
+        };
         Restore { incarnation: 1, cell: cell.to_saved().unwrap(), replace: false }
     }
 
@@ -143,7 +160,8 @@ mod tests {
 
     #[test]
     fn effects_wait_for_the_release_and_only_saved_ones_can_become_dead_letters() {
-        let mut held = stored(restore(&at(5), None, &saved(Schedule::Idle, vec![to_sink(), to_agent("a")]), true));
+        let mut held =
+            stored(restore(&at(5), ("k", None), &saved(Schedule::Idle, vec![to_sink(), to_agent("a")]), true));
         held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_agent("new")], 1).unwrap();
         assert!(!held.outbox.as_ref().unwrap().has_effects_to_send());
         let sent = stored(release(&at(7), Some(&held), true, ()));
@@ -158,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_timeout_waits_for_the_release_but_not_forever() {
-        let held = stored(restore(&at(5), None, &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
+        let held = stored(restore(&at(5), ("k", None), &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
         let end = held.deadline().unwrap();
         assert_eq!(end, LogTime::from_millis(5).saturating_add(HELD_FOR));
         let expired = AgentCell::timeout(&at(end.as_millis()), &held, "q/m/k");
@@ -170,12 +188,12 @@ mod tests {
     #[test]
     fn an_existing_agent_is_compared_with_the_saved_one() {
         let saved = saved(Schedule::Idle, vec![to_agent("a")]);
-        let held = stored(restore(&at(5), None, &saved, true));
+        let held = stored(restore(&at(5), ("k", None), &saved, true));
         let other = AgentCell { state: Some(vec![2]), ..held.clone() };
         let released = stored(release(&at(6), Some(&held), true, ()));
         for (existing, was_changed) in [(held, false), (other, true), (released, true)] {
             for replace in [false, true] {
-                let reply = restore(&at(7), Some(&existing), &Restore { replace, ..saved.clone() }, true).reply;
+                let reply = restore(&at(7), ("k", Some(&existing)), &Restore { replace, ..saved.clone() }, true).reply;
                 let is_held = replace || existing.held_until().is_some();
                 assert_eq!(reply, AgentReply::RestoredHeld(Restored { is_written: replace, was_changed, is_held }));
             }

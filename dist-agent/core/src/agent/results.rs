@@ -7,21 +7,20 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, written_version};
+use raft_kv::{Outcome, Rows, written_version};
 use rafted_value::Context;
 
 use super::message::{
-    Activation, AgentCell, AgentReply, Decision, Extras, MAX_STATE_BYTES, Origin, Outgoing, Refusal, StateName,
-    UserCommand,
+    Activation, AgentCell, AgentReply, Decision, Extras, Origin, Outgoing, Refusal, StateName, UserCommand,
 };
 use super::module_registry::{HandlerOutcome, Module, Registry};
 use super::timers::Schedule;
 use super::{Moment, StateChange, patch};
 use crate::effects::outbox::{MAX_EFFECTS, MAX_EFFECTS_FOR_FOLLOW_UPS, Outbox, OutboxFull, check_size};
-use crate::forms::{LOSSLESS_SINCE, REFUSES_SINCE, RETRIES_TIMEOUTS_SINCE, TELLS_SINCE};
+use crate::forms::{LOSSLESS_SINCE, REFUSES_SINCE, TELLS_SINCE};
 use crate::id::AgentId;
 use crate::listeners::feed::Feed;
-use crate::versions::stored_state::{HandlerError, StoredState};
+use crate::versions::stored_state::HandlerError;
 
 /// The maximum size of a state that is rebuilt from a patch. Valid states are always smaller.
 const MAX_PATCHED_BYTES: usize = 64 << 20;
@@ -113,6 +112,10 @@ pub(crate) fn run_handled(
         Ok(handled) => handled,
         Err(HandlerError::OutboxFull) => return refuse(Refusal::TooManyEffects),
         Err(HandlerError::WouldGrow) => return refuse(Refusal::WouldGrow),
+        Err(error @ (HandlerError::NotFound | HandlerError::Exists)) => {
+            let refusal = if error == HandlerError::Exists { Refusal::Exists } else { Refusal::NotFound };
+            return Outcome { ran: command.origin.is_some(), ..refuse(refusal) };
+        }
         // The effect becomes a dead letter, so a delayed copy must not run later.
         Err(HandlerError::Malformed(reason)) if is_effect => {
             return Outcome::keep(AgentReply::Refused(Refusal::Malformed(reason)));
@@ -142,7 +145,7 @@ pub(crate) fn run_handled(
         }
         handled.next = StateChange::Keep;
     }
-    if let Some(reason) = too_large(context, known.and_then(AgentCell::stored), &handled) {
+    if let Some(reason) = handled.too_large(context, known.and_then(AgentCell::stored)) {
         return Outcome::keep(AgentReply::Failed(reason));
     }
     if is_lossless && let Err(reason) = check_size(context, &handled.effects) {
@@ -173,24 +176,10 @@ pub(crate) fn check_growth(
     let grows = |handled: &HandlerOutcome| {
         let before = cell.and_then(AgentCell::stored).map(|state| state.bytes.len());
         let is_larger = matches!(&handled.next, StateChange::Set(next) if Some(next.len()) > before);
-        is_larger || !handled.effects.is_empty() || handled.told.is_some()
+        let has_more_rows = handled.rows.as_ref().zip(cell).is_some_and(|(rows, cell)| rows.enlarge(&cell.rows));
+        is_larger || has_more_rows || !handled.effects.is_empty() || handled.told.is_some()
     };
     if !may_grow && outcome.as_ref().is_ok_and(grows) { Err(HandlerError::WouldGrow) } else { outcome }
-}
-
-/// Returns an error message if the next state is too large to send to another node or to store in a backup. A state
-/// that already exceeds the limit may keep its size or shrink.
-pub(crate) fn too_large(
-    context: &Context<'_>,
-    before: Option<StoredState<'_>>,
-    handled: &HandlerOutcome,
-) -> Option<String> {
-    let StateChange::Set(next) = &handled.next else { return None };
-    let largest = before.map_or(0, |state| state.bytes.len()).max(MAX_STATE_BYTES);
-    let is_refused = written_version(context) >= RETRIES_TIMEOUTS_SINCE && next.len() > largest;
-    is_refused.then(|| {
-        format!("the agent's state would have {} bytes, and at most {MAX_STATE_BYTES} are allowed", next.len())
-    })
 }
 
 /// Copies the agent's *outbox* (its pending effects) and its *feed* (its recent messages to listeners). Moves the
@@ -225,29 +214,33 @@ pub(crate) fn take_outgoing(
 fn change(
     context: &Context<'_>,
     cell: &AgentCell,
-    (handled, outgoing): (HandlerOutcome, Outgoing),
+    (mut handled, outgoing): (HandlerOutcome, Outgoing),
     command: &UserCommand,
     moment: Moment,
     name: u64,
 ) -> Outcome<AgentCell, AgentReply> {
+    let (name, rows) = cell.name_and_rows(&mut handled, name);
     let reply = AgentReply::Ran { reply: handled.reply, activated: false };
     let tick_millis = command.tick_millis;
     // The timer of an ended agent only deletes its cell. If the agent is created again, it must not inherit that timer.
     let before = if cell.state.is_some() { cell.schedule } else { Schedule::Idle };
     let counted = before.rescaled(cell.tick_interval(), Duration::from_millis(tick_millis));
     let schedule = counted.after_command(handled.on_tick, moment.tick());
-    let (version, state, name, form) = match handled.next {
+    let (version, state, form) = match handled.next {
         StateChange::Refuse => return Outcome::keep(reply),
-        StateChange::Keep if schedule == before && outgoing.is_of(cell) => return Outcome::keep(reply),
-        StateChange::Keep if cell.state.is_none() => return cell.end_agent(context, outgoing, reply),
-        StateChange::Keep => (cell.version, cell.state.clone(), cell.name, cell.form),
-        StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
-            (handled.version, Some(state), name, handled.form)
+        StateChange::Keep if schedule == before && outgoing.is_of(cell) && rows == cell.rows => {
+            return Outcome::keep(reply);
         }
+        StateChange::Keep if cell.state.is_none() => return cell.end_agent(context, outgoing, reply),
+        StateChange::Keep => (cell.version, cell.state.clone(), cell.form),
+        StateChange::Set(state) | StateChange::SetAndRefuse(state) => (handled.version, Some(state), handled.form),
         StateChange::Remove => return cell.end_agent(context, outgoing, reply),
     };
     let (activation, Outgoing { outbox, extras }) = (cell.activation, outgoing);
-    Outcome::set(AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras }, reply)
+    Outcome::set(
+        AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows },
+        reply,
+    )
 }
 
 fn activate(
@@ -285,6 +278,7 @@ fn activate(
         name,
         form: handled.form,
         extras: outgoing.extras,
+        rows: handled.rows.map(|changes| Rows::default().with(*changes)).unwrap_or_default(),
     };
     Outcome::set(cell, AgentReply::Ran { reply: handled.reply, activated: true })
 }

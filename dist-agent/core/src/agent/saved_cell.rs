@@ -1,15 +1,31 @@
 //! The formats in which earlier releases of dist-agent stored an agent. Backups, and messages between nodes, still use
-//! the format of the first two releases, `SavedCell`.
+//! the format of the first two releases, `SavedCell`. If the agent has rows, they are added to it.
 
-use raft_kv::OlderForm;
+use raft_kv::{OlderForm, Rows};
 use rafted_value::{WireError, decode, encode_to_vec};
 
-use super::message::{Activation, AgentCell, AgentCommand, Sender};
+use super::message::{Activation, AgentCell, AgentCommand, Extras, Sender};
 use super::timers::Schedule;
 use crate::effects::outbox::Outbox;
 
+/// The end of a saved cell with rows. A `SavedCell` ends with an `Option`, whose first byte is 0 or 1.
+const WITH_ROWS: &[u8] = b"\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFFrows";
+
 rafted_value::messages! {
-    /// An [`AgentCell`] without the fields `name`, `form` and `extras`.
+    /// Version 4 of [`AgentCell`].
+    pub(crate) struct CellWithoutRows {
+        activation: Activation,
+        version: u32,
+        tick_millis: u64,
+        schedule: Schedule,
+        state: Option<Vec<u8>>,
+        outbox: Option<Box<Outbox>>,
+        name: u64,
+        form: u32,
+        extras: Option<Box<Extras>>,
+    }
+
+    /// An [`AgentCell`] without the fields `name`, `form`, `extras` and `rows`.
     pub(crate) struct SavedCell {
         activation: Activation,
         version: u32,
@@ -23,18 +39,34 @@ rafted_value::messages! {
 impl AgentCell {
     /// Encodes the agent as a `SavedCell`.
     pub fn to_saved(&self) -> Result<Vec<u8>, WireError> {
-        encode_to_vec(&SavedCell::from(self.clone()))
+        self.clone().into_saved()
     }
 
-    /// Decodes a `SavedCell`. The fields `name` and `form` of the result are 0.
+    pub(crate) fn into_saved(mut self) -> Result<Vec<u8>, WireError> {
+        match std::mem::take(&mut self.rows) {
+            rows if rows.stamp() == 0 => encode_to_vec(&SavedCell::from(self)),
+            rows => Ok([&encode_to_vec(&(self.form, SavedCell::from(self), rows))?, WITH_ROWS].concat()),
+        }
+    }
+
+    pub(crate) fn has_saved_rows(bytes: &[u8]) -> bool {
+        bytes.ends_with(WITH_ROWS)
+    }
+
+    /// Decodes a `SavedCell`. The `name` of the result is 0.
     pub(crate) fn from_saved(bytes: &[u8]) -> Result<Self, WireError> {
-        decode::<SavedCell>(bytes).map(OlderForm::upgrade)
+        match bytes.strip_suffix(WITH_ROWS) {
+            Some(bytes) => {
+                decode(bytes).map(|(form, cell, rows): (_, SavedCell, _)| Self { form, rows, ..cell.upgrade() })
+            }
+            None => decode::<SavedCell>(bytes).map(OlderForm::upgrade),
+        }
     }
 }
 
 impl From<AgentCell> for SavedCell {
     fn from(cell: AgentCell) -> Self {
-        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name: _, form: _, extras: _ } = cell;
+        let AgentCell { activation, version, tick_millis, schedule, state, outbox, .. } = cell;
         Self { activation, version, tick_millis, schedule, state, outbox }
     }
 }
@@ -45,11 +77,22 @@ impl OlderForm<AgentCell> for SavedCell {
 
     fn upgrade(self) -> AgentCell {
         let Self { activation, version, tick_millis, schedule, state, outbox } = self;
-        AgentCell { activation, version, tick_millis, schedule, state, outbox, name: 0, form: 0, extras: None }
+        AgentCell {
+            activation,
+            version,
+            tick_millis,
+            schedule,
+            state,
+            outbox,
+            name: 0,
+            form: 0,
+            extras: None,
+            rows: Rows::default(),
+        }
     }
 
     fn downgrade(value: &AgentCell) -> Option<Self> {
-        Some(value.clone().into())
+        (value.rows.stamp() == 0).then(|| value.clone().into())
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {
@@ -61,34 +104,30 @@ impl OlderForm<AgentCell> for SavedCell {
     fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
         use AgentCommand::*;
         match command {
-            _ if restores_lossless_outbox(command) => None,
+            _ if needs_version_5(command) => None,
             User(_) | Drop { .. } | Settle { .. } | Restore(_) => Some(command.clone()),
             From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
             FromProgram(command) | From { command, .. } => Some(User(command.clone())),
-            Decided { .. }
-            | DecidedTimeout(_)
-            | Claim(_)
-            | DeadLetters { .. }
-            | RestoreHeld(_)
-            | Release { .. }
-            | RequireNewestFormat
-            | Repair { .. }
-            | WithoutGrowth { .. } => None,
+            _ => None,
         }
     }
 }
 
-/// Version 4 has the same layout as the current version. It has fewer commands, and other rules (`outbox.rs`).
-impl OlderForm<AgentCell> for AgentCell {
+impl OlderForm<AgentCell> for CellWithoutRows {
     type Command = AgentCommand;
     const IS_WRITTEN: bool = true;
 
-    fn upgrade(self) -> Self {
-        self
+    fn upgrade(self) -> AgentCell {
+        let Self { activation, version, tick_millis, schedule, state, outbox, name, form, extras } = self;
+        let rows = Rows::default();
+        AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows }
     }
 
-    fn downgrade(value: &Self) -> Option<Self> {
-        Some(value.clone())
+    fn downgrade(value: &AgentCell) -> Option<Self> {
+        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows } =
+            value.clone();
+        let cell = Self { activation, version, tick_millis, schedule, state, outbox, name, form, extras };
+        (rows.stamp() == 0).then_some(cell)
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {
@@ -96,17 +135,22 @@ impl OlderForm<AgentCell> for AgentCell {
     }
 
     fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
-        let is_new = matches!(command, AgentCommand::Repair { .. } | AgentCommand::WithoutGrowth { .. });
-        (!is_new && !restores_lossless_outbox(command)).then(|| command.clone())
+        (!needs_version_5(command)).then(|| command.clone())
     }
 }
 
-/// Whether the command restores an outbox that an older program would treat differently than this program.
-fn restores_lossless_outbox(command: &AgentCommand) -> bool {
-    let (AgentCommand::Restore(saved) | AgentCommand::RestoreHeld(saved)) = command else { return false };
-    has_lossless_outbox(&saved.cell)
+fn needs_version_5(command: &AgentCommand) -> bool {
+    use AgentCommand::*;
+    match command {
+        Repair { .. } | WithoutGrowth { .. } | DecidedWithRows { .. } | TimeoutWithRows(..) | OrElse(_) => true,
+        From { sender, .. } => matches!(**sender, Sender::Asking { .. }),
+        Restore(saved) | RestoreHeld(saved) => is_of_version_5(&saved.cell),
+        _ => false,
+    }
 }
 
-pub(crate) fn has_lossless_outbox(saved: &[u8]) -> bool {
-    AgentCell::from_saved(saved).is_ok_and(|cell| cell.outbox.is_some_and(|outbox| outbox.was_lossless()))
+/// Whether a saved cell has rows, or an outbox that an older program would treat differently than this program.
+pub(crate) fn is_of_version_5(saved: &[u8]) -> bool {
+    AgentCell::has_saved_rows(saved)
+        || AgentCell::from_saved(saved).is_ok_and(|cell| cell.outbox.is_some_and(|outbox| outbox.was_lossless()))
 }

@@ -4,6 +4,7 @@ use dist_agent_api::Role;
 
 use super::message::{AgentCommand, Sender, UserCommand};
 use crate::caller::Caller;
+use crate::effects::VersionedCommand;
 use crate::effects::outbox::EffectId;
 use crate::id::AgentId;
 
@@ -16,15 +17,20 @@ pub(crate) struct Call {
     /// Set if the command is an answer from a sink (an external system). Identifies the effect (the agent's outgoing
     /// message) that the sink answers.
     pub(crate) answers: Option<EffectId>,
+    /// The command in which the calling agent gets the reply.
+    pub(crate) then: Option<VersionedCommand>,
     pub(crate) command: UserCommand,
 }
 
 impl From<Call> for AgentCommand {
-    fn from(Call { caller, answers, command }: Call) -> Self {
+    fn from(Call { caller, answers, then, command }: Call) -> Self {
         let sender = match caller {
             Caller::Program => return Self::FromProgram(command),
             Caller::Unknown => return Self::User(command),
-            Caller::Agent(id) => Sender::Agent(id.stored()),
+            Caller::Agent(id) => match then {
+                Some(then) => Sender::Asking { agent: id.stored(), then },
+                None => Sender::Agent(id.stored()),
+            },
             Caller::Sink(name) => Sender::Sink { name, answers },
             Caller::Client { name, role } => Sender::Client {
                 name,
@@ -61,6 +67,10 @@ impl TryFrom<AgentCommand> for Call {
             AgentCommand::User(command) => (Caller::Unknown, None, command),
             AgentCommand::From { sender, command } => match *sender {
                 Sender::Agent(id) => (AgentId::from_stored(&id).map_or(Caller::Unknown, Caller::Agent), None, command),
+                Sender::Asking { agent, then } => {
+                    let caller = AgentId::from_stored(&agent).map_or(Caller::Unknown, Caller::Agent);
+                    return Ok(Self { caller, answers: None, then: Some(then), command });
+                }
                 Sender::Sink { name, answers } => (Caller::Sink(name), answers, command),
                 Sender::Client { name, role } => {
                     let known = ROLES.get(usize::from(role));
@@ -73,6 +83,6 @@ impl TryFrom<AgentCommand> for Call {
             },
             other => return Err(other),
         };
-        Ok(Self { caller, answers, command })
+        Ok(Self { caller, answers, then: None, command })
     }
 }

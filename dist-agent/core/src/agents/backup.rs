@@ -6,13 +6,12 @@ use std::time::Duration;
 use super::{Agents, malformed, unexpected_answer};
 use crate::agent::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
 use crate::agent::module_registry::Registry;
-use crate::agent::saved_cell::has_lossless_outbox;
-use crate::effects::EffectKind;
+use crate::agent::saved_cell::is_of_version_5;
 use crate::error::AgentError;
 use crate::forms::{LARGE_AGENTS_FORMS, LOSSLESS_FORMS, LOSSLESS_SINCE, SAVED_VERSION};
 use crate::id::AgentId;
 
-/// The versions of encoded cells that can be restored. Both have the same layout; see [`cell_version`].
+/// The versions of encoded cells that can be restored. See [`cell_version`].
 pub const CELL_VERSIONS: [u64; 2] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64];
 
 /// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
@@ -31,10 +30,10 @@ pub fn too_large(bytes: usize) -> String {
     }
 }
 
-/// Returns the version of a block of saved agents. If an agent's effects follow rules that older programs do not know,
+/// Returns the version of a block of saved agents. If an agent has rows or effects that older programs do not know,
 /// the version is higher, so that those programs refuse the block.
 pub fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
-    CELL_VERSIONS[usize::from(agents.iter().any(|(_, cell)| has_lossless_outbox(cell)))]
+    CELL_VERSIONS[usize::from(agents.iter().any(|(_, cell)| is_of_version_5(cell)))]
 }
 
 /// Explains why agents that were saved in this format version cannot be restored.
@@ -67,7 +66,7 @@ pub fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> Result<
 pub fn targets_of(cell: &[u8]) -> Vec<String> {
     let outbox = AgentCell::from_saved(cell).ok().and_then(|cell| cell.outbox);
     let kinds = outbox.into_iter().flat_map(|outbox| outbox.waiting).map(|effect| effect.kind);
-    kinds.filter(|kind| matches!(kind, EffectKind::Command { .. })).map(|kind| kind.target()).collect()
+    kinds.filter(|kind| kind.command().is_some()).map(|kind| kind.target()).collect()
 }
 
 impl Agents {
@@ -247,6 +246,7 @@ mod tests {
             name: 0,
             form: 0,
             extras: None,
+            rows: Default::default(),
         };
         let cell = cell.to_saved().unwrap();
         let key = "default/note/old";

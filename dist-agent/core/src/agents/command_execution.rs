@@ -19,6 +19,7 @@ use crate::agent::results::unreadable;
 use crate::agent::sender::Call;
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
+use crate::effects::VersionedCommand;
 use crate::effects::outbox::EffectId;
 use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
@@ -77,6 +78,7 @@ pub(crate) struct CommandExecution<'a> {
 
 /// A command from another agent.
 struct SentEffect {
+    then: Option<VersionedCommand>,
     /// The target agent uses this id to detect duplicates.
     id: EffectId,
     origin: Origin,
@@ -89,6 +91,8 @@ pub(crate) enum EffectEnd {
     Ran,
     /// The handler has refused the effect with this reply.
     Refused(Vec<u8>),
+    /// The target has committed this failure, so no copy of the effect can run later.
+    Failed(Box<AgentError>),
     /// An earlier attempt was refused or has failed, with a reply that was too large to keep.
     FailedBefore,
     /// The target cannot tell whether an earlier attempt has run.
@@ -156,12 +160,16 @@ impl<'a> CommandExecution<'a> {
         (sender, id): (&AgentId, EffectId),
         version: u32,
         origin: Origin,
+        then: Option<VersionedCommand>,
     ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
         self.caller = Caller::Agent(sender.clone());
-        self.effect = Some(Box::new(SentEffect { id, origin, end: EffectEnd::Ran }));
-        self.run().await?;
-        Ok(self.effect.map_or(EffectEnd::Ran, |effect| effect.end))
+        self.effect = Some(Box::new(SentEffect { then, id, origin, end: EffectEnd::Ran }));
+        let result = self.run().await;
+        match (result, self.effect.map_or(EffectEnd::Ran, |effect| effect.end)) {
+            (Err(error), EffectEnd::Ran) => Err(error),
+            (_, end) => Ok(end),
+        }
     }
 
     /// Marks the command as the answer of a sink (an external system) to one of the agent's effects. The command runs
@@ -232,10 +240,12 @@ impl<'a> CommandExecution<'a> {
             match self.send(incarnation, slot, permit).await? {
                 Attempt::Replied(reply) => return Ok(reply),
                 Attempt::EffectEnded(end) => {
+                    let result =
+                        if let EffectEnd::Failed(error) = &end { Err((**error).clone()) } else { Ok(Vec::new()) };
                     if let Some(effect) = &mut self.effect {
                         effect.end = end;
                     }
-                    return Ok(Vec::new());
+                    return result;
                 }
                 Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
                 Attempt::NeedsSlot { log_time } => {
@@ -441,7 +451,8 @@ impl<'a> CommandExecution<'a> {
             origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
             command: self.command.clone(),
         };
-        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, command });
+        let then = self.effect.as_ref().and_then(|effect| effect.then.clone());
+        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, then, command });
         let command = if self.full.is_some() { command.without_growth() } else { command };
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(permit) = permit {
@@ -488,7 +499,11 @@ impl<'a> CommandExecution<'a> {
                         return Ok(Attempt::EffectEnded(EffectEnd::Ran));
                     }
                 }
-                replied(self.id, self.module, reply).map(Attempt::Replied)
+                let is_rejected = self.effect.is_some() && reply.is_rejection();
+                match replied(self.id, self.module, reply) {
+                    Err(error) if is_rejected => Ok(Attempt::EffectEnded(EffectEnd::Failed(Box::new(error)))),
+                    reply => reply.map(Attempt::Replied),
+                }
             }
         }
     }

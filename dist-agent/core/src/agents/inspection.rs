@@ -5,9 +5,10 @@ use std::time::Duration;
 use raft_kv::{KeyedValue as _, KvError};
 use rafted_value::LogTime;
 
-use super::{Agents, unexpected_answer};
-use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery};
+use super::{Agents, not_found, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, RowsQuery};
 use crate::error::AgentError;
+use crate::forms::ROWS_FORMS;
 use crate::id::AgentId;
 
 /// The stored data of an agent at one point in time. An agent whose state was removed may still have effects (outgoing
@@ -25,9 +26,29 @@ pub struct StoredAgent {
     pub effects_waiting: usize,
     /// The number of effects that have failed permanently.
     pub dead_letters: usize,
+    /// The sizes of the collections.
+    pub rows: raft_kv::Rows,
 }
 
 impl Agents {
+    /// Reads a page of a collection. Returns the encoded keys and values, and whether more follow.
+    #[doc(hidden)]
+    pub async fn stored_rows(
+        &self,
+        id: &AgentId,
+        query: RowsQuery,
+        timeout: Duration,
+    ) -> Result<(Vec<(Vec<u8>, Vec<u8>)>, bool), AgentError> {
+        self.inner.nodes.require_forms(ROWS_FORMS, "a collection", timeout).await?;
+        let (incarnation, left) = self.incarnation(id.quota(), timeout).await?;
+        let query = AgentQuery::Rows { incarnation, query: Box::new(query) };
+        match self.inner.keyspace.query(id.as_stored(), query).timeout(left).await {
+            Ok(AgentAnswer::Rows { rows, more }) => Ok((rows, more)),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => Err(not_found(id)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Reads an agent linearizably, as it is stored.
     #[doc(hidden)]
     pub async fn stored(&self, id: &AgentId, timeout: Duration) -> Result<StoredAgent, AgentError> {
@@ -56,6 +77,7 @@ impl Agents {
             version: Some(version),
             effects_waiting,
             dead_letters,
+            rows: cell.rows,
         })
     }
 }

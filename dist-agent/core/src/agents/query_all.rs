@@ -14,7 +14,7 @@ use raft_kv::{KeyAnswer, KeyHash, MAX_SCANNED_ANSWER_BYTES, PrefixCursor};
 use rafted_value::{deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
 
-use super::replies::answered;
+use super::replies::{AnswerPart, OfMethod, Whole, answered};
 use super::{Agents, other_version};
 use crate::agent::Agent;
 use crate::agent::message::{AgentAnswer, AgentQuery, UserQuery};
@@ -23,6 +23,7 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::forms::QUERY_ALL_FORMS;
 use crate::id::AgentId;
+use crate::methods::{Methods, TakesQueries};
 
 /// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
 /// that is shorter, the request returns an empty page.
@@ -33,7 +34,8 @@ const ROWS_PER_YIELD: usize = 32;
 
 /// A pass over all agents of the type `A` in one quota; see [`Agents::query_all`].
 #[must_use = "nothing is sent until you call `next_page`"]
-pub struct QueryAll<A> {
+pub struct QueryAll<A, P = Whole> {
+    part: P,
     agents: Agents,
     quota: String,
     query: Vec<u8>,
@@ -103,8 +105,18 @@ impl Agents {
     /// # }
     /// ```
     pub fn query_all<A: Agent>(&self, quota: &str, query: &A::Query) -> Result<QueryAll<A>, AgentError> {
+        self.query_all_as(quota, query, Whole)
+    }
+
+    /// Like [`Agents::query_all`], for an agent with methods: `agents.all::<Cart>("acme").total()?`.
+    pub fn all<A: Methods>(&self, quota: &str) -> A::Handle<AllAgents> {
+        A::handle(AllAgents { agents: self.clone(), quota: quota.to_owned() })
+    }
+
+    fn query_all_as<A: Agent, P>(&self, quota: &str, query: &A::Query, part: P) -> Result<QueryAll<A, P>, AgentError> {
         AgentId::prefix(quota, Some(A::MODULE))?;
         Ok(QueryAll {
+            part,
             agents: self.clone(),
             quota: quota.to_owned(),
             query: encode_to_vec(query).map_err(|error| invalid(A::MODULE, error.to_string()))?,
@@ -180,7 +192,22 @@ impl Agents {
     }
 }
 
-impl<A: Agent> QueryAll<A> {
+/// The destination that sends a query to all agents of a tenant.
+#[derive(Debug)]
+pub struct AllAgents {
+    agents: Agents,
+    quota: String,
+}
+
+impl<A: Agent> TakesQueries<A> for AllAgents {
+    type Output<R: 'static> = Result<QueryAll<A, OfMethod<A, R>>, AgentError>;
+
+    fn take<R: 'static>(&self, query: A::Query, read: fn(A::Answer) -> Option<R>) -> Self::Output<R> {
+        self.agents.query_all_as(&self.quota, &query, OfMethod(read))
+    }
+}
+
+impl<A: Agent, P: AnswerPart<A>> QueryAll<A, P> {
     /// Sets the timeout for each page, including all retries. The default is [`DEFAULT_TIMEOUT`].
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -199,7 +226,7 @@ impl<A: Agent> QueryAll<A> {
 
     /// Returns the next page, or `None` after the last page. If a call fails or is cancelled, the next call reads the
     /// same page again.
-    pub async fn next_page(&mut self) -> Result<Option<AnswerPage<A::Answer>>, AgentError> {
+    pub async fn next_page(&mut self) -> Result<Option<AnswerPage<P::Output>>, AgentError> {
         if self.has_ended {
             return Ok(None);
         }
@@ -208,13 +235,13 @@ impl<A: Agent> QueryAll<A> {
         let request = PageRequest { quota, module: A::MODULE, query, cursor, limit, timeout };
         let AnswerPage { rows, next } = agents.answer_page(module_of::<A>(), request).await?;
         (self.has_ended, self.cursor) = (next.is_none(), next.clone());
-        let typed = |bytes: Vec<u8>| decode(&bytes).map_err(unreadable);
+        let typed = |bytes: Vec<u8>| self.part.read(&bytes).map_err(unreadable);
         let rows = rows.into_iter().map(|AnswerRow { id, answer }| AnswerRow { id, answer: answer.and_then(typed) });
         Ok(Some(AnswerPage { rows: rows.collect(), next }))
     }
 }
 
-impl<A: Agent> fmt::Debug for QueryAll<A> {
+impl<A: Agent, P> fmt::Debug for QueryAll<A, P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "QueryAll({}/{})", self.quota, A::MODULE)
     }
@@ -267,7 +294,7 @@ fn read(answer: KeyAnswer) -> Result<AgentAnswer, AgentError> {
     }
 }
 
-fn unreadable(error: rafted_value::WireError) -> AgentError {
+fn unreadable(error: impl fmt::Display) -> AgentError {
     AgentError::AgentFailed { reason: format!("its answer cannot be read: {error}") }
 }
 

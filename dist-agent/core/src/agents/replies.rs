@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use rafted_value::{Wire, decode};
+
 use super::{malformed, not_found, other_version, read_answer, unexpected_answer};
+use crate::agent::Agent;
 use crate::agent::message::{AgentAnswer, AgentReply, Refusal};
 use crate::agent::module_registry::Module;
 use crate::error::AgentError;
-use crate::error::cause::TOO_MANY_EFFECTS;
+use crate::error::cause::{EXISTS, TOO_MANY_EFFECTS};
 use crate::id::AgentId;
 
 /// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
@@ -22,6 +25,8 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
         }),
         AgentReply::Failed(reason) => Err(AgentError::AgentFailed { reason }),
         AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
+        AgentReply::Refused(Refusal::NotFound) => Err(not_found(id)),
+        AgentReply::Refused(Refusal::Exists) => Err(malformed(id, format!("the agent {id} {EXISTS}"))),
         AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
             reason: format!("the agent {id} {TOO_MANY_EFFECTS}"),
             retry_after: EFFECTS_RETRY_AFTER,
@@ -31,6 +36,12 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
         }
         _ => Err(AgentError::Unknown { reason: "the shard's reply does not match the command".to_owned() }),
     }
+}
+
+/// Decodes a reply or an answer, and extracts the result of the method that was called.
+pub(crate) fn result_of<T: Wire, R>(bytes: &[u8], read: fn(T) -> Option<R>) -> Result<R, String> {
+    read(decode(bytes).map_err(|error| error.to_string())?)
+        .ok_or_else(|| "the result is that of another method".to_owned())
 }
 
 /// Returns the answer to a query. The answer is converted from the format of `version` to the module's newest format.
@@ -48,7 +59,42 @@ pub(crate) fn answered(
         AgentAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
         AgentAnswer::Cell { .. }
         | AgentAnswer::Told(_)
+        | AgentAnswer::Rows { .. }
+        | AgentAnswer::SavedRows(_)
         | AgentAnswer::EffectFailures(_)
         | AgentAnswer::UnknownModule => Err(unexpected_answer()),
+    }
+}
+
+/// The part of an agent's answers that a watch, or a query of all agents, returns.
+pub trait AnswerPart<A: Agent> {
+    /// The type of that part.
+    type Output;
+
+    /// Decodes an answer.
+    fn read(&self, answer: &[u8]) -> Result<Self::Output, String>;
+}
+
+/// The whole answer.
+#[derive(Debug)]
+pub struct Whole;
+
+/// The result of one method.
+#[derive(Debug)]
+pub struct OfMethod<A: Agent, R>(pub(super) fn(A::Answer) -> Option<R>);
+
+impl<A: Agent> AnswerPart<A> for Whole {
+    type Output = A::Answer;
+
+    fn read(&self, answer: &[u8]) -> Result<A::Answer, String> {
+        result_of(answer, Some)
+    }
+}
+
+impl<A: Agent, R> AnswerPart<A> for OfMethod<A, R> {
+    type Output = R;
+
+    fn read(&self, answer: &[u8]) -> Result<R, String> {
+        result_of(answer, self.0)
     }
 }

@@ -1,15 +1,17 @@
 //! Typed requests to one agent. Each request is a builder, which sends the request when you await it.
 
+use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
 use quota::Rate;
-use rafted_value::{awaited, deadline_in, decode, encode_to_vec};
+use rafted_value::{awaited, deadline_in, encode_to_vec};
 use tokio::time::Instant;
 
 use super::command_execution::CommandExecution;
 use super::querying::QueryOptions;
+use super::replies::{OfMethod, Whole, result_of};
 use super::{AgentWatch, Agents, Cost, TypedWatch, malformed};
 use crate::agent::Agent;
 use crate::agent::module_registry::{module_of, shared_module_of};
@@ -20,6 +22,7 @@ use crate::id::AgentId;
 use crate::listeners::Tells;
 use crate::listeners::feed::Position;
 use crate::listeners::listening::ListenRequest;
+use crate::methods::{TakesCommands, TakesQueries};
 
 /// A handle to one agent of type `A`. The agent does not have to exist. Clones are cheap.
 pub struct AgentHandle<A> {
@@ -42,21 +45,23 @@ impl<A: Agent> AgentHandle<A> {
     /// arrives when the command is durable on a majority of the replicas. Await the returned request to send it. You
     /// can set a [`timeout`](AgentCommandRequest::timeout) on it first.
     pub fn command(&self, command: A::Command) -> AgentCommandRequest<A> {
-        let (handle, caller) = (self.clone(), Caller::Program);
-        AgentCommandRequest { handle, command, caller, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
+        TakesCommands::take::<_, ()>(self, command, Some)
     }
 
     /// Watches the agent: [`TypedWatch::next`] returns the answer to this query now, and again after each change.
     pub fn watch(&self, query: &A::Query) -> Result<TypedWatch<A>, AgentError> {
+        Ok(TypedWatch::new(self.watch_bytes(query)?, Whole))
+    }
+
+    fn watch_bytes(&self, query: &A::Query) -> Result<AgentWatch, AgentError> {
         let query = encode_to_vec(query).map_err(|error| malformed(&self.id, error.to_string()))?;
-        Ok(TypedWatch::new(AgentWatch::new(&self.agents, &self.id, shared_module_of::<A>(), Some(query))))
+        Ok(AgentWatch::new(&self.agents, &self.id, shared_module_of::<A>(), Some(query)))
     }
 
     /// Runs a query as a linearizable read. A query never creates the agent. Await the returned request to send it. You
     /// can set a [`timeout`](AgentQueryRequest::timeout) or a [`max_age`](AgentQueryRequest::max_age) on it first.
     pub fn query(&self, query: A::Query) -> AgentQueryRequest<A> {
-        let options = QueryOptions { rate: None, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT };
-        AgentQueryRequest { handle: self.clone(), query, options }
+        TakesQueries::take(self, query, Some)
     }
 
     /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects (outgoing messages)
@@ -68,6 +73,24 @@ impl<A: Agent> AgentHandle<A> {
     /// messages.
     pub fn end(&self) -> AgentEndRequest<A> {
         AgentEndRequest { handle: self.clone(), key: None, timeout: DEFAULT_TIMEOUT }
+    }
+}
+
+impl<A: Agent> TakesCommands<A> for AgentHandle<A> {
+    type Output<R: 'static, T> = AgentCommandRequest<A, R>;
+
+    fn take<R: 'static, T>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Self::Output<R, T> {
+        let (handle, caller) = (self.clone(), Caller::Program);
+        AgentCommandRequest { handle, command, read, caller, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
+    }
+}
+
+impl<A: Agent> TakesQueries<A> for AgentHandle<A> {
+    type Output<R: 'static> = AgentQueryRequest<A, R>;
+
+    fn take<R: 'static>(&self, query: A::Query, read: fn(A::Answer) -> Option<R>) -> Self::Output<R> {
+        let options = QueryOptions { rate: None, max_age: Duration::ZERO, timeout: DEFAULT_TIMEOUT };
+        AgentQueryRequest { handle: self.clone(), query, read, options }
     }
 }
 
@@ -99,16 +122,17 @@ impl<A> fmt::Debug for AgentHandle<A> {
 
 /// A command that is sent when it is awaited.
 #[must_use = "a command is sent when it is awaited"]
-pub struct AgentCommandRequest<A: Agent> {
+pub struct AgentCommandRequest<A: Agent, R = <A as Agent>::Reply> {
     handle: AgentHandle<A>,
     command: A::Command,
+    read: fn(A::Reply) -> Option<R>,
     caller: Caller,
     key: Option<IdempotencyKey>,
     rate: Option<Rate>,
     timeout: Duration,
 }
 
-impl<A: Agent> AgentCommandRequest<A> {
+impl<A: Agent, R> AgentCommandRequest<A, R> {
     /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -135,7 +159,7 @@ impl<A: Agent> AgentCommandRequest<A> {
         self
     }
 
-    async fn run(self) -> Result<A::Reply, AgentError> {
+    async fn run(self) -> Result<R, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let deadline = deadline_in(self.timeout);
         let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
@@ -145,21 +169,27 @@ impl<A: Agent> AgentCommandRequest<A> {
             .sent_by(self.caller)
             .run()
             .await?;
-        decode(&reply).map_err(|error| AgentError::Unknown { reason: error.to_string() })
+        result_of(&reply, self.read).map_err(|reason| AgentError::Unknown { reason })
     }
 }
 
-awaited!(AgentCommandRequest<A: Agent> => Result<A::Reply, AgentError>);
+awaited!(AgentCommandRequest<A: Agent, R: Any> => Result<R, AgentError>);
 
 /// A query that is sent when it is awaited.
 #[must_use = "a query is sent when it is awaited"]
-pub struct AgentQueryRequest<A: Agent> {
+pub struct AgentQueryRequest<A: Agent, R = <A as Agent>::Answer> {
     handle: AgentHandle<A>,
     query: A::Query,
+    read: fn(A::Answer) -> Option<R>,
     options: QueryOptions,
 }
 
-impl<A: Agent> AgentQueryRequest<A> {
+impl<A: Agent, R> AgentQueryRequest<A, R> {
+    /// Watches the answer instead of reading it once: `room.latest().watch()?`. See [`AgentHandle::watch`].
+    pub fn watch(self) -> Result<TypedWatch<A, OfMethod<A, R>>, AgentError> {
+        Ok(TypedWatch::new(self.handle.watch_bytes(&self.query)?, OfMethod(self.read)))
+    }
+
     /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
@@ -181,15 +211,15 @@ impl<A: Agent> AgentQueryRequest<A> {
         self
     }
 
-    async fn run(self) -> Result<A::Answer, AgentError> {
+    async fn run(self) -> Result<R, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let query = encode_to_vec(&self.query).map_err(|error| malformed(id, error.to_string()))?;
         let answer = agents.admit_and_query(id, module_of::<A>(), query, self.options).await?;
-        decode(&answer).map_err(|error| AgentError::NotHappened { reason: error.to_string() })
+        result_of(&answer, self.read).map_err(|reason| AgentError::NotHappened { reason })
     }
 }
 
-awaited!(AgentQueryRequest<A: Agent> => Result<A::Answer, AgentError>);
+awaited!(AgentQueryRequest<A: Agent, R: Any> => Result<R, AgentError>);
 
 /// A request to end an agent, which is sent when it is awaited. Rate limits do not apply to it.
 #[must_use = "the agent is ended when the request is awaited"]

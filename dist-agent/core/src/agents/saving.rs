@@ -13,7 +13,6 @@ use rafted_value::decode;
 
 use super::{Agents, unexpected_answer};
 use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
-use crate::effects::EffectKind;
 use crate::effects::dead_letter::{DeadLetter, FORGOTTEN};
 use crate::effects::outbox::{EffectId, Outbox, PendingEffect};
 use crate::error::AgentError;
@@ -49,7 +48,32 @@ impl Agents {
             return Ok(None);
         };
         let answers = scan.keys.into_iter().map(|(key, (answer, _))| (key, answer)).collect();
-        let mut cells = self.of_existing_quotas(answers, timeout).await?;
+        let cells = self.of_existing_quotas(answers, timeout).await?;
+        Ok(self.without_finished_effects(checkpoint, cells, timeout).await?.map(|cells| (cells, scan.next)))
+    }
+
+    /// Like [`Agents::save_at`], for one agent. `is_of_all_shards` is `false` if only its shard has the checkpoint.
+    #[doc(hidden)]
+    pub async fn save_one(
+        &self,
+        (checkpoint, is_of_all_shards): (u64, bool),
+        key: &str,
+        timeout: Duration,
+    ) -> Result<Option<Cells>, AgentError> {
+        let Some(answer) = self.inner.keyspace.query_at(checkpoint, key, AgentQuery::Cell, timeout).await? else {
+            return Ok(None);
+        };
+        let cells = self.of_existing_quotas(vec![(key.to_owned(), answer)], timeout).await?;
+        if is_of_all_shards { self.without_finished_effects(checkpoint, cells, timeout).await } else { Ok(Some(cells)) }
+    }
+
+    async fn without_finished_effects(
+        &self,
+        checkpoint: u64,
+        mut cells: Cells,
+        timeout: Duration,
+    ) -> Result<Option<Cells>, AgentError> {
+        let keyspace = &self.inner.keyspace;
         let (mut senders, mut requests) = (Vec::new(), Vec::new());
         for (key, bytes) in &mut cells {
             let Ok(cell @ AgentCell { outbox: Some(_), .. }) = AgentCell::from_saved(bytes) else { continue };
@@ -63,7 +87,7 @@ impl Agents {
         for (bytes, mut cell) in senders {
             for outbox in cell.outbox.iter_mut() {
                 for effect in std::mem::take(&mut outbox.waiting) {
-                    let is_command = matches!(effect.kind, EffectKind::Command { .. });
+                    let is_command = effect.kind.command().is_some();
                     match if is_command { have_run.next().flatten() } else { Some(false) } {
                         Some(true) => {}
                         Some(false) => outbox.waiting.push(effect),
@@ -73,7 +97,7 @@ impl Agents {
             }
             *bytes = encoded(&cell)?;
         }
-        Ok(Some((cells, scan.next)))
+        Ok(Some(cells))
     }
 
     async fn of_existing_quotas(
@@ -114,7 +138,7 @@ fn encoded(cell: &AgentCell) -> Result<Vec<u8>, AgentError> {
 /// Returns the target of an effect, and the idempotency key under which the target remembers the effect. Returns `None`
 /// if the target is a sink (an external system).
 fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(String, Once)> {
-    let EffectKind::Command { command, .. } = &effect.kind else { return None };
+    let (_, command) = effect.kind.command()?;
     let (epoch, serial) = (outbox.epoch, effect.serial);
     let former =
         || Once { client: format!("{PROGRAM}{}", epoch.name(sender)), serial, fingerprint: fingerprint(command) };

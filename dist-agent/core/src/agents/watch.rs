@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv::{Watch, fingerprint};
-use rafted_value::decode;
 use tokio::time::Instant;
 
-use super::replies::answered;
+use super::replies::{AnswerPart, Whole, answered};
 use super::{Agents, other_version};
 use crate::agent::Agent;
 use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, UserQuery};
@@ -134,20 +133,21 @@ impl AgentWatch {
 
 /// Watches an agent of type `A`. Created by [`AgentHandle::watch`](crate::AgentHandle::watch).
 #[derive(Debug)]
-pub struct TypedWatch<A> {
+pub struct TypedWatch<A, P = Whole> {
     watch: AgentWatch,
+    part: P,
     agent: PhantomData<fn() -> A>,
 }
 
-impl<A: Agent> TypedWatch<A> {
-    pub(super) fn new(watch: AgentWatch) -> Self {
-        Self { watch, agent: PhantomData }
+impl<A: Agent, P: AnswerPart<A>> TypedWatch<A, P> {
+    pub(super) fn new(watch: AgentWatch, part: P) -> Self {
+        Self { watch, part, agent: PhantomData }
     }
 
     /// Waits until the answer has changed since the last call, as [`AgentWatch::next`] does, and returns the answer.
     /// Returns `None` if the agent does not exist.
-    pub async fn next(&mut self) -> Result<Option<A::Answer>, AgentError> {
+    pub async fn next(&mut self) -> Result<Option<P::Output>, AgentError> {
         let Some((answer, _)) = self.watch.next().await?.answer else { return Ok(None) };
-        decode(&answer).map(Some).map_err(|error| AgentError::NotHappened { reason: error.to_string() })
+        self.part.read(&answer).map(Some).map_err(|reason| AgentError::NotHappened { reason })
     }
 }

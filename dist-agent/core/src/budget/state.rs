@@ -520,7 +520,7 @@ mod tests {
     use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
     use super::super::wide::Limit;
     use super::*;
-    use crate::agent::message::MAX_STATE_BYTES;
+    use crate::agent::module_registry::MAX_STATE_BYTES;
 
     #[test]
     fn the_largest_budget_fits_into_a_state_and_refuses_another_hold() {

@@ -49,8 +49,7 @@ impl DeadLetter {
     /// The id by which an operator selects this letter. It is a hash, so equal letters have the same id. Log entries
     /// contain such ids, so the calculation must never change.
     pub fn id(&self) -> String {
-        let (EffectKind::Command { command: payload, .. } | EffectKind::Deliver { payload, .. }) = &self.kind;
-        let parts = [self.kind.target().as_bytes(), payload, self.reason.as_bytes()].map(fingerprint);
+        let parts = [self.kind.target().as_bytes(), self.kind.payload(), self.reason.as_bytes()].map(fingerprint);
         format!("{:016x}", fingerprint(parts.map(u64::to_le_bytes).as_flattened()))
     }
 

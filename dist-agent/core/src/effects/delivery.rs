@@ -27,6 +27,8 @@ use self::former_records::TargetRecords;
 use self::schedule::{EffectSchedule, LaneId, TurnEnd};
 use self::turn::{TurnReport, run_turns};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell};
+use crate::agent::module_registry::Registry;
+use crate::agent::size_warning::NearLimit;
 use crate::agents::{Agents, Inner};
 use crate::config::AgentsConfig;
 use crate::effects::health::{EffectHealth, KeptLetters};
@@ -77,11 +79,12 @@ impl EffectSender {
 
     /// Runs until this future is dropped, or until all `Agents` handles are dropped.
     pub(crate) async fn run(mut self) {
-        let Some(new_effects) = self.agents.upgrade().map(|agents| agents.registry.new_effects.clone()) else { return };
+        let Some(registry) = self.agents.upgrade().map(|agents| agents.registry.clone()) else { return };
+        let new_effects = registry.new_effects.clone();
         // This channel needs no limit, because each running turn sends only one report.
         let (report, mut reports) = mpsc::unbounded_channel();
         let (results, mut searched) = mpsc::channel(1);
-        let mut searching = std::pin::pin!(search_forever(self.kv.clone(), self.health.clone(), results));
+        let mut searching = std::pin::pin!(search_forever(self.kv.clone(), registry, results));
         // Publish the counters at 0, so that an alert sees their first increase.
         metrics::counter!("dist_agent_dead_letters_total").increment(0);
         metrics::counter!("dist_agent_routine_refusals_total").increment(0);
@@ -175,9 +178,10 @@ impl EffectSender {
 
 /// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`. Also counts the
 /// dead letters in these shards.
-async fn search_forever(kv: Kv, health: Arc<EffectHealth>, results: mpsc::Sender<Found>) {
-    let being_read = BeingRead::default();
+async fn search_forever(kv: Kv, registry: Arc<Registry>, results: mpsc::Sender<Found>) {
+    let (being_read, health) = (BeingRead::default(), &registry.effect_health);
     loop {
+        let mut large = Vec::new();
         let (mut lanes, mut kept, mut is_complete) = (0, KeptLetters::default(), true);
         for shard in kv.led_shards::<AgentCell>(AGENTS_KEYSPACE) {
             let being_read = being_read.clone();
@@ -188,8 +192,10 @@ async fn search_forever(kv: Kv, health: Arc<EffectHealth>, results: mpsc::Sender
             let read = timeout(SEARCH_INTERVAL, run_blocking(copy)).await.ok().flatten();
             is_complete &= read.is_some();
             let Some((group, copy)) = read.flatten() else { continue };
+            let registry = registry.clone();
             let found;
-            (found, kept) = run_blocking(move || (search(&group, &copy, &mut kept), kept)).await;
+            (found, kept, large) =
+                run_blocking(move || (search((&group, &copy), &registry, &mut kept, &mut large), kept, large)).await;
             let mut found = found.into_iter();
             lanes += found.len();
             while found.len() > 0 {
@@ -204,6 +210,9 @@ async fn search_forever(kv: Kv, health: Arc<EffectHealth>, results: mpsc::Sender
             metrics::gauge!("dist_agent_kept_dead_letters").set(kept.letters as f64);
             *health.kept.lock() = kept;
         }
+        if is_complete || !large.is_empty() {
+            *health.near_limit.lock() = large;
+        }
         let delay = SEARCH_DELAY_PER_LANE.saturating_mul(u32::try_from(lanes).unwrap_or(u32::MAX));
         tokio::time::sleep(SEARCH_INTERVAL + delay).await;
     }
@@ -216,11 +225,20 @@ fn copy_if_busy(shard: &LedShard<AgentCell>) -> Option<(Arc<str>, raft_kv::Shard
     Some((shard.group().into(), copy))
 }
 
-/// Returns the lanes of a shard, and adds its dead letters to `kept`.
-fn search(group: &Arc<str>, shard: &raft_kv::Shard<AgentCell>, kept: &mut KeptLetters) -> Found {
+/// Returns the lanes of a shard, and adds its dead letters to `kept`, and its agents near a size limit to `large`.
+fn search(
+    (group, shard): (&Arc<str>, &raft_kv::Shard<AgentCell>),
+    registry: &Registry,
+    kept: &mut KeptLetters,
+    large: &mut Vec<NearLimit>,
+) -> Found {
     let mut found = Vec::new();
     for agent in shard.with_work(usize::MAX) {
-        let Some(outbox) = shard.value(&agent).and_then(|cell| cell.outbox.as_deref()) else { continue };
+        let Some(cell) = shard.value(&agent) else { continue };
+        if cell.may_be_near_limit() {
+            large.extend(cell.near_limit(&agent, agent.split('/').nth(1).and_then(|module| registry.module(module))));
+        }
+        let Some(outbox) = &cell.outbox else { continue };
         if outbox.has_effects_to_send() {
             let targets: BTreeSet<String> = outbox.waiting.iter().map(|effect| effect.kind.target()).collect();
             found.extend(targets.iter().map(|target| (LaneId::new(&agent, target), group.clone())));

@@ -7,6 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rafted_value::LogTime;
 
+use crate::agent::size_warning::NearLimit;
+
 /// Routine refusals (`dead_letter.rs`) are reported until there has been none for this long.
 const REFUSALS_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
@@ -19,6 +21,8 @@ pub struct EffectHealth {
     pub(crate) failures: Mutex<BTreeMap<Lane, String>>,
     /// The result of the latest search for dead letters.
     pub kept: Mutex<KeptLetters>,
+    /// The agents that the same search has found to be near a size limit.
+    pub near_limit: Mutex<Vec<NearLimit>>,
     refusals: Mutex<Option<Refusals>>,
 }
 

@@ -174,17 +174,31 @@ impl Outbox {
         }
         let new = || Self { epoch: OutboxEpoch::of(context), next_serial: 1, waiting: Vec::new(), dead: Vec::new() };
         let mut outbox = before.cloned().unwrap_or_else(new);
-        let waited = outbox.waiting.len();
+        // A command that finishes earlier work may be a follow-up. It must not wait for the room of other follow-ups.
+        let is_new_work = most == MAX_EFFECTS;
+        let waited = outbox.waiting.iter().filter(|effect| is_new_work || !effect.kind.is_follow_up()).count();
+        let adds = |follow_up| effects.iter().any(|kind| kind.is_follow_up() == follow_up);
+        let (adds_ordinary, adds_follow_up) = (adds(false), adds(true));
         outbox.append(context, effects, hops);
         let has_room = match outbox.is_lossless(context) {
             true => waited < most,
             false => outbox.waiting.len() <= FORMER_MAX_EFFECTS,
         };
-        if has_room && outbox.waiting_bytes() <= MAX_EFFECT_BYTES {
-            Ok(Some(Box::new(outbox)))
-        } else {
-            Err(OutboxFull)
-        }
+        let follow_ups = outbox.waiting.iter().filter(|effect| effect.kind.is_follow_up());
+        let reserved: usize = follow_ups.map(|effect| effect.kind.bytes()).sum();
+        let is_full = (adds_ordinary && (!has_room || outbox.waiting_bytes() - reserved > MAX_EFFECT_BYTES))
+            || ((adds_follow_up || is_new_work) && reserved > MAX_EFFECT_BYTES);
+        if is_full { Err(OutboxFull) } else { Ok(Some(Box::new(outbox))) }
+    }
+
+    /// Replaces a waiting effect of the agent `sender` with its `or_else`, which needs no further room.
+    pub(crate) fn with_or_else(&self, context: &Context<'_>, sender: &str, effect: EffectId) -> Option<Box<Self>> {
+        let at =
+            self.waiting.iter().position(|waiting| (self.epoch, waiting.serial) == (effect.epoch, effect.serial))?;
+        let (command, mut next) = (self.waiting[at].kind.follow_ups().or_else.clone()?, Box::new(self.clone()));
+        next.append(context, vec![EffectKind::follow_up(sender, command, None)], 1);
+        next.waiting.remove(at);
+        Some(next)
     }
 
     /// Whether the rules of `LOSSLESS_SINCE` apply. Once they do, they also apply to commands from older programs.
@@ -212,6 +226,7 @@ impl Outbox {
                 self.force_letter(context, DeadLetter { kind, reason });
                 continue;
             }
+            let hops = if kind.is_follow_up() { 1 } else { hops };
             self.waiting.push(PendingEffect { serial: self.next_serial, hops, kind });
             self.next_serial += 1;
         }

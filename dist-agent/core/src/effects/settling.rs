@@ -31,6 +31,19 @@ pub(crate) fn settle(
     store(context, with_outbox(cell, outbox), reply)
 }
 
+/// Replaces a rejected effect with its `or_else`. Does nothing if the effect no longer waits.
+pub(crate) fn or_else(
+    context: &Context<'_>,
+    (key, current): (&str, Option<&AgentCell>),
+    effect: EffectId,
+) -> Outcome<AgentCell, AgentReply> {
+    let reply = AgentReply::Settled { all: false };
+    match current.and_then(|cell| Some((cell, cell.outbox.as_ref()?.with_or_else(context, key, effect)?))) {
+        Some((cell, outbox)) => store(context, with_outbox(cell, Some(outbox)), reply),
+        None => Outcome::keep(reply),
+    }
+}
+
 /// Runs a sink's *answer*: the command that the sink returns to the agent after handling an effect. Removes that effect
 /// in the same step. So the answer runs at most once, even if the sink is called several times. `run` gets the agent's
 /// cell after the effect has been removed.
@@ -130,7 +143,7 @@ pub(crate) fn expire(context: &Context<'_>, key: &str, cell: &AgentCell) -> Outc
 fn with_outbox(cell: &AgentCell, outbox: Option<Box<Outbox>>) -> AgentCell {
     let waits = |claim: &&Claim| outbox.as_ref().is_some_and(|outbox| outbox.waits(claim.effect));
     let extras = Extras::new(cell.feed().cloned(), cell.claims().iter().filter(waits).cloned().collect());
-    AgentCell { outbox, extras, state: cell.state.clone(), ..*cell }
+    AgentCell { outbox, extras, state: cell.state.clone(), rows: cell.rows.clone(), ..*cell }
 }
 
 /// Stores a cell. If the agent has ended, and the cell has nothing left to keep, deletes the cell instead.

@@ -9,6 +9,7 @@ pub(crate) const UPGRADE_FIRST: &str = "see `ctl upgrade status`";
 pub(crate) const ASK_ANOTHER_NODE: &str = "ask another node, or upgrade the older program";
 pub(crate) const SEND_AGAIN: &str = "then send it again";
 pub(crate) const NOT_ALLOWED: &str = "may not send this command (see Agent::allows)";
+pub(crate) const EXISTS: &str = "exists already: use another key, or end the agent first";
 pub(crate) const REPLY_GONE: &str =
     "the request ran, and its reply is too large to send or is no longer kept: read the state to see the result";
 pub(crate) const TOO_MANY_EFFECTS: &str =
@@ -24,6 +25,8 @@ pub(crate) enum Cause {
     LeaderUnable,
     /// The agent does not allow the command from this caller.
     NotAllowed,
+    /// The command creates an agent, which exists already.
+    Exists,
     /// The request ran, but its reply is lost.
     ReplyGone,
     /// The command would give its agent too many undelivered effects.
@@ -40,6 +43,7 @@ impl Cause {
             NotHappened { reason } if reason.ends_with(ASK_ANOTHER_NODE) => Some(Self::OtherVersion),
             NotHappened { reason } if reason.ends_with(SEND_AGAIN) => Some(Self::LeaderUnable),
             Malformed { reason, .. } if reason.ends_with(NOT_ALLOWED) => Some(Self::NotAllowed),
+            Malformed { reason, .. } if reason.ends_with(EXISTS) => Some(Self::Exists),
             Unknown { reason } if reason == REPLY_GONE => Some(Self::ReplyGone),
             Overloaded { reason, .. } if reason.ends_with(TOO_MANY_EFFECTS) => Some(Self::TooManyEffects),
             TooLarge { reason } | Malformed { reason, .. } | AgentFailed { reason } => {

@@ -9,6 +9,8 @@
 //!
 //! All numbers are little-endian. Each block is sent and restored separately.
 
+use raft_kv::RowBatch;
+
 use super::compressed::{self, Compressed};
 
 /// The first bytes of every backup.
@@ -50,6 +52,8 @@ pub enum Block {
     /// Agents, each as its key and its encoded `AgentCell`. The cell holds everything that is stored for the agent.
     /// `version` is the version of the cells' encoding. It is independent of the backup format's version.
     Agents { version: u64, agents: Vec<(String, Vec<u8>)> },
+    /// A page of the rows of an agent whose cell follows in a later block. `stamp` identifies the content of all its rows.
+    Rows { agent: String, stamp: u64, rows: RowBatch },
     /// The end of the backup. Without it, the file is not complete.
     End,
 }
@@ -163,6 +167,12 @@ impl Block {
                     body.extend(expires_at.unwrap_or(NO_EXPIRY).to_le_bytes());
                 }
             }
+            Self::Rows { agent, stamp, rows } => {
+                body.push(8);
+                put(&mut body, agent.as_bytes());
+                body.extend(stamp.to_le_bytes());
+                put(&mut body, &rows.0);
+            }
             Self::Agents { version, agents } => {
                 body.push(4);
                 body.extend(version.to_le_bytes());
@@ -218,6 +228,7 @@ impl Fields<'_> {
             5 => Block::Quotas(self.pairs()?),
             6 => Block::ExpiringKeys { keyspace: self.text()?, keys: self.saved_keys()? },
             7 => Block::Moment { time: self.number()? },
+            8 => Block::Rows { agent: self.text()?, stamp: self.number()?, rows: RowBatch(self.bytes()?.to_vec()) },
             _ => return None,
         };
         self.0.is_empty().then_some(block)

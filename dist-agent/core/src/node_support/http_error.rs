@@ -19,6 +19,9 @@ use crate::node_support::own_name::own_name;
 /// The default for `Retry-After`, used if the error does not specify a retry delay.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The length up to which a message repeats a refusal.
+const MAX_QUOTED_CHARS: usize = 500;
+
 /// An error of the HTTP interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
@@ -30,13 +33,24 @@ pub struct ApiError {
     pub retry_after: Option<Duration>,
     /// Distinguishes errors that have the same code.
     pub detail: Option<Detail>,
+    /// The JSON of the error that an agent's method has returned.
+    pub refusal: Option<String>,
 }
 
 impl ApiError {
     /// Makes an error with the default retry delay.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         let retry_after = (code.status() == StatusCode::TOO_MANY_REQUESTS).then_some(RETRY_AFTER);
-        Self { code, message: message.into(), retry_after, detail: None }
+        Self { code, message: message.into(), retry_after, detail: None, refusal: None }
+    }
+
+    /// The error for a method that has returned `Err`, with the JSON of that error.
+    pub fn refused(refusal: &str) -> Self {
+        let quoted: String = refusal.chars().take(MAX_QUOTED_CHARS).collect();
+        Self {
+            refusal: Some(refusal.to_owned()),
+            ..Self::new(Code::Refused, format!("the agent has refused: {quoted}"))
+        }
     }
 
     /// Makes the error for a malformed request.
@@ -52,7 +66,8 @@ impl ApiError {
     /// The body of the answer.
     pub fn body(&self) -> ErrorBody {
         let (error, message) = (self.code.name().to_owned(), self.message.clone());
-        ErrorBody { error, message, retry_after_ms: self.retry_millis(), detail: self.detail }
+        let refusal = self.refusal.as_deref().and_then(|json| serde_json::from_str(json).ok());
+        ErrorBody { refusal, error, message, retry_after_ms: self.retry_millis(), detail: self.detail }
     }
 
     fn retry_millis(&self) -> Option<u64> {

@@ -94,6 +94,7 @@ mod tests {
                 name: 0,
                 form: 0,
                 extras: None,
+                rows: Default::default(),
             };
             let (restored, state) = without_tokens(&cell.to_saved().unwrap()).unwrap();
             let restored = AgentCell::from_saved(&restored).unwrap();

@@ -6,23 +6,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use raft_kv::{Basis, Decided, Deciding, KeyedValue, Next};
-use rafted_value::{Context, LogTime};
+use rafted_value::{Context, LogTime, Table};
 
 use crate::agent::Agent;
 use crate::agent::message::{
     AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, SlotGrant, UserCommand, UserQuery,
 };
-use crate::agent::module_registry::{InUse, Module, RegisterError, Registry};
+use crate::agent::module_registry::{InUse, Inputs, Module, RegisterError, Registry};
 use crate::agent::sender::Call;
 use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
-use crate::effects::outbox::{PendingEffect, check_hops};
-use crate::effects::{Effect, EffectKind};
+use crate::effects::outbox::{EffectId, PendingEffect, check_hops};
+use crate::effects::{Effect, FollowUps};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::listeners::feed::{Feed, Position, Told};
-use crate::versions::conversions::read;
 
 /// The beginning of the year 2026, in ms. Each test begins at this time, so its results do not depend on when it runs.
 const START: LogTime = LogTime::from_millis(1_767_225_600_000);
@@ -46,6 +45,8 @@ pub(super) struct TestShard {
     /// The number of commands and timeouts so far.
     index: u64,
     agents: BTreeMap<String, AgentCell>,
+    /// The rows of all agents. Garbage stays until the test ends.
+    table: Table,
     /// The agents with a timer, by the time at which it is due.
     due: BTreeSet<(LogTime, String)>,
     /// The agents that may have pending effects (outgoing messages).
@@ -64,6 +65,7 @@ impl TestShard {
             now: START,
             index: 0,
             agents: BTreeMap::new(),
+            table: Table::default(),
             due: BTreeSet::new(),
             senders: VecDeque::new(),
             sent: Vec::new(),
@@ -98,8 +100,9 @@ impl TestShard {
 
     #[track_caller]
     pub(super) fn state<A: Agent>(&self, id: &AgentId) -> Option<A> {
-        let state = self.agents.get(id.as_stored())?.stored()?;
-        Some(read(state).unwrap_or_else(|error| panic!("the state of agent {id} cannot be read: {error}")))
+        let (cell, context) = (self.agents.get(id.as_stored())?, &self.context(id.as_stored()));
+        let state = Inputs { id, moment: cell.moment(context), context, rows: Some(&cell.rows) }.read(cell.stored()?);
+        Some(state.unwrap_or_else(|error| panic!("the state of agent {id} cannot be read: {error}")))
     }
 
     pub(super) fn query(&self, id: &AgentId, module: &dyn Module, query: Vec<u8>) -> Result<Vec<u8>, AgentError> {
@@ -112,14 +115,14 @@ impl TestShard {
         answered(id, module, version, answer)
     }
 
-    /// Runs a command. `version` is the version of the module (agent type) with which the command was encoded. `origin`
+    /// Runs a command. `version` is the version of the module (agent type) with which the command was encoded. `effect`
     /// is set if the command was sent by an agent, as an effect.
     pub(super) fn command(
         &mut self,
         id: &AgentId,
         module: &dyn Module,
         (version, command): (u32, Vec<u8>),
-        (caller, origin): (Caller, Option<Origin>),
+        (caller, effect): (Caller, Option<(EffectId, &PendingEffect)>),
     ) -> Result<Vec<u8>, AgentError> {
         module.check_caller(id, (version, &command), &caller, &BTreeSet::new())?;
         let registered = self.modules.get(id.module()).and_then(|registry| registry.shared_module(id.module()));
@@ -127,16 +130,25 @@ impl TestShard {
             module.raised_command(version, &command).map(|command| (module, module.version(), command))
         });
         let (module, version, command) = raised.unwrap_or((module, version, command));
+        let origin = effect.map(|(_, effect)| Origin { hops: effect.hops, use_by: u64::MAX });
+        let FollowUps { then, or_else } =
+            effect.map(|(_, effect)| effect.kind.follow_ups().clone()).unwrap_or_default();
         let tick_millis = u64::try_from(self.tick_interval.as_millis()).unwrap_or(u64::MAX);
         let command =
             UserCommand { incarnation: INCARNATION, version, tick_millis, grant: Some(SLOT), origin, command };
         let sender = if let Caller::Agent(sender) = &caller { sender.module() } else { "" };
         let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
         let is_kept = sender.is_some_and(Module::keeps_refused_effects);
-        match self.run(id.as_stored(), Call { caller, answers: None, command }.into())? {
-            AgentReply::Declined(_) if is_kept => {
-                Err(AgentError::AgentFailed { reason: "its target refused it".to_owned() })
-            }
+        let reply = self.run(id.as_stored(), Call { caller: caller.clone(), answers: None, then, command }.into())?;
+        if let (Caller::Agent(sender), Some((effect, _)), Some(_), true) =
+            (&caller, effect, or_else, reply.is_rejection())
+        {
+            return self.run(sender.as_stored(), AgentCommand::OrElse(effect)).map(|_| Vec::new());
+        }
+        match reply {
+            AgentReply::Declined(_) if is_kept => Err(AgentError::AgentFailed {
+                reason: "its target refused it, and the call has no `or_else`".to_owned(),
+            }),
             reply => replied(id, module, reply),
         }
     }
@@ -158,11 +170,11 @@ impl TestShard {
         let mut refused = 0;
         while let Some(key) = self.senders.pop_front() {
             let Some(outbox) = self.agents.get(&key).and_then(|agent| agent.outbox.clone()) else { continue };
-            let Some(PendingEffect { serial, hops, kind }) = outbox.waiting.first().cloned() else { continue };
+            let Some(effect @ &PendingEffect { serial, hops, ref kind }) = outbox.waiting.first() else { continue };
             if let Err(reason) = check_hops(hops) {
                 panic!("an effect of agent {key} cannot be carried out: {kind}: {reason}");
             }
-            match self.carry_out(&key, kind.clone(), hops) {
+            match self.carry_out(&key, EffectId { epoch: outbox.epoch, serial }, effect) {
                 Ok(()) => {
                     let settled = AgentCommand::Settle { epoch: outbox.epoch, done: vec![serial], dead: Vec::new() };
                     let _ = self.run(&key, settled);
@@ -178,23 +190,16 @@ impl TestShard {
         }
     }
 
-    fn carry_out(&mut self, sender: &str, kind: EffectKind, hops: u8) -> Result<(), AgentError> {
-        let target = match &kind {
-            EffectKind::Command { module, .. } => {
-                self.modules.get(module.as_str()).and_then(|registry| registry.shared_module(module))
-            }
-            EffectKind::Deliver { .. } => None,
+    fn carry_out(&mut self, sender: &str, id: EffectId, effect: &PendingEffect) -> Result<(), AgentError> {
+        let module = |agent: &AgentId| self.modules.get(agent.module())?.shared_module(agent.module());
+        let (sender, target) = (AgentId::from_stored(sender)?, AgentId::from_stored(&effect.kind.target()).ok());
+        let Some((to, target)) = target.as_ref().and_then(module).zip(target) else {
+            self.sent.push(Effect(Ok(effect.kind.clone())));
+            return Ok(());
         };
-        match (kind, target) {
-            (EffectKind::Command { quota, module, key, version, command }, Some(target)) => {
-                let from = (Caller::Agent(AgentId::from_stored(sender)?), Some(Origin { hops, use_by: u64::MAX }));
-                self.command(&AgentId::new(quota, module, key)?, &*target, (version, command), from).map(drop)
-            }
-            (kind, _) => {
-                self.sent.push(Effect(Ok(kind)));
-                Ok(())
-            }
-        }
+        let command = effect.kind.completed(module(&sender).as_deref(), &*to);
+        let command = command.map_err(|error| AgentError::AgentFailed { reason: error.to_string() })?;
+        self.command(&target, &*to, command, (Caller::Agent(sender), Some((id, effect)))).map(drop)
     }
 
     /// Runs a command in the same two steps as a shard: the leader decides the outcome, and then a replica applies it.
@@ -245,7 +250,10 @@ impl TestShard {
         let id = AgentId::from_stored(key);
         let registry = id.ok().and_then(|id| self.modules.get(id.module()));
         let registry = registry.map(|registry| registry as &(dyn std::any::Any + Send + Sync));
-        Context::new(self.now, self.index, registry).with_term(TERM).with_version(AgentCell::VERSION)
+        Context::new(self.now, self.index, registry)
+            .with_term(TERM)
+            .with_version(AgentCell::VERSION)
+            .with_table(&self.table, self.index)
     }
 
     fn put(&mut self, key: &str, next: Next<AgentCell>) {
@@ -262,7 +270,8 @@ impl TestShard {
         if let Some(due) = self.agents.remove(key).as_ref().and_then(due) {
             self.due.remove(&due);
         }
-        if let Some(agent) = next {
+        if let Some(mut agent) = next {
+            agent.rows.write_to(&mut self.table, key);
             self.due.extend(due(&agent));
             if agent.outbox.is_some() {
                 self.senders.push_back(key.to_owned());

@@ -6,9 +6,13 @@ use std::hash::Hash;
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use rafted_value::LogTime;
 use rafted_value::rkyv::Archive;
+use uuid::Uuid;
 
+use super::foreign::Foreign;
 use super::{FIRST_VERSION, Forms, Same, Types, Versioned, common};
+use crate::id::AgentId;
 
 macro_rules! unchanged {
     ($($unchanged:ty),* $(,)?) => {
@@ -25,6 +29,7 @@ macro_rules! unchanged {
 }
 
 unchanged!(u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64, bool, char, String, (), Duration);
+unchanged!(Uuid, LogTime, AgentId, Foreign);
 
 /// The formats of an array.
 pub struct ArrayForms<F, const N: usize>(PhantomData<F>);

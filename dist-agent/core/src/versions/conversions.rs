@@ -36,10 +36,11 @@ pub fn read<A: Agent>(state: StoredState<'_>) -> Result<A, HandlerError> {
         false => read_former_state::<A>(version, bytes),
     };
     if is_other_format || is_newest && read.is_err() {
+        let cause = read.err().filter(|_| !is_other_format).map(|error| format!(" ({error})")).unwrap_or_default();
         return Err(HandlerError::OtherFormat(format!(
             "its state has version {version} of module {:?}, but this program has different types for that version: \
              start the program that wrote the state, or write `#[since({})]` before each new field and variant, as in \
-             docs/agents.md",
+             docs/versions.md{cause}",
             A::MODULE,
             version.saturating_add(1)
         )));
@@ -51,8 +52,9 @@ pub fn read<A: Agent>(state: StoredState<'_>) -> Result<A, HandlerError> {
 }
 
 /// Reads the state of an earlier version.
-pub(crate) fn read_former_state<A: Agent>(version: u32, bytes: &[u8]) -> Result<A, UpgradeError> {
+pub fn read_former_state<A: Agent>(version: u32, bytes: &[u8]) -> Result<A, UpgradeError> {
     match known::<A>(version) {
+        _ if version == A::VERSION => Ok(decode(bytes)?),
         Some(versions) => versions.state.read(version, bytes),
         None => A::upgrade(version, bytes),
     }
@@ -81,6 +83,13 @@ pub(crate) fn write_command<A: Agent>(version: u32, command: &A::Command) -> Opt
         Some(versions) => versions.command.write(version, command),
         None => A::downgrade_command(version, command),
     }
+}
+
+/// Encodes a command that will be stored. It gets the oldest version that can express it, so that it survives a rollback.
+pub(crate) fn write_oldest_command<A: Agent>(command: &A::Command) -> Result<(u32, Vec<u8>), HandlerError> {
+    let mut older = A::versions().map_or(A::VERSION, |versions| versions.first())..A::VERSION;
+    let oldest = older.find_map(|version| Some((version, write_command::<A>(version, command)?)));
+    oldest.map_or_else(|| Ok((A::VERSION, encode_to_vec(command).map_err(failed)?)), Ok)
 }
 
 /// Re-encodes a command in the oldest format that can express it. All versions of a program then produce the same bytes

@@ -122,6 +122,10 @@ impl<T: Versioned> DescribeKnown for &Described<T> {
                  this block, and refer to it by its own name, not by an alias"
             )
         };
+        // Earlier releases did not know `Uuid`, and have stored descriptions that only name such a field's type.
+        if type_name::<T>().contains(type_name::<uuid::Uuid>()) {
+            return DescribeOther::describe(*self, types);
+        }
         T::describe(types)
     }
 }

@@ -32,6 +32,10 @@ rafted_value::messages! {
         OutboxFull,
         /// The handler's outcome would add data while a node is full.
         WouldGrow,
+        /// The command needs an agent, and there is none.
+        NotFound,
+        /// The command creates an agent, which exists already.
+        Exists,
     }
 }
 
@@ -43,10 +47,17 @@ impl std::fmt::Display for HandlerError {
             | Self::OtherFormat(reason)
             | Self::Unable(reason)
             | Self::Outdated(reason) => reason,
+            Self::NotFound => "the agent does not exist",
+            Self::Exists => "the agent exists already",
             Self::OutboxFull => "the agent has too many effects waiting",
             Self::WouldGrow => "the agent would grow while a node is full",
         })
     }
+}
+
+/// Ends the running handler with this error. Users' methods thus need not pass on errors that they cannot handle.
+pub(crate) fn abort(error: HandlerError) -> ! {
+    std::panic::resume_unwind(Box::new(error))
 }
 
 pub(crate) fn unable(error: UpgradeError) -> HandlerError {

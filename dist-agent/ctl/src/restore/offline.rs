@@ -95,6 +95,7 @@ mod tests {
             name: 0,
             form: 0,
             extras: None,
+            rows: Default::default(),
         };
         cell.to_saved().unwrap()
     }

@@ -12,6 +12,7 @@ use raft_fleet::{NodeInfo, NodeState};
 use super::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::auth::{ApiClient, Role};
+use crate::node::json::methods;
 
 /// Returns the client that sent the request, with its role and the quotas (tenants) that it may use. If the node was
 /// started without a list of clients, there is no authentication, and every client is an admin.
@@ -42,6 +43,7 @@ pub(super) async fn modules(State(shared): State<Shared>) -> Result<Answer<Modul
             version: serving.agents.version_for_all(module),
             newest: *newest,
             lacking: lacking.map(str::to_owned).collect(),
+            methods: shared.codecs.get(module).and_then(|codec| Some(methods::rows(module, codec.description()?))),
             shows_state: shared.codecs.shows(module),
         }
     };

@@ -31,7 +31,7 @@ use crate::node::http::answer::Answer;
 use crate::node::json::codec::Codec;
 
 pub(super) use self::batch::commands;
-pub(super) use self::inspecting::inspect;
+pub(super) use self::inspecting::{inspect, rows};
 pub(super) use self::listening::listen;
 pub(super) use self::query_all::query_all;
 pub(super) use self::watching::watch;
@@ -62,7 +62,7 @@ pub(super) async fn run_command(
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
-    let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
     Answer::json(&Reply { reply })
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn query(
     let query = query.map_err(|error| malformed("query", &id, &error))?;
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
     let found = serving.agents.query_with(&id, query, options).await?;
-    let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
     Answer::json(&QueryAnswer { answer: found })
 }
 

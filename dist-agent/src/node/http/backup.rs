@@ -11,6 +11,8 @@
 //! *checkpoint*: each shard keeps a copy of its keys. The cursor names this checkpoint, and later requests read the
 //! copies. Without a checkpoint, each block is read at a different time.
 
+mod large_agent;
+
 use std::time::Duration;
 
 use axum::extract::State;
@@ -21,6 +23,7 @@ use dist_agent_api::bodies::{BackupQuery, Detail};
 use dist_agent_api::headers::NEXT_CURSOR;
 use dist_agent_core::agent::message::AGENTS_KEYSPACE;
 use dist_agent_core::agents::cell_version;
+use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::blob::Blob;
 use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS};
 use dist_agent_core::node_support::backup::{Block, SavedKey};
@@ -29,6 +32,7 @@ use raft_kv::{Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor};
 use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
+use self::large_agent::LargeAgent;
 use super::Shared;
 use super::quotas::{limits_of, read_all};
 use super::request::{ApiQuery, Options, Page, cursor};
@@ -86,6 +90,7 @@ enum NextBlock {
     Agents {
         from: Option<KeyPosition>,
     },
+    LargeAgent(LargeAgent),
 }
 
 /// A serializable [`ScanCursor`]: the keyspace's id, the lowest hash that remains to be scanned, and the last key that
@@ -247,16 +252,22 @@ async fn block(
             };
             Ok((Block::of_keys(name, keys), Some(next)))
         }
+        NextBlock::LargeAgent(position) => match position.block(serving, checkpoint, options).await? {
+            Some((block, next)) => Ok((block, Some(next))),
+            None => Err(lost().await),
+        },
         NextBlock::Agents { from } => {
             let from = from.map(KeyPosition::into_cursor);
             let saved = match checkpoint {
                 Some(checkpoint) => serving.agents.save_at(checkpoint.id, from, options.timeout()).await?,
                 None => Some(serving.agents.save(from, options.timeout()).await?),
             };
-            let Some((agents, next)) = saved else { return Err(lost().await) };
-            let next = match next {
-                Some(position) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
-                None => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
+            let Some((mut agents, next)) = saved else { return Err(lost().await) };
+            let large = agents.iter().position(|(_, cell)| missing_rows(cell).is_some());
+            let next = match (large.and_then(|at| agents.drain(at..).next()), next) {
+                (Some((agent, _)), _) => NextBlock::LargeAgent(LargeAgent::new(agent)),
+                (None, Some(position)) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
+                (None, None) => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
             };
             Ok((Block::Agents { version: cell_version(&agents), agents }, Some(next)))
         }

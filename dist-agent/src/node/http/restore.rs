@@ -69,6 +69,13 @@ pub(super) async fn restore(
         Block::Agents { version, agents } => {
             restore_agents(&serving, version, agents, (replace, hold), &options).await?
         }
+        Block::Rows { agent, stamp, rows } => {
+            match serving.agents.restore_rows((&agent, stamp), rows, replace, options.timeout()).await {
+                Err(error) if !is_final(error.code()) => return Err(error.into()),
+                // The agent's own block reports a final error, once.
+                _ => RestoreCounts::default(),
+            }
+        }
         Block::Moment { .. } | Block::End => RestoreCounts::default(),
     };
     Answer::json(&RestoreCounts { expired, ..restored })
@@ -138,7 +145,7 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
             }
         }
         Block::Moment { .. } => counts.failed.extend(has_forms.err().map(|error| error.message)),
-        Block::End => {}
+        Block::Rows { .. } | Block::End => {}
     }
     counts
 }

@@ -11,6 +11,8 @@ use dist_agent_core::agent::Agent;
 use dist_agent_core::budget::{Budget, WideBudget};
 use dist_agent_core::listeners::feed::Told;
 use dist_agent_core::listeners::{self, Tells};
+use dist_agent_core::methods::description::Description;
+use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::versions::conversions::{read, read_command};
 use dist_agent_core::versions::stored_state::StoredState;
 use rafted_value::{Wire, decode, encode_to_vec};
@@ -65,14 +67,17 @@ pub(crate) struct CodecError(String);
 pub(crate) trait Codec: Send + Sync {
     /// The module's version. Commands are encoded in this version.
     fn version(&self) -> u32;
+
+    /// The methods and collections, if the module is written with methods.
+    fn description(&self) -> Option<&'static Description>;
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// A stored command of this version as JSON text, or `None` if this program cannot read it.
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String>;
     /// The reply as JSON text.
-    fn reply(&self, bytes: &[u8]) -> Result<RawJson, CodecError>;
+    fn reply(&self, bytes: &[u8]) -> Result<Returned, CodecError>;
     fn query(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// The answer as JSON text.
-    fn answer(&self, bytes: &[u8]) -> Result<RawJson, CodecError>;
+    fn answer(&self, bytes: &[u8]) -> Result<Returned, CodecError>;
 }
 
 impl Codecs {
@@ -131,6 +136,10 @@ fn is_budget<A: Agent>() -> bool {
 struct TypedCodec<A>(PhantomData<fn() -> A>);
 
 impl<A: HttpAgent> Codec for TypedCodec<A> {
+    fn description(&self) -> Option<&'static Description> {
+        A::METHODS_DESCRIBED
+    }
+
     fn version(&self) -> u32 {
         A::VERSION
     }
@@ -143,16 +152,16 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
         serde_json::to_string(&read_command::<A>(version, bytes).ok()?).ok()
     }
 
-    fn reply(&self, bytes: &[u8]) -> Result<RawJson, CodecError> {
-        to_json::<A::Reply>(bytes)
+    fn reply(&self, bytes: &[u8]) -> Result<Returned, CodecError> {
+        returned(bytes, A::is_refusing_reply)
     }
 
     fn query(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
         from_json::<A::Query>(json, integers)
     }
 
-    fn answer(&self, bytes: &[u8]) -> Result<RawJson, CodecError> {
-        to_json::<A::Answer>(bytes)
+    fn answer(&self, bytes: &[u8]) -> Result<Returned, CodecError> {
+        returned(bytes, A::is_refusing_answer)
     }
 }
 
@@ -210,6 +219,15 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
 pub(crate) fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<RawJson, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
     serde_json::value::to_raw_value(&value).map_err(error)
+}
+
+/// The JSON of a reply or an answer, or the error for a method that has returned `Err`.
+pub(crate) type Returned = Result<RawJson, ApiError>;
+
+fn returned<T: Wire + Serialize>(bytes: &[u8], is_refusal: fn(&T) -> bool) -> Result<Returned, CodecError> {
+    let value: T = decode(bytes).map_err(error)?;
+    let json = serde_json::value::to_raw_value(&value).map_err(error)?;
+    Ok(if is_refusal(&value) { Err(ApiError::refused(json.get())) } else { Ok(json) })
 }
 
 fn error(error: impl std::fmt::Display) -> CodecError {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dist_agent_core::agent::module_registry::Registry;
+use dist_agent_core::agent::module_registry::{Inputs, Registry};
 use dist_agent_core::agent::timers::Schedule;
 use dist_agent_core::agent::{Moment, StateChange};
 use dist_agent_core::versions::stored_state::StoredState;
@@ -41,10 +41,17 @@ impl Harness {
         let bytes = codec.command(command.to_string().as_bytes(), Integers::Exact).unwrap();
         let state = self.state.as_deref().map(|bytes| StoredState { version: 1, form: 0, bytes });
         let module = self.registry.module(self.id.module()).unwrap();
-        let handled = module.command(self.moment(), &self.id, state, (1, &bytes), &crate::Caller::Program).unwrap();
+        let handled = module
+            .command(
+                Inputs::without_rows(&self.id, self.moment(), &context()),
+                state,
+                (1, &bytes),
+                &crate::Caller::Program,
+            )
+            .unwrap();
         self.schedule = self.schedule.after_command(handled.on_tick, self.now / 1_000);
         self.put(handled.next);
-        serde_json::from_str(codec.reply(&handled.reply).unwrap().get()).unwrap()
+        serde_json::from_str(codec.reply(&handled.reply).unwrap().unwrap().get()).unwrap()
     }
 
     fn put(&mut self, next: StateChange<Vec<u8>>) {
@@ -69,7 +76,7 @@ impl Harness {
                 (module.query_version(), &query),
             )
             .unwrap();
-        serde_json::from_str(codec.answer(&answer).unwrap().get()).unwrap()
+        serde_json::from_str(codec.answer(&answer).unwrap().unwrap().get()).unwrap()
     }
 
     fn pass_seconds(&mut self, seconds: u64) {
@@ -89,7 +96,12 @@ impl Harness {
         }
         let module = self.registry.module(self.id.module()).unwrap();
         let bytes = self.state.as_deref().unwrap();
-        let handled = module.timeout(self.moment(), &self.id, StoredState { version: 1, form: 0, bytes }).unwrap();
+        let handled = module
+            .timeout(
+                Inputs::without_rows(&self.id, self.moment(), &context()),
+                StoredState { version: 1, form: 0, bytes },
+            )
+            .unwrap();
         self.schedule = Schedule::after_timeout(handled.on_tick, self.now / 1_000);
         self.put(handled.next);
     }
@@ -107,6 +119,10 @@ impl Harness {
             assert_eq!(&answer, expected, "{what} {given}");
         }
     }
+}
+
+fn context() -> rafted_value::Context<'static> {
+    rafted_value::Context::new(LogTime::default(), 0, None)
 }
 
 #[test]

@@ -1,13 +1,20 @@
-//! Reads a keyspace as it was at a checkpoint (`kv/checkpoint.rs`).
+//! Reads a keyspace as it was at a checkpoint (`kv/checkpoint.rs`), and restores rows.
+
+use std::time::Duration;
 
 use rafted_value::{LogTime, NotHappened, encode_to_vec};
 
 use super::{Keyspace, Scan, ScanCursor};
+use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::Target;
-use crate::routing::request::{DEFAULT_TIMEOUT, Request};
-use crate::shard::{CheckpointQuery, CheckpointRead, Once, Remembered, Scanned, Shard, ShardAnswer, ShardQuery};
+use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
+use crate::rows::batch::RowBatch;
+use crate::shard::{
+    CheckpointQuery, CheckpointRead, Once, Remembered, Scanned, Shard, ShardAnswer, ShardCommand, ShardQuery,
+    ShardReply, StagedRows,
+};
 
 /// The maximum number of keys or requests in one query.
 const ITEMS_PER_QUERY: usize = 256;
@@ -51,6 +58,67 @@ impl<K: KeyedValue> Keyspace<K> {
             };
             Ok(Some(Scan { keys: keys.into_iter().zip(deadlines).filter_map(row).collect(), next }))
         })
+    }
+
+    /// Returns the id of the keyspace, as a `ScanCursor` needs it.
+    #[doc(hidden)]
+    pub async fn id(&self, limit: Duration) -> Result<u64, KvError> {
+        Ok(self.route(TimeLimit::new(limit)).await?.id)
+    }
+
+    /// Queries a key in the checkpoint `id`. Returns `None` if the checkpoint is lost, or does not have the key.
+    #[doc(hidden)]
+    pub async fn query_at(
+        &self,
+        id: u64,
+        key: &str,
+        query: K::Query,
+        limit: Duration,
+    ) -> Result<Option<K::Answer>, KvError> {
+        let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+        let read = CheckpointRead::Get { key: key.to_owned(), query };
+        let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: KeyHash::of(key), read }));
+        let read = |answer| match answer {
+            ShardAnswer::Got { answer, .. } => Ok(Some(answer)),
+            ShardAnswer::NotFound => Ok(None),
+            other => Err(other.into()),
+        };
+        self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await
+    }
+
+    /// Keeps the checkpoint `id` of the one shard that has `key` for the time `keep`. With `is_new`, takes it first.
+    #[doc(hidden)]
+    pub async fn keep_shard(
+        &self,
+        (id, is_new): (u64, bool),
+        key: &str,
+        keep: Duration,
+        limit: Duration,
+    ) -> Result<(), KvError> {
+        if is_new {
+            self.send_for_backup(key, ShardCommand::Pause { id }, limit).await?;
+        }
+        self.send_for_backup(key, ShardCommand::Resume { id, keep_ms: keep.as_millis() as u64 }, limit).await
+    }
+
+    /// Stores a page from `Rows::page`, so that `Rows::restored` finds it. A page may be stored twice.
+    #[doc(hidden)]
+    pub async fn stage_rows(&self, key: &str, stamp: u64, rows: RowBatch, limit: Duration) -> Result<(), KvError> {
+        let page = StagedRows { key: key.to_owned(), stamp, rows };
+        self.send_for_backup(key, ShardCommand::StageRows(Box::new(page)), limit).await
+    }
+
+    async fn send_for_backup(
+        &self,
+        key: &str,
+        command: ShardCommand<K::Command>,
+        limit: Duration,
+    ) -> Result<(), KvError> {
+        let read = |reply| match reply {
+            ShardReply::Paused(_) | ShardReply::Resumed(_) | ShardReply::Staged => Ok(()),
+            other => Err(other.into()),
+        };
+        self.dispatcher.command::<Shard<K>, _>(self.target(key), None, &command, TimeLimit::new(limit), read).await
     }
 
     /// Finds out which of these requests had already run when the checkpoint `id` was taken. Each request is given as

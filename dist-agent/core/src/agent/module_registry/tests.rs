@@ -1,8 +1,9 @@
 //! Tests that modules (agent types) are found by name, and that their handlers can be called with encoded arguments.
 
-use super::*;
-use crate::agent::Outcome;
 use rafted_value::{LogTime, decode, encode};
+
+use super::*;
+use crate::agent::{Moment, Outcome, StateChange};
 
 rafted_value::messages! {
     struct Sum { total: i64 }
@@ -77,6 +78,10 @@ impl Agent for Wide {
     }
 }
 
+fn context() -> rafted_value::Context<'static> {
+    rafted_value::Context::new(LogTime::default(), 0, None)
+}
+
 fn moment() -> Moment {
     Moment { log_time: LogTime::from_millis(1), tick_interval: std::time::Duration::from_secs(1) }
 }
@@ -94,8 +99,7 @@ fn registry() -> Registry {
 fn run(command: &SumCommand, state: Option<&[u8]>) -> Result<HandlerOutcome, HandlerError> {
     let state = state.map(|bytes| StoredState { version: 1, form: 0, bytes });
     registry().module("sum").unwrap().command(
-        moment(),
-        &id(),
+        Inputs::without_rows(&id(), moment(), &context()),
         state,
         (1, &encode(command).unwrap()),
         &crate::Caller::Program,
@@ -120,8 +124,11 @@ fn commands_and_queries_go_through_bytes() {
     assert_eq!(decode::<i64>(&handled.reply).unwrap(), 7);
     let registry = registry();
     let stored = StoredState { version: 1, form: 0, bytes: &state };
-    let answer =
-        registry.module("sum").unwrap().query(Moment::ZERO, &id(), stored, (1, &encode(&()).unwrap())).unwrap();
+    let answer = registry
+        .module("sum")
+        .unwrap()
+        .query(Inputs::without_rows(&id(), Moment::ZERO, &context()), stored, (1, &encode(&()).unwrap()))
+        .unwrap();
     assert_eq!(decode::<i64>(&answer).unwrap(), 3);
 }
 
@@ -137,7 +144,12 @@ fn a_panic_becomes_an_error_with_its_message() {
 fn an_undecodable_command_or_state_is_an_error() {
     let registry = registry();
     let module = registry.module("sum").unwrap();
-    let wrong = module.command(moment(), &id(), None, (1, &[0xFF; 3]), &crate::Caller::Program);
+    let wrong = module.command(
+        Inputs::without_rows(&id(), moment(), &context()),
+        None,
+        (1, &[0xFF; 3]),
+        &crate::Caller::Program,
+    );
     assert!(matches!(wrong, Err(HandlerError::Malformed(_))), "{wrong:?}");
     let damaged = run(&SumCommand::Add(1), Some(&[1]));
     assert!(matches!(damaged, Err(HandlerError::OtherFormat(_))), "{damaged:?}");
@@ -157,8 +169,14 @@ fn a_state_is_written_in_the_command_version_but_never_downgraded() {
     for (what, state, version, written) in rows {
         let stored = state.map(|(version, bytes)| StoredState { version, form: 0, bytes: &bytes[..] });
         let command = encode(&2_i64).unwrap();
-        let handled =
-            module_of::<Wide>().command(moment(), &id(), stored, (version, &command), &crate::Caller::Program).unwrap();
+        let handled = module_of::<Wide>()
+            .command(
+                Inputs::without_rows(&id(), moment(), &context()),
+                stored,
+                (version, &command),
+                &crate::Caller::Program,
+            )
+            .unwrap();
         let StateChange::Set(bytes) = handled.next else { panic!("{what}") };
         assert_eq!(handled.version, written, "{what}");
         let total =
@@ -171,7 +189,7 @@ fn a_state_is_written_in_the_command_version_but_never_downgraded() {
 fn a_state_of_another_version_asks_for_an_upgrade() {
     let stored = StoredState { version: 9, form: 0, bytes: &[] };
     let registry = registry();
-    let result = registry.module("sum").unwrap().timeout(moment(), &id(), stored);
+    let result = registry.module("sum").unwrap().timeout(Inputs::without_rows(&id(), moment(), &context()), stored);
     let Err(HandlerError::Unable(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("version 9"), "{reason}");
 }
@@ -187,7 +205,12 @@ fn an_agent_without_a_command_handler_compiles_and_its_first_command_names_the_r
         type Answer = ();
         fn handle_query(&self, _: &AgentId, (): ()) {}
     }
-    let result = module_of::<Unfinished>().command(moment(), &id(), None, (1, &encode(&()).unwrap()), &Caller::Program);
+    let result = module_of::<Unfinished>().command(
+        Inputs::without_rows(&id(), moment(), &context()),
+        None,
+        (1, &encode(&()).unwrap()),
+        &Caller::Program,
+    );
     let reason = "the module \"unfinished\" has no handler for commands: implement Agent::handle_command, \
                   handle_command_at or handle_command_from";
     assert_eq!(result, Err(failed(reason)));

@@ -6,7 +6,7 @@ use rafted_value::{decode, encode};
 use super::*;
 use crate::agent::message::*;
 use crate::agent::module_registry::HandlerOutcome;
-use crate::agent::results::*;
+use crate::agent::module_registry::MAX_STATE_BYTES;
 use crate::agent::timers::OnTick;
 use crate::agent::{self, Agent, StateChange};
 use crate::effects::EffectKind;
@@ -418,13 +418,14 @@ fn a_state_that_no_backup_can_hold_is_refused_when_it_is_written() {
             version: 1,
             form: 0,
             told: None,
+            rows: None,
             is_newer: false,
             reply: vec![],
             on_tick,
             effects: vec![],
         };
         let context = Context::new(LogTime::default(), 1, None).with_version(version);
-        assert_eq!(too_large(&context, before, &handled).is_some(), is_refused, "{after} bytes, version {version}");
+        assert_eq!(handled.too_large(&context, before).is_some(), is_refused, "{after} bytes, version {version}");
     }
 }
 
@@ -561,6 +562,7 @@ fn an_agent_with_effects_has_these_bytes() {
         name: 0,
         form: 0,
         extras: None,
+        rows: Default::default(),
     };
     let settle = AgentCommand::Settle { epoch, done: vec![1], dead: vec![(2, "gone".into())] };
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

@@ -39,6 +39,7 @@ use crate::error::AgentError;
 use crate::error::cause::Cause;
 use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
+use crate::versions::stored_state::HandlerError;
 
 /// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
 /// time*, a shard's own clock, which advances only with the shard's log entries.
@@ -288,27 +289,35 @@ impl<'a> Sender<'a> {
     async fn carry_out(&self, effect: PendingEffect) -> Result<Option<EncodedCommand>, NotDelivered> {
         let PendingEffect { serial, hops, kind } = effect;
         check_hops(hops).map_err(NotDelivered::Never)?;
-        match kind {
-            EffectKind::Command { quota, module, key, version, command } => {
-                let id = AgentId::new(quota, module, key).map_err(|error| NotDelivered::Never(error.to_string()))?;
-                let module = self.agents.inner.registered(&id).map_err(not_delivered)?;
-                let sending = CommandExecution::new(&self.agents.inner, (&id, module), command, None, COMMAND_TIMEOUT);
-                let origin = Origin { hops, use_by: self.use_by };
-                let end = sending.run_as_effect((&self.id, self.effect_id(serial)), version, origin).await;
-                Err(NotDelivered::Never(match end.map_err(not_delivered)? {
-                    EffectEnd::Ran => return Ok(None),
-                    EffectEnd::Refused(reply) => self.refusal(module, reply),
-                    EffectEnd::FailedBefore => {
-                        "it was refused or has failed; the reply was too large to keep".to_owned()
-                    }
-                    EffectEnd::Forgotten => FORGOTTEN.to_owned(),
-                }))
-            }
-            EffectKind::Deliver { sink, payload } => {
-                let id = self.effect_id(serial).name(self.id.as_stored());
-                self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await
-            }
+        let (inner, effect) = (&self.agents.inner, self.effect_id(serial));
+        if let EffectKind::Deliver { sink, payload } = kind {
+            let id = effect.name(self.id.as_stored());
+            return self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await;
         }
+        let id = AgentId::from_stored(&kind.target()).map_err(|error| NotDelivered::Never(error.to_string()))?;
+        let module = inner.registered(&id).map_err(not_delivered)?;
+        let (version, command) =
+            kind.completed(inner.registry.module(self.id.module()), module).map_err(|error| match error {
+                HandlerError::Malformed(reason) => NotDelivered::Never(reason),
+                error => NotDelivered::Later(error.to_string()),
+            })?;
+        let sending = CommandExecution::new(inner, (&id, module), command, None, COMMAND_TIMEOUT);
+        let (origin, follow_ups) = (Origin { hops, use_by: self.use_by }, kind.follow_ups());
+        let end = sending.run_as_effect((&self.id, effect), version, origin, follow_ups.then.clone()).await;
+        let rejection = match end.map_err(not_delivered)? {
+            EffectEnd::Ran => return Ok(None),
+            EffectEnd::Forgotten => return Err(NotDelivered::Never(FORGOTTEN.to_owned())),
+            EffectEnd::Refused(reply) => self.refusal(module, reply),
+            EffectEnd::Failed(error) => error.to_string(),
+            EffectEnd::FailedBefore => "it was refused or has failed; the reply was too large to keep".to_owned(),
+        };
+        if follow_ups.or_else.is_none() {
+            return Err(NotDelivered::Never(rejection));
+        }
+        // The target remembers only its last rejection, so store this one before the next effect is sent.
+        let replaced =
+            inner.keyspace.command(self.id.as_stored(), AgentCommand::OrElse(effect)).timeout(SETTLE_TIMEOUT).await;
+        replaced.map(|_| None).map_err(|error| NotDelivered::Later(error.to_string()))
     }
 
     /// Returns the reason for an effect that an agent of the module `target` has refused with `reply`.
@@ -441,8 +450,11 @@ fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
 
 /// Whether a command that has failed with this error would always fail again.
 fn is_permanent(error: &AgentError) -> bool {
-    use AgentError::{AgentFailed, Id, Malformed, QuotaNotFound, TooLarge};
-    matches!(error, Id(_) | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. })
+    use AgentError::{AgentFailed, AgentNotFound, Id, Malformed, QuotaNotFound, TooLarge};
+    matches!(
+        error,
+        Id(_) | AgentNotFound { .. } | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. }
+    )
 }
 
 fn not_delivered(error: AgentError) -> NotDelivered {

@@ -176,9 +176,15 @@ impl Batch<'_> {
         let reply = codec.reply(&reply).map_err(|error| {
             ApiError::new(Code::AlreadyDone, format!("the command has run, but its reply is not valid JSON: {error}"))
         })?;
-        let bytes = reply.get().len();
+        let bytes = reply
+            .as_ref()
+            .map_or_else(|error| error.refusal.as_ref().map_or(0, String::len), |reply| reply.get().len());
         let is_beyond_limit = bytes > MAX_SMALL_REPLY_BYTES
             && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES;
+        let reply = reply.map_err(|error| ApiError {
+            refusal: error.refusal.filter(|_| !(is_beyond_limit && self.is_ordered)),
+            ..error
+        })?;
         // An independent command keeps its reply, because its caller has not chosen the other commands of the request.
         // The answer is still bounded, because no further command begins.
         if is_beyond_limit && self.is_ordered {
@@ -213,6 +219,6 @@ fn failure(mut error: ApiError) -> CommandResult {
     if let Some((end, _)) = error.message.char_indices().nth(MAX_MESSAGE_CHARS) {
         error.message.replace_range(end.., "…");
     }
-    let (status, ErrorBody { error, message, retry_after_ms, .. }) = (Some(error.code.status()), error.body());
-    CommandResult { reply: None, error: Some(error), message: Some(message), retry_after_ms, status }
+    let (status, ErrorBody { error, message, retry_after_ms, refusal, .. }) = (Some(error.code.status()), error.body());
+    CommandResult { reply: None, error: Some(error), message: Some(message), retry_after_ms, status, refusal }
 }

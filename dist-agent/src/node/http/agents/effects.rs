@@ -89,11 +89,12 @@ fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &s
     if !matches!(caller, Caller::Client { role: Role::Admin, .. }) {
         return row;
     }
-    let (text, bytes) = match kind {
-        EffectKind::Command { module, version, command, .. } => {
-            (shared.codecs.get(module).and_then(|codec| codec.stored_command(*version, command)), command)
+    let (target, bytes) = (kind.target(), kind.payload());
+    let text = match kind.command().zip(target.split('/').nth(1)) {
+        Some(((version, _), module)) => {
+            shared.codecs.get(module).and_then(|codec| codec.stored_command(version, bytes))
         }
-        EffectKind::Deliver { payload, .. } => (str::from_utf8(payload).ok().map(str::to_owned), payload),
+        None => str::from_utf8(bytes).ok().map(str::to_owned),
     };
     match text {
         Some(text) => row.payload = text.into(),

@@ -1,11 +1,15 @@
-//! The route that shows one agent as it is stored.
+//! The routes that show one agent and its collections as they are stored.
 
 use std::time::SystemTime;
 
 use axum::extract::State;
-use dist_agent_api::bodies::StoredAgent;
-use dist_agent_api::rfc3339;
-use dist_agent_core::agent::message::AGENTS_KEYSPACE;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use dist_agent_api::bodies::{CollectionSize, Row, RowPage, RowPageQuery, StoredAgent};
+use dist_agent_api::{Code, rfc3339};
+use dist_agent_core::agent::message::{AGENTS_KEYSPACE, RowsQuery};
+use dist_agent_core::id::AgentId;
+use dist_agent_core::methods::description::Collection;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::versions::stored_state::StoredState;
 use raft_kv::time_of_version;
@@ -14,7 +18,7 @@ use serde_json::Value;
 
 use super::{Shared, codec};
 use crate::node::http::answer::Answer;
-use crate::node::http::request::{AgentPath, ApiPath, Options};
+use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, Page};
 
 /// The maximum size of a stored state that this route shows.
 const MAX_SHOWN_BYTES: usize = 1 << 20;
@@ -28,7 +32,7 @@ pub(in crate::node::http) async fn inspect(
 ) -> Result<Answer<StoredAgent>, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
-    codec(&shared, id.module())?;
+    let collections = collections(&shared, &id)?;
     let found = serving.agents.stored(&id, options.timeout()).await?;
     let group = serving.kv.shard_of(AGENTS_KEYSPACE, &id.stored());
     let groups = serving.fleet().groups();
@@ -48,6 +52,12 @@ pub(in crate::node::http) async fn inspect(
         ..StoredAgent::default()
     };
     if let Some((version, bytes)) = &found.state {
+        let size = |collection: &Collection| {
+            let (_, rows, bytes) =
+                found.rows.collections().find(|(name, ..)| *name == collection.stored_name).unwrap_or_default();
+            CollectionSize { name: collection.name.to_owned(), rows, bytes }
+        };
+        agent.collections = (!collections.is_empty()).then(|| collections.iter().map(size).collect());
         match state(&shared, id.module(), StoredState { version: *version, form: 0, bytes }) {
             Ok(state) => agent.state = Some(state),
             Err(reason) => agent.state_missing = Some(reason),
@@ -63,6 +73,43 @@ fn state(shared: &Shared, module: &str, stored: StoredState<'_>) -> Result<Value
     }
     match shared.codecs.state(module, stored) {
         Some(state) => state.map_err(|error| format!("the state cannot be shown: {error}")),
-        None => Err(format!("the type {module} does not show its state: build the node with .show_state() for it")),
+        None => Err(not_shown(module)),
     }
+}
+
+pub(in crate::node::http) async fn rows(
+    State(shared): State<Shared>,
+    ApiPath((quota, module, key, name)): ApiPath<(String, String, String, String)>,
+    ApiQuery(asked): ApiQuery<RowPageQuery>,
+    options: Options,
+) -> Result<Answer<RowPage>, ApiError> {
+    let (serving, id) = (shared.serving()?, AgentId::of(&quota, &module, &key)?);
+    let collections = collections(&shared, &id)?;
+    let Some(collection) = collections.iter().find(|collection| collection.name == name) else {
+        let known = Vec::from_iter(collections.iter().map(|collection| collection.name));
+        return Err(ApiError::new(
+            Code::NotFound,
+            format!("the module {module:?} has no collection {name:?}; its collections are {known:?}"),
+        ));
+    };
+    if !shared.codecs.shows(&module) {
+        return Err(ApiError::new(Code::Forbidden, not_shown(&module)));
+    }
+    let after =
+        asked.cursor.map(|cursor| URL_SAFE_NO_PAD.decode(cursor)).transpose().map_err(|_| ApiError::wrong_cursor())?;
+    let (limit, is_reverse) = (Page::new(None, asked.limit).limit()?, asked.reverse);
+    let query = RowsQuery { collection: collection.stored_name.to_owned(), after, limit, is_reverse };
+    let (found, more) = serving.agents.stored_rows(&id, query, options.timeout()).await?;
+    let next = found.last().filter(|_| more).map(|(key, _)| URL_SAFE_NO_PAD.encode(key));
+    let rows = found.iter().map(|(key, value)| (collection.show)(key, value).map(|(key, value)| Row { key, value }));
+    let unreadable = |error| ApiError::new(Code::OtherVersion, format!("this node cannot show the rows: {error}"));
+    Answer::json(&RowPage { rows: rows.collect::<Result<_, _>>().map_err(unreadable)?, next })
+}
+
+fn collections(shared: &Shared, id: &AgentId) -> Result<&'static [Collection], ApiError> {
+    Ok(codec(shared, id.module())?.description().map_or(&[], |description| description.collections))
+}
+
+fn not_shown(module: &str) -> String {
+    format!("the type {module} does not show its state: build the node with .show_state() for it")
 }

@@ -51,12 +51,17 @@ pub(in crate::node::http) async fn query_all(
 
 fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
     let as_json =
-        |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()));
+        |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     let rows = with_pauses(rows).map(|AnswerRow { id, answer, .. }| {
         let row = KeyAnswer { key: id.key().to_owned(), ..KeyAnswer::default() };
         match answer.map_err(ApiError::from).and_then(as_json) {
             Ok(answer) => KeyAnswer { answer: Some(answer), ..row },
-            Err(error) => KeyAnswer { error: Some(error.code.name().into()), message: Some(error.message), ..row },
+            Err(error) => KeyAnswer {
+                refusal: error.body().refusal,
+                error: Some(error.code.name().into()),
+                message: Some(error.message),
+                ..row
+            },
         }
     });
     Answers { agents: rows.collect(), next: next.as_deref().map(cursor) }

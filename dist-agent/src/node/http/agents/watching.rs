@@ -104,13 +104,13 @@ impl WatchStream {
         let Some((answer, version)) = seen.answer else {
             return Some(("inactive".to_owned(), event.json_data(AgentEvent::default()).ok()?));
         };
-        let (id, answer) = match &self.codec {
-            Some(codec) => {
-                let answer = codec.answer(&answer).ok()?;
-                (format!("{:016x}", fingerprint(answer.get().as_bytes())), Some(answer))
-            }
-            None => (version.to_string(), None),
+        let returned = self.codec.as_ref().map(|codec| codec.answer(&answer)).transpose().ok()?;
+        let (answer, refusal) =
+            returned.transpose().map_or_else(|error| (None, error.body().refusal), |json| (json, None));
+        let id = match answer.as_ref().or(refusal.as_ref()) {
+            Some(json) => format!("{:016x}", fingerprint(json.get().as_bytes()) ^ u64::from(refusal.is_some())),
+            None => version.to_string(),
         };
-        Some((id, event.json_data(AgentEvent { active: true, version: Some(version), answer }).ok()?))
+        Some((id, event.json_data(AgentEvent { active: true, version: Some(version), answer, refusal }).ok()?))
     }
 }

@@ -1,7 +1,8 @@
-//! The problems with agents' effects (outgoing messages), in the shards that this node leads.
+//! The problems with agents' effects (outgoing messages) and sizes, in the shards that this node leads.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use dist_agent_core::agent::size_warning::NearLimit;
 use dist_agent_core::effects::delivery::schedule::StuckEffects;
 use dist_agent_core::effects::health::{KeptLetters, Refusals};
 
@@ -12,7 +13,27 @@ pub(super) fn of_this_node(serving: &Serving, now: SystemTime) -> impl Iterator<
     let stuck = serving.agents.stuck_effects().map(|stuck| stuck_effects(node, &stuck, now));
     let refusals = health.refusals(serving.fleet().store().clock().wall());
     let kept = dead_letters(node, &health.kept.lock());
-    [stuck, kept, refusals.map(|refusals| refused_effects(node, &refusals))].into_iter().flatten()
+    let [states, collections] = [true, false].map(|is_state| near_limit(node, is_state, &health.near_limit.lock()));
+    [states, collections, stuck, kept, refusals.map(|refusals| refused_effects(node, &refusals))].into_iter().flatten()
+}
+
+fn near_limit(node: &str, is_state: bool, agents: &[NearLimit]) -> Option<Problem> {
+    let agents = agents.iter().filter(|agent| agent.is_state == is_state);
+    let (count, NearLimit { agent, bytes, limit, .. }) =
+        (agents.clone().count(), agents.max_by_key(|agent| agent.bytes)?);
+    let (code, part, remedy) = match is_state {
+        true => (
+            "state_near_limit",
+            "state",
+            "Move data that grows into collections (List, Map, or the module list): see docs/collections.md",
+        ),
+        false => ("collections_near_limit", "collections", "Remove old rows, or raise Agent::MAX_COLLECTION_BYTES"),
+    };
+    let message = format!(
+        "the agent {agent} has {bytes} bytes in its {part}, and cannot grow beyond {limit} (agents near this limit: \
+         {count}). {remedy}"
+    );
+    Some(Problem::new(Severity::Warning, code, node, message))
 }
 
 fn stuck_effects(node: &str, stuck: &StuckEffects, now: SystemTime) -> Problem {

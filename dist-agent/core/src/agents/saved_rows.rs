@@ -1,0 +1,59 @@
+//! Saves and restores the rows of agents. A saved cell contains its rows if they are few (`saved_cell.rs`). Otherwise
+//! the rows precede the cell, in pages. A restore stages these pages, and the cell then publishes them all at once.
+
+use std::time::Duration;
+
+use raft_kv::{KvError, RowBatch};
+
+use super::{Agents, unexpected_answer};
+use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery};
+use crate::error::AgentError;
+use crate::forms::ROWS_FORMS;
+use crate::id::AgentId;
+
+/// Returns the stamp and the number of the rows that must precede this saved cell, if there are any.
+pub fn missing_rows(cell: &[u8]) -> Option<(u64, u64)> {
+    let rows = AgentCell::has_saved_rows(cell).then(|| AgentCell::from_saved(cell).ok())??.rows;
+    Some((rows.stamp(), rows.missing())).filter(|(_, count)| *count > 0)
+}
+
+impl Agents {
+    /// Reads a page of an agent's rows from a checkpoint. Returns their stamp, the page, and the position of the next
+    /// page. Returns `None` if the checkpoint is lost.
+    #[doc(hidden)]
+    pub async fn save_rows(
+        &self,
+        checkpoint: u64,
+        (key, from): (&str, Vec<u8>),
+        timeout: Duration,
+    ) -> Result<Option<(u64, RowBatch, Option<Vec<u8>>)>, AgentError> {
+        match self.inner.keyspace.query_at(checkpoint, key, AgentQuery::SavedRows { from }, timeout).await? {
+            Some(AgentAnswer::SavedRows(page)) => Ok(Some(*page)),
+            Some(_) => Err(unexpected_answer()),
+            None => Ok(None),
+        }
+    }
+
+    /// Stages a page of rows, unless the restore will keep the agent.
+    #[doc(hidden)]
+    pub async fn restore_rows(
+        &self,
+        (key, stamp): (&str, u64),
+        rows: RowBatch,
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
+        let (id, keyspace) = (AgentId::from_stored(key)?, &self.inner.keyspace);
+        self.inner.registered(&id)?;
+        self.inner.nodes.require_forms(ROWS_FORMS, "an agent with collections", timeout).await?;
+        let current = self.inner.quotas.incarnation(id.quota(), timeout).await?;
+        if !replace {
+            match keyspace.query(key, AgentQuery::Cell).timeout(timeout).await {
+                Ok(AgentAnswer::Cell { incarnation, .. }) if incarnation == current => return Ok(()),
+                Ok(_) | Err(KvError::KeyNotFound { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(keyspace.stage_rows(key, stamp, rows, timeout).await?)
+    }
+}

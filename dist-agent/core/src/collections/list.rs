@@ -1,0 +1,136 @@
+//! [`List`]: rows with rising numbers.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Bound::Unbounded;
+use std::ops::RangeBounds;
+
+use super::Untyped;
+use super::key::decode;
+use super::row::{Native, RowFormat};
+
+/// A list that can grow without making its agent slower. Make it a field of the agent's struct.
+///
+/// Each item gets a number, beginning with 0. An item keeps its number if others are removed, and no number is used
+/// twice. Reads return copies, so change an item with [`List::update`].
+///
+/// An item may have 1 MiB. One call may read 10,000 items or 16 MiB of a list. Beyond these limits, the call fails, and
+/// changes nothing. Leave out the parameter `F`, which [`agent`](macro@crate::agent) sets.
+pub struct List<T, F = Native> {
+    rows: Untyped,
+    types: PhantomData<fn() -> (T, F)>,
+}
+
+impl<T, F: RowFormat<T>> List<T, F> {
+    /// Appends an item, and returns its number.
+    pub fn push(&mut self, item: T) -> u64 {
+        let number = self.next_number();
+        self.rows.put::<T, F>(&number.to_be_bytes(), &item);
+        self.rows.rows.set_counter(number + 1);
+        number
+    }
+
+    /// Returns the item with this number.
+    pub fn get(&self, number: u64) -> Option<T> {
+        self.rows.get::<T, F>(&number.to_be_bytes())
+    }
+
+    /// Returns the newest item.
+    pub fn last(&self) -> Option<T> {
+        self.iter().next_back()
+    }
+
+    /// Returns the items, oldest first. Only the items that you take are read: `iter().rev().take(50)` reads 50.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = T> {
+        self.range(..).map(|(_, item)| item)
+    }
+
+    /// Returns the items whose numbers are in the range, each with its number.
+    pub fn range(&self, numbers: impl RangeBounds<u64>) -> impl DoubleEndedIterator<Item = (u64, T)> {
+        self.rows.range::<u64, T, F>(numbers.start_bound(), numbers.end_bound())
+    }
+
+    /// Changes an item, and returns the result of `change`. Returns `None` if no item has this number.
+    pub fn update<R>(&mut self, number: u64, change: impl FnOnce(&mut T) -> R) -> Option<R> {
+        self.rows.update::<T, F, R>(&number.to_be_bytes(), change)
+    }
+
+    /// Removes an item, and returns it.
+    pub fn remove(&mut self, number: u64) -> Option<T> {
+        self.rows.remove::<T, F>(&number.to_be_bytes())
+    }
+}
+
+impl<T, F> List<T, F> {
+    /// Creates an empty list.
+    pub fn new() -> Self {
+        Self { rows: Untyped::default(), types: PhantomData }
+    }
+
+    /// The number of items.
+    pub fn len(&self) -> u64 {
+        self.rows.rows.len()
+    }
+
+    /// Whether the list has no items.
+    pub fn is_empty(&self) -> bool {
+        self.rows.rows.is_empty()
+    }
+
+    /// The number that the next item will get.
+    pub fn next_number(&self) -> u64 {
+        self.rows.rows.counter()
+    }
+
+    /// Removes the items with lower numbers than this one. They do not count as read.
+    pub fn trim_before(&mut self, number: u64) {
+        self.rows.rows.trim_before(&number.min(self.next_number()).to_be_bytes());
+    }
+
+    /// Removes the oldest items until at most `count` are left. They do not count as read.
+    pub fn keep_last(&mut self, count: u64) {
+        if self.len() > count {
+            let excess = usize::try_from(self.len() - count).unwrap_or(usize::MAX);
+            let first = self.rows.rows.range(Unbounded, Unbounded).nth(excess);
+            self.trim_before(first.and_then(|(number, _)| decode(&number).ok()).unwrap_or(u64::MAX));
+        }
+    }
+
+    /// Removes all items.
+    pub fn clear(&mut self) {
+        self.rows.clear();
+    }
+
+    #[doc(hidden)]
+    pub fn untyped(&mut self) -> &mut Untyped {
+        &mut self.rows
+    }
+}
+
+impl<T, F> Default for List<T, F> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T, F: RowFormat<T>> Extend<T> for List<T, F> {
+    fn extend<I: IntoIterator<Item = T>>(&mut self, items: I) {
+        for item in items {
+            self.push(item);
+        }
+    }
+}
+
+impl<T, F: RowFormat<T>> FromIterator<T> for List<T, F> {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        let mut list = Self::new();
+        list.extend(items);
+        list
+    }
+}
+
+impl<T, F> fmt::Debug for List<T, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "List({} items)", self.len())
+    }
+}

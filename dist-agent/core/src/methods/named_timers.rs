@@ -1,0 +1,91 @@
+//! The named timers of an agent. They are rows of a hidden collection, so they are committed, moved and saved like any
+//! rows. The agent's one timeout (`agent/timers.rs`) is set to the earliest of them.
+//!
+//! ```text
+//!   'd' | due time | name   -->  nothing
+//!   'n' | name              -->  the `StoredTimer`
+//! ```
+
+use std::ops::Bound::{Excluded, Unbounded};
+
+use raft_kv::Collection;
+use rafted_value::{LogTime, decode, encode};
+
+use crate::effects::VersionedCommand;
+use crate::versions::stored_state::{HandlerError, failed};
+
+/// The name of the collection. No field can have this name.
+pub(crate) const TIMERS: &str = "#timers";
+
+const MAX_TIMERS: u64 = 1_000;
+const MAX_NAME_BYTES: usize = 256;
+const ROWS_PER_TIMER: u64 = 2;
+
+rafted_value::messages! {
+    pub(crate) struct StoredTimer {
+        pub(crate) due: LogTime,
+        /// The period in ms; 0 if the timer fires only once.
+        pub(crate) period: u64,
+        pub(crate) command: VersionedCommand,
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct NamedTimers(pub(crate) Collection);
+
+impl NamedTimers {
+    /// Returns the names with their due times, the earliest first, beginning after `last`.
+    pub(crate) fn after(&self, last: Option<&(String, LogTime)>) -> impl Iterator<Item = (String, LogTime)> + use<'_> {
+        let last = last.map(|(name, due)| by_time(*due, name));
+        self.0.range(last.as_deref().map_or(Unbounded, Excluded), Excluded(b"n")).filter_map(|(key, _)| {
+            let (due, name) = key[1..].split_first_chunk()?;
+            Some((String::from_utf8_lossy(name).into_owned(), LogTime::from_millis(u64::from_be_bytes(*due))))
+        })
+    }
+
+    pub(crate) fn earliest(&self) -> Option<LogTime> {
+        self.after(None).next().map(|(_, due)| due)
+    }
+
+    pub(crate) fn set(&mut self, name: &str, timer: &StoredTimer) -> Result<(), HandlerError> {
+        if name.len() > MAX_NAME_BYTES {
+            return Err(HandlerError::Malformed(format!(
+                "a timer's name may have {MAX_NAME_BYTES} bytes, but this one has {}: shorten it",
+                name.len()
+            )));
+        }
+        if self.cancel(name).is_none() && self.0.len() >= MAX_TIMERS * ROWS_PER_TIMER {
+            return Err(HandlerError::Malformed(format!(
+                "the timer {name:?} would exceed the {MAX_TIMERS} timers of one agent: divide them among several agents"
+            )));
+        }
+        let stored = self.0.put(&by_name(name), &encode(timer).map_err(failed)?);
+        let stored = stored.and_then(|()| self.0.put(&by_time(timer.due, name), &[]));
+        stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))
+    }
+
+    pub(crate) fn cancel(&mut self, name: &str) -> Option<StoredTimer> {
+        let timer: StoredTimer = decode(&self.0.remove(&by_name(name))?).ok()?;
+        self.0.remove(&by_time(timer.due, name));
+        Some(timer)
+    }
+
+    /// If the timer is due, returns its command, and the timers after it has fired. A repeating timer skips the periods
+    /// that it has missed.
+    pub(crate) fn fire(mut self, name: &str, now: LogTime) -> Option<(VersionedCommand, Self)> {
+        let mut timer = self.cancel(name).filter(|timer| timer.due <= now)?;
+        if let Some(late) = (now.as_millis() - timer.due.as_millis()).checked_rem(timer.period) {
+            timer.due = LogTime::from_millis(now.as_millis().saturating_add(timer.period - late));
+            self.set(name, &timer).ok()?;
+        }
+        Some((timer.command, self))
+    }
+}
+
+fn by_name(name: &str) -> Vec<u8> {
+    [b"n", name.as_bytes()].concat()
+}
+
+fn by_time(due: LogTime, name: &str) -> Vec<u8> {
+    [b"d", &due.as_millis().to_be_bytes()[..], name.as_bytes()].concat()
+}

@@ -1,0 +1,216 @@
+//! Generates the `impl Agent`, whose handlers call the user's methods.
+
+use proc_macro2::TokenStream;
+use quote::{quote, quote_spanned};
+use syn::ImplItem;
+use syn::spanned::Spanned as _;
+
+use super::Agent;
+use super::declaring::IS_JSON;
+use super::method::{Kind, Method};
+use super::state::Collection;
+use crate::item::FIRST;
+
+impl Agent {
+    pub(super) fn dispatch(&self) -> TokenStream {
+        let (name, module, overrides) = (self.name(), &self.options.name, &self.overrides);
+        let [command, reply, query, answer] =
+            ["Command", "Reply", "Query", "Answer"].map(|suffix| self.generated(suffix));
+        let is_overridden =
+            |item: &ImplItem| matches!(item, ImplItem::Const(item) if item.ident == "KEEPS_REFUSED_EFFECTS");
+        let keeps = (!overrides.iter().any(is_overridden)).then(|| {
+            quote!(
+                const KEEPS_REFUSED_EFFECTS: bool = true;
+            )
+        });
+        let (tells, agent_trait) = (self.options.tells.iter(), &self.agent_trait);
+        let (versions, handlers, properties) = (self.versions(), self.handlers(), self.properties());
+        let (description, checks) = (IS_JSON.then(|| self.description()), self.alias_checks());
+        quote! {
+            #[allow(clippy::all, unused, unreachable_patterns)]
+            const _: () = {
+                use ::dist_agent::generated as __generated;
+
+                impl #agent_trait for #name {
+                    const MODULE: &'static str = #module;
+                    const FORMS: u32 = __generated::ROWS_FORMS;
+                    type Command = #command;
+                    type Reply = #reply;
+                    type Query = #query;
+                    type Answer = #answer;
+                    #keeps #versions #handlers #properties #description #(#overrides)*
+                }
+
+                #(impl ::dist_agent::Tells for #name { type Message = #tells; })*
+                #checks
+            };
+        }
+    }
+
+    /// An alias of `Result` would make an `Err` commit its changes. The macro cannot see that, but the compiler can.
+    fn alias_checks(&self) -> TokenStream {
+        let check = |Method { result, .. }: &Method| {
+            quote_spanned! {result.span()=>
+                const _: () = {
+                    use ::dist_agent::generated::NoResult as _;
+                    let is_result = ::dist_agent::generated::Returned::<#result>::IS_RESULT;
+                    assert!(!is_result, "a refusal is recognized by its spelling: write `Result<T, E>` instead of this alias");
+                };
+            }
+        };
+        self.methods.iter().filter(|method| method.error.is_none()).map(check).collect()
+    }
+
+    fn versions(&self) -> TokenStream {
+        let (twin, first) = (self.state.twin(), self.options.version.unwrap_or(FIRST));
+        let make = if self.state.collections.is_empty() { quote!(since) } else { quote!(stored_as::<#twin>) };
+        let (upgrade, error) = (quote!(<Self as ::dist_agent::Upgrade>), quote!(__generated::UpgradeError));
+        let check = self.options.version.map(|_| {
+            quote!(assert!(<#upgrade::Former as ::dist_agent::Agent>::VERSION + 1 == #first, "set `version` to one above the former agent's");)
+        });
+        let former = self.options.version.map(|_| {
+            quote! {
+                fn former() -> Option<__generated::Successor> { Some(__generated::Successor::of::<#upgrade::Former>()) }
+
+                fn upgrade(version: u32, bytes: &[u8]) -> ::core::result::Result<Self, #error> {
+                    __generated::read_former_state(version, bytes).map(#upgrade::state)
+                }
+
+                fn upgrade_command(version: u32, bytes: &[u8]) -> ::core::result::Result<Self::Command, #error> {
+                    __generated::read_command::<#upgrade::Former>(version, bytes).map(#upgrade::command)
+                }
+
+                fn handle_conversion(&mut self, cx: &mut ::dist_agent::Context<'_, Self>) { #upgrade::converted(self, cx) }
+            }
+        });
+        quote! {
+            const VERSION: u32 = {
+                #check
+                let newest = <#twin as ::dist_agent::versions::Versioned>::NUMBER;
+                if newest > #first { newest } else { #first }
+            };
+            const QUERY_VERSION: u32 = <Self as ::dist_agent::Agent>::VERSION;
+
+            fn versions() -> Option<::dist_agent::versions::Versions<Self>> { Some(::dist_agent::versions::Versions::#make(#first)) }
+
+            #former
+        }
+    }
+
+    fn handlers(&self) -> TokenStream {
+        let (commands, queries) = (
+            self.commands().map(|method| self.command_arm(method)),
+            self.queries().map(|method| self.query_arm(method)),
+        );
+        let answer = self.generated("Answer");
+        let collections = self.state.collections.iter().map(|Collection { field, stored_name, since, .. }| {
+            quote!(visit(__generated::Field { name: #stored_name, since: #since, collection: self.#field.untyped() });)
+        });
+        quote! {
+            fn handle_command_in(
+                __cx: &mut ::dist_agent::Context<'_, Self>,
+                __state: Option<Self>,
+                command: Self::Command,
+            ) -> ::core::result::Result<::dist_agent::Outcome<Self, Self::Reply>, __generated::HandlerError> {
+                match command {
+                    #(#commands)*
+                    _ => Err(__generated::HandlerError::Malformed("the call is missing its `#[reply]` argument".into())),
+                }
+            }
+
+            fn handle_query_in(&self, __cx: &::dist_agent::Context<'_, Self>, query: Self::Query) -> Self::Answer {
+                match query { #(#queries)* _ => #answer::__None }
+            }
+
+            fn visit_collections(&mut self, visit: &mut dyn FnMut(__generated::Field<'_>)) { #(#collections)* }
+        }
+    }
+
+    fn command_arm(&self, method: &Method) -> TokenStream {
+        let (command, reply) = (self.generated("Command"), self.generated("Reply"));
+        let (variant, refused, fields) = (method.variant(), method.refused(), method.fields());
+        let mut call = method.invocation((method.kind == Kind::Command).then(|| quote!(&mut __state,)));
+        if method.error.is_some() {
+            call = quote!(match #call { Ok(value) => value, Err(error) => return Ok(::dist_agent::Outcome::refuse(#reply::#refused(error))) });
+        }
+        let body = match (method.kind, self.has_constructor()) {
+            (Kind::Constructor, _) => quote! {
+                if __state.is_some() { return Err(__generated::HandlerError::Exists) }
+                let (__state, __value) = (#call, ());
+            },
+            (_, true) => {
+                quote!(let mut __state = __state.ok_or(__generated::HandlerError::NotFound)?; let __value = #call;)
+            }
+            (_, false) => quote!(let mut __state = __state.unwrap_or_default(); let __value = #call;),
+        };
+        quote!(#command::#variant #fields => { #body Ok(__cx.commit(__state, #reply::#variant(__value))) })
+    }
+
+    fn query_arm(&self, method: &Method) -> TokenStream {
+        let (query, answer) = (self.generated("Query"), self.generated("Answer"));
+        let (variant, refused, fields) = (method.variant(), method.refused(), method.fields());
+        let call = method.invocation(Some(quote!(self,)));
+        match method.error {
+            Some(_) => quote!(#query::#variant #fields => #call.map_or_else(#answer::#refused, #answer::#variant),),
+            None => quote!(#query::#variant #fields => #answer::#variant(#call),),
+        }
+    }
+
+    /// Generates the functions by which the runtime examines commands and replies.
+    fn properties(&self) -> TokenStream {
+        let [command, reply, answer] = ["Command", "Reply", "Answer"].map(|suffix| self.generated(suffix));
+        let internal = self.commands().filter(|method| method.is_internal).map(Method::variant);
+        let refused = |method: &Method| method.error.as_ref().map(|_| method.refused());
+        let (replies, answers) = (self.commands().filter_map(refused), self.queries().filter_map(refused));
+        let (successes, any) = (self.commands().map(Method::variant), quote!(::std::boxed::Box<dyn ::core::any::Any>));
+        let insertions = self.commands().filter_map(|method| {
+            let (variant, field) = (method.variant(), &method.arguments.iter().find(|argument| argument.is_reply)?.ident);
+            Some(quote!(#command::#variant { #field: field, .. } => reply.downcast().ok().map(|reply| *field = Some(*reply)),))
+        });
+        quote! {
+            fn is_internal_command(command: &#command) -> bool { match command { #(#command::#internal { .. } => true,)* _ => false } }
+
+            fn is_refusing_reply(reply: &#reply) -> bool { match reply { #(#reply::#replies(_) => true,)* _ => false } }
+
+            fn is_refusing_answer(answer: &#answer) -> bool { match answer { #(#answer::#answers(_) => true,)* _ => false } }
+
+            fn reply_for_agent(reply: #reply) -> #any {
+                match reply { #(#reply::#successes(value) => ::std::boxed::Box::new(value),)* other => ::std::boxed::Box::new(other) }
+            }
+
+            fn insert_reply(command: &mut #command, reply: #any) -> Option<()> { match command { #(#insertions)* _ => None } }
+        }
+    }
+
+    fn description(&self) -> TokenStream {
+        let schema = |ty: &dyn quote::ToTokens| quote!(<#ty as __generated::schemars::JsonSchema>::json_schema);
+        let methods = self.methods.iter().filter(|method| !method.is_internal).map(|method| {
+            let (name, is_query, result) =
+                (method.name(), method.kind == Kind::Query, schema(&self.scope.for_schema(&method.result)));
+            let refusal = method.error.as_ref().map(|error| schema(&self.scope.for_schema(error)));
+            let refusal = refusal.map_or(quote!(None), |schema| quote!(Some(#schema)));
+            quote!(__generated::Method { name: #name, is_query: #is_query, result: #result, refusal: #refusal })
+        });
+        let collections = self.state.collections.iter().map(|collection| {
+            let (Collection { stored_name, key, value, .. }, name, format) = (collection, collection.field.to_string(), collection.format());
+            quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: __generated::show_row::<#key, #value, #format> })
+        });
+        let (commands, queries) = (schema(&self.generated("Command")), schema(&self.generated("Query")));
+        quote! {
+            const METHODS_DESCRIBED: Option<&'static __generated::Description> = Some(&__generated::Description {
+                commands: #commands,
+                queries: #queries,
+                methods: &[#(#methods),*],
+                collections: &[#(#collections),*],
+            });
+        }
+    }
+}
+
+impl Method {
+    fn invocation(&self, receiver: Option<TokenStream>) -> TokenStream {
+        let (ident, context) = (&self.ident, self.has_context.then(|| quote!(__cx,)));
+        let arguments = self.arguments.iter().map(|argument| &argument.ident);
+        quote!(Self::#ident(#receiver #context #(#arguments),*))
+    }
+}

@@ -1,0 +1,93 @@
+//! Generates the handle of an agent, whose methods build calls and pass them to a destination.
+
+use proc_macro2::TokenStream;
+use quote::{format_ident, quote};
+
+use super::Agent;
+use super::method::{Argument, Kind, Method};
+
+impl Agent {
+    pub(super) fn handle(&self) -> TokenStream {
+        let (name, visibility, handle) = (self.name(), &self.state.written.vis, self.generated("Handle"));
+        let (about, continuations) =
+            (format!("Calls the methods of a [`{name}`]."), format_ident!("__{name}MethodsWithReply"));
+        let calls = self.methods.iter().map(|method| self.call(method));
+        let with_reply = self.methods.iter().filter_map(|method| self.continuation(method));
+        quote! {
+            #[doc = #about]
+            #[derive(Debug, Clone)]
+            #visibility struct #handle<D = ::dist_agent::AgentHandle<#name>>(D);
+
+            #[allow(dead_code, missing_docs, clippy::all)]
+            impl<__D> #handle<__D> { #(#calls)* }
+
+            impl<D> ::core::ops::Deref for #handle<D> {
+                type Target = D;
+                fn deref(&self) -> &D { &self.0 }
+            }
+
+            #[doc(hidden)]
+            #[derive(Debug, Default)]
+            #visibility struct #continuations;
+
+            #[allow(dead_code, missing_docs, clippy::all)]
+            impl #continuations { #(#with_reply)* }
+
+            impl ::dist_agent::generated::Methods for #name {
+                type Handle<D> = #handle<D>;
+                type Continuations = #continuations;
+                fn handle<D>(destination: D) -> #handle<D> { #handle(destination) }
+            }
+        }
+    }
+
+    fn call(&self, method: &Method) -> TokenStream {
+        let (name, Method { ident, docs, result, .. }, variant) = (self.name(), method, method.variant());
+        let (takes, request, response, success) = match method.kind {
+            Kind::Query => (quote!(TakesQueries), self.generated("Query"), self.generated("Answer"), None),
+            _ => (quote!(TakesCommands), self.generated("Command"), self.generated("Reply"), Some(result)),
+        };
+        let (takes, refused) = (quote!(::dist_agent::generated::#takes<#name>), method.refused());
+        let (output, arms) = match &method.error {
+            Some(error) => (
+                quote!(::core::result::Result<#result, #error>),
+                quote!(#response::#variant(value) => Some(Ok(value)), #response::#refused(error) => Some(Err(error))),
+            ),
+            None => (quote!(#result), quote!(#response::#variant(value) => Some(value))),
+        };
+        let parameters = method.arguments.iter().map(|Argument { ident, ty, .. }| quote!(#ident: #ty));
+        let fields = method.fields();
+        quote! {
+            #(#docs)*
+            #[track_caller]
+            pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #success> where __D: #takes {
+                <__D as #takes>::take::<#output, #success>(&self.0, #request::#variant #fields, |response| {
+                    match response { #arms, _ => None }
+                })
+            }
+        }
+    }
+
+    fn continuation(&self, method: &Method) -> Option<TokenStream> {
+        let Argument { ident: reply, ty, .. } = method.arguments.iter().find(|argument| argument.is_reply)?;
+        let others = method.arguments.iter().filter(|argument| !argument.is_reply);
+        let (names, types): (Vec<_>, Vec<_>) = others.map(|argument| (&argument.ident, &argument.ty)).unzip();
+        let (name, command, ident, variant) = (self.name(), self.generated("Command"), &method.ident, method.variant());
+        Some(quote! {
+            pub fn #ident(&self, #(#names: #types),*) -> ::dist_agent::generated::Continuation<#name, #ty> {
+                ::dist_agent::generated::Continuation(#command::#variant { #reply: None, #(#names),* }, ::core::marker::PhantomData)
+            }
+        })
+    }
+}
+
+impl Method {
+    /// Returns the fields of a call's variant. They serve as an expression, and as a pattern.
+    pub(super) fn fields(&self) -> TokenStream {
+        let field = |Argument { ident, is_reply, .. }: &Argument| {
+            if *is_reply { quote!(#ident: Some(#ident)) } else { quote!(#ident) }
+        };
+        let fields = self.arguments.iter().map(field);
+        quote!({ #(#fields),* })
+    }
+}

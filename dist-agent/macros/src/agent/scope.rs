@@ -1,0 +1,174 @@
+//! The type names of an agent's module. A macro sees only how a type is spelled, so all answers here go by names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proc_macro2::Ident;
+use quote::ToTokens as _;
+use syn::visit_mut::{self, VisitMut};
+use syn::{Attribute, GenericArgument, Item, PathArguments, Type, UseTree, parse_quote};
+
+use crate::item::{mentions, take};
+
+/// The types of the standard library whose JSON schemas are known.
+const STANDARD: &str = "u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize f32 f64 bool char String Duration \
+                        SystemTime Option Result Box Vec VecDeque BTreeMap BTreeSet HashMap HashSet";
+
+/// Aliases are expanded this many levels deep, which ends a circle of them.
+const MAX_ALIAS_DEPTH: usize = 8;
+
+#[derive(Default)]
+pub struct Scope {
+    /// The structs and enums of the module, each with the types of its fields that are not foreign.
+    declared: BTreeMap<String, Vec<Type>>,
+    aliases: BTreeMap<String, Type>,
+    foreign: BTreeSet<String>,
+    /// Each type that is the first argument of a generic type, with the name of that generic type.
+    first_arguments: Vec<(String, Type)>,
+}
+
+/// Calls a function on a type and on all types inside it, the outer ones first.
+struct Walk<F>(F);
+
+impl<F: FnMut(&mut Type)> VisitMut for Walk<F> {
+    fn visit_type_mut(&mut self, ty: &mut Type) {
+        self.0(ty);
+        visit_mut::visit_type_mut(self, ty);
+    }
+}
+
+pub fn walk(ty: &Type, visit: impl FnMut(&mut Type)) -> Type {
+    let mut ty = ty.clone();
+    Walk(visit).visit_type_mut(&mut ty);
+    ty
+}
+
+pub fn last_name(ty: &Type) -> Option<&Ident> {
+    last_segment(ty).map(|segment| &segment.ident)
+}
+
+/// If the type is spelled `name<A, B>`, returns `[A, B]`.
+pub fn arguments_of(ty: &Type, name: &str) -> Option<Vec<Type>> {
+    let PathArguments::AngleBracketed(list) = &last_segment(ty).filter(|last| last.ident == name)?.arguments else {
+        return None;
+    };
+    Some(
+        list.args
+            .iter()
+            .filter_map(|one| if let GenericArgument::Type(ty) = one { Some(ty.clone()) } else { None })
+            .collect(),
+    )
+}
+
+fn last_segment(ty: &Type) -> Option<&syn::PathSegment> {
+    match ty {
+        Type::Path(path) => path.path.segments.last(),
+        Type::Group(group) => last_segment(&group.elem),
+        _ => None,
+    }
+}
+
+pub fn has(attributes: &[Attribute], name: &str) -> bool {
+    attributes.iter().any(|attribute| attribute.path().is_ident(name))
+}
+
+impl Scope {
+    /// Also removes `#[foreign]` from imports and aliases.
+    pub fn new(items: &mut [Item]) -> Self {
+        // rkyv cannot store a `SystemTime` inside another type, such as an `Option`.
+        let mut scope = Self { foreign: ["SystemTime".to_owned()].into(), ..Self::default() };
+        for item in items {
+            match item {
+                Item::Struct(item) => scope.declare(&item.ident, item.fields.iter()),
+                Item::Enum(item) => {
+                    scope.declare(&item.ident, item.variants.iter().flat_map(|variant| &variant.fields))
+                }
+                Item::Use(item) => take(&mut item.attrs, "foreign").iter().for_each(|_| scope.mark_foreign(&item.tree)),
+                Item::Type(item) => {
+                    if !take(&mut item.attrs, "foreign").is_empty() {
+                        scope.foreign.insert(item.ident.to_string());
+                    } else if item.generics.params.is_empty() {
+                        scope.aliases.insert(item.ident.to_string(), (*item.ty).clone());
+                    }
+                }
+                _ => {}
+            }
+            let first = |ty: &Type| {
+                last_name(ty)
+                    .map(Ident::to_string)
+                    .and_then(|name| Some((name.clone(), arguments_of(ty, &name)?.into_iter().next()?)))
+            };
+            Walk(|ty: &mut Type| scope.first_arguments.extend(first(ty))).visit_item_mut(item);
+        }
+        scope
+    }
+
+    /// Replaces the module's aliases with their definitions.
+    pub fn expanded(&self, ty: &Type) -> Type {
+        struct Expand<'a>(&'a Scope, usize);
+        impl VisitMut for Expand<'_> {
+            fn visit_type_mut(&mut self, ty: &mut Type) {
+                match self.0.aliases.get(&ty.to_token_stream().to_string()).filter(|_| self.1 < MAX_ALIAS_DEPTH) {
+                    Some(definition) => {
+                        *ty = definition.clone();
+                        Expand(self.0, self.1 + 1).visit_type_mut(ty);
+                    }
+                    None => visit_mut::visit_type_mut(self, ty),
+                }
+            }
+        }
+        let mut ty = ty.clone();
+        Expand(self, 0).visit_type_mut(&mut ty);
+        ty
+    }
+
+    pub fn is_foreign(&self, ty: &Type, attributes: &[Attribute]) -> bool {
+        has(attributes, "foreign")
+            || mentions(self.expanded(ty).to_token_stream(), &|name| self.foreign.contains(&name.to_string()))
+    }
+
+    /// Whether a value of `ty` can contain the declared type `name`, outside of foreign fields.
+    pub fn contains(&self, ty: &Type, name: &Ident) -> bool {
+        let (mut found, mut left) = (BTreeSet::new(), vec![ty]);
+        while let Some(ty) = left.pop() {
+            walk(&self.expanded(ty), |inner| {
+                let spelled = inner.to_token_stream().to_string();
+                left.extend(self.declared.get(&spelled).filter(|_| found.insert(spelled)).into_iter().flatten());
+            });
+        }
+        found.contains(&name.to_string())
+    }
+
+    /// Whether the declared type `name` is, or is a part of, the key of one of these containers.
+    pub fn is_key_of(&self, name: &Ident, containers: &[&str]) -> bool {
+        self.first_arguments.iter().any(|(outer, key)| containers.contains(&outer.as_str()) && self.contains(key, name))
+    }
+
+    /// Returns a type that has the JSON schema of `ty`. Unknown parts become "any value".
+    pub fn for_schema(&self, ty: &Type) -> Type {
+        walk(&self.expanded(ty), |ty| match last_name(ty).map(Ident::to_string).as_deref() {
+            _ if self.declared.contains_key(&ty.to_token_stream().to_string()) => {}
+            Some("Uuid" | "AgentId") => *ty = parse_quote!(::std::string::String),
+            Some("LogTime") => *ty = parse_quote!(u64),
+            Some(name) if !STANDARD.split(' ').any(|known| known == name) => {
+                *ty = parse_quote!(::dist_agent::generated::AnyJson)
+            }
+            _ => {}
+        })
+    }
+
+    fn declare<'a>(&mut self, name: &Ident, fields: impl Iterator<Item = &'a syn::Field>) {
+        let types = fields.filter(|field| !has(&field.attrs, "foreign")).map(|field| field.ty.clone());
+        self.declared.insert(name.to_string(), types.collect());
+    }
+
+    fn mark_foreign(&mut self, tree: &UseTree) {
+        match tree {
+            UseTree::Path(path) => self.mark_foreign(&path.tree),
+            UseTree::Group(group) => group.items.iter().for_each(|tree| self.mark_foreign(tree)),
+            UseTree::Name(syn::UseName { ident }) | UseTree::Rename(syn::UseRename { rename: ident, .. }) => {
+                self.foreign.insert(ident.to_string());
+            }
+            UseTree::Glob(_) => {}
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The struct of an agent. If it has collections, it cannot be cloned, which the conversions between versions need. So
+//! they use a *twin* with the same encoding, in which a marker replaces each collection.
+
+use proc_macro2::{Ident, TokenStream};
+use quote::{format_ident, quote, quote_spanned};
+use syn::spanned::Spanned as _;
+use syn::{Data, DeriveInput, Error, ItemStruct, PathArguments, Type, parse_quote};
+
+use super::declaring::{Declarations, IS_JSON, fields, remove_attributes, remove_derives};
+use super::scope::{Scope, arguments_of};
+use crate::item::{FIRST, take, take_former_names, take_since};
+
+pub struct State {
+    pub written: ItemStruct,
+    pub has_default: bool,
+    pub collections: Vec<Collection>,
+}
+
+pub struct Collection {
+    pub field: Ident,
+    pub stored_name: String,
+    pub since: u32,
+    pub key: Type,
+    pub value: Type,
+    is_list: bool,
+    is_foreign: bool,
+}
+
+impl Collection {
+    fn new(field: &syn::Field, scope: &Scope) -> syn::Result<Option<Self>> {
+        let (is_list, key, value) =
+            match (arguments_of(&field.ty, "List").as_deref(), arguments_of(&field.ty, "Map").as_deref()) {
+                (Some([value]), _) => (true, parse_quote!(u64), scope.expanded(value)),
+                (_, Some([key, value])) => (false, key.clone(), scope.expanded(value)),
+                _ => return Ok(None),
+            };
+        let unnamed = || Error::new_spanned(field, "a collection needs a name: write `struct Name { field: .. }`");
+        let (mut attributes, name) = (field.attrs.clone(), field.ident.clone().ok_or_else(unnamed)?);
+        let since = take_since(&mut attributes)?;
+        if let Some((_, span)) = since.as_ref().filter(|(since, _)| since.default.is_some()) {
+            return Err(Error::new(*span, "a new collection is empty: remove `default`"));
+        }
+        Ok(Some(Self {
+            stored_name: take_former_names(&mut attributes)?.into_iter().next().unwrap_or_else(|| name.to_string()),
+            since: since.map_or(FIRST, |(since, _)| since.version),
+            is_foreign: scope.is_foreign(&value, &attributes),
+            field: name,
+            key,
+            value,
+            is_list,
+        }))
+    }
+
+    /// The type that encodes the rows.
+    pub fn format(&self) -> TokenStream {
+        if self.is_foreign { quote!(::dist_agent::generated::Foreign) } else { quote!(::dist_agent::generated::Native) }
+    }
+
+    fn marker(&self) -> Type {
+        let Self { key, value, is_list, .. } = self;
+        let value = if self.is_foreign { self.format() } else { quote!(#value) };
+        parse_quote!(::dist_agent::generated::Declared<#key, #value, #is_list>)
+    }
+}
+
+impl State {
+    pub fn new(written: ItemStruct, scope: &Scope) -> syn::Result<Self> {
+        if !written.generics.params.is_empty() {
+            return Err(Error::new_spanned(
+                &written.generics,
+                "an agent is stored, so it cannot be generic: use concrete types",
+            ));
+        }
+        let mut collections = Vec::<Collection>::new();
+        for field in &written.fields {
+            let Some(new) = Collection::new(field, scope)? else { continue };
+            if collections.iter().any(|known| known.stored_name == new.stored_name) {
+                let message = format!(
+                    "two collections have or had the name `{}`: choose a name that was never used",
+                    new.stored_name
+                );
+                return Err(Error::new(new.field.span(), message));
+            }
+            collections.push(new);
+        }
+        Ok(Self {
+            has_default: !remove_derives(&mut written.attrs.clone(), &["Default"])?.is_empty(),
+            written,
+            collections,
+        })
+    }
+
+    /// The name of the type that implements `Versioned`.
+    pub fn twin(&self) -> Ident {
+        if self.collections.is_empty() { self.written.ident.clone() } else { format_ident!("__{}", self.written.ident) }
+    }
+
+    pub fn declare(&self, declarations: &mut Declarations<'_>) -> syn::Result<()> {
+        let mut state = DeriveInput::from(self.written.clone());
+        if self.collections.is_empty() {
+            return declarations.add(state);
+        }
+        if let Some(derive) = remove_derives(&mut state.attrs, &["Clone", "PartialEq", "Deserialize"])?.first() {
+            return Err(Error::new_spanned(derive, "collections cannot be copied or compared: remove this derive"));
+        }
+        declarations.has_collections = true;
+        let (name, twin_name) = (&self.written.ident, self.twin());
+        let mut twin = DeriveInput { attrs: vec![parse_quote!(#[doc(hidden)])], ident: self.twin(), ..state.clone() };
+        for field in fields(&mut twin) {
+            let Some(collection @ Collection { key, .. }) = self.collection(field) else { continue };
+            declarations.bounds.push(quote_spanned!(key.span()=> #key: ::dist_agent::generated::Key));
+            declarations.check(&collection.value, collection.is_foreign)?;
+            take(&mut field.attrs, "foreign");
+            field.ty = parse_quote!(());
+        }
+        declarations.prepare_fields(&mut twin)?;
+        for (field, stored) in fields(&mut state).into_iter().zip(fields(&mut twin)) {
+            field.attrs.clone_from(&stored.attrs);
+            let Some(collection) = self.collection(field) else { continue };
+            stored.ty = collection.marker();
+            field.attrs.push(parse_quote!(#[rkyv(with = ::dist_agent::rafted_value::rkyv::with::Skip)]));
+            field.attrs.extend(IS_JSON.then(|| parse_quote!(#[serde(skip)])));
+            if let Type::Path(path) = &mut field.ty
+                && let Some(PathArguments::AngleBracketed(list)) =
+                    path.path.segments.last_mut().map(|last| &mut last.arguments)
+            {
+                list.args.push(syn::parse2(collection.format())?);
+            }
+        }
+        remove_attributes(&mut twin, &["serde"]);
+        remove_attributes(&mut state, &["since", "was", "foreign"]);
+        remove_derives(&mut state.attrs, &["Debug"])?;
+        let (json, rkyv) = (declarations.json_derives(&mut state, false)?, quote!(::dist_agent::rafted_value::rkyv));
+        let Data::Struct(data) = &state.data else { return Ok(()) };
+        let plain = Vec::from_iter(
+            data.fields.iter().filter(|field| self.collection(field).is_none()).map(|field| &field.ident),
+        );
+        let empty = self.collections.iter().map(|collection| &collection.field);
+        let empty = quote!(#(#empty: ::core::default::Default::default()),*);
+        declarations.output.extend(quote! {
+            #[derive(Debug, #rkyv::Archive, #rkyv::Serialize, #rkyv::Deserialize)]
+            #[rkyv(crate = #rkyv)]
+            #json
+            #state
+
+            impl ::core::convert::From<#twin_name> for #name {
+                fn from(_twin: #twin_name) -> Self { Self { #(#plain: _twin.#plain,)* #empty } }
+            }
+
+            impl ::core::convert::From<&#name> for #twin_name {
+                fn from(_state: &#name) -> Self { Self { #(#plain: ::core::clone::Clone::clone(&_state.#plain),)* #empty } }
+            }
+        });
+        declarations.add_versioned(twin, None)
+    }
+
+    fn collection(&self, field: &syn::Field) -> Option<&Collection> {
+        self.collections.iter().find(|collection| field.ident.as_ref() == Some(&collection.field))
+    }
+}

@@ -1,0 +1,86 @@
+//! The module (agent type) `list`: JSON values with rising numbers.
+
+pub(crate) use self::json_list::JsonList;
+
+#[crate::agent("list")]
+mod json_list {
+    use std::ops::Bound::{Excluded, Unbounded};
+
+    #[foreign]
+    use serde_json::Value;
+
+    use crate::List;
+
+    const DEFAULT_PAGE_ITEMS: usize = 100;
+    const MAX_PAGE_ITEMS: usize = 1_000;
+    /// A page ends once the JSON of its values has this size.
+    const PAGE_BYTES: usize = 512 << 10;
+
+    #[derive(Default)]
+    pub struct JsonList {
+        items: List<Value>,
+    }
+
+    pub struct Item {
+        number: u64,
+        value: Value,
+    }
+
+    pub struct Page {
+        items: Vec<Item>,
+        /// If more items follow, the value of `after` or `before` for the next page.
+        next: Option<u64>,
+    }
+
+    impl JsonList {
+        /// Appends a value, and returns its number. With `keep`, only that many of the newest values stay.
+        pub fn append(&mut self, value: Value, keep: Option<u64>) -> u64 {
+            let number = self.items.push(value);
+            self.items.keep_last(keep.unwrap_or(u64::MAX));
+            number
+        }
+
+        /// Removes the values with numbers below `before`, and returns how many values are left.
+        pub fn trim(&mut self, before: u64) -> u64 {
+            self.items.trim_before(before);
+            self.items.len()
+        }
+
+        /// Removes one value, and returns whether it existed.
+        pub fn remove(&mut self, number: u64) -> bool {
+            self.items.remove(number).is_some()
+        }
+
+        /// Returns a page of values, the oldest first. `limit` is 100 by default, and at most 1,000.
+        pub fn oldest(&self, after: Option<u64>, limit: Option<usize>) -> Page {
+            page(self.items.range((after.map_or(Unbounded, Excluded), Unbounded)), limit)
+        }
+
+        /// Returns a page of values, the newest first. `limit` is 100 by default, and at most 1,000.
+        pub fn newest(&self, before: Option<u64>, limit: Option<usize>) -> Page {
+            page(self.items.range(..before.unwrap_or(u64::MAX)).rev(), limit)
+        }
+
+        /// Returns the item with this number, or null.
+        pub fn get(&self, number: u64) -> Option<Item> {
+            Some(Item { number, value: self.items.get(number)? })
+        }
+
+        /// Returns the number of values.
+        pub fn count(&self) -> u64 {
+            self.items.len()
+        }
+    }
+
+    fn page(rows: impl Iterator<Item = (u64, Value)>, limit: Option<usize>) -> Page {
+        let (mut items, mut bytes) = (Vec::<Item>::new(), 0);
+        for (number, value) in rows {
+            if items.len() >= limit.unwrap_or(DEFAULT_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS) || bytes >= PAGE_BYTES {
+                return Page { next: items.last().map(|last| last.number), items };
+            }
+            bytes += value.to_string().len();
+            items.push(Item { number, value });
+        }
+        Page { items, next: None }
+    }
+}

@@ -1,0 +1,196 @@
+//! One collection of rows, as a command or query sees it. It has its own clone of the table, so it reads its own
+//! writes, and nobody else does.
+
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use rafted_value::Table;
+
+use super::batch::RowBatch;
+use super::layout::{Space, after_prefix};
+
+/// The maximum size of a row's key in bytes.
+pub const MAX_ROW_KEY_BYTES: usize = 1 << 10;
+
+/// The maximum size of a row's value in bytes.
+pub const MAX_ROW_BYTES: usize = 1 << 20;
+
+rafted_value::messages! {
+    /// The entry of a collection in its directory.
+    #[derive(Default)]
+    pub(super) struct Head {
+        pub(super) name: String,
+        pub(super) id: u64,
+        pub(super) len: u64,
+        pub(super) bytes: u64,
+        /// The rows below this key are garbage.
+        pub(super) floor: Vec<u8>,
+        counter: u64,
+    }
+}
+
+/// Rows that are sorted by their keys. [`Rows::open`](crate::Rows::open) returns a collection, and
+/// [`Rows::store`](crate::Rows::store) keeps its changes.
+#[derive(Default)]
+pub struct Collection {
+    pub(super) head: Head,
+    /// The head when the collection was opened; `None` for a new collection.
+    pub(super) opened_as: Option<Head>,
+    pub(super) writes: RowBatch,
+    prefix: Option<Vec<u8>>,
+    table: Table,
+}
+
+/// Why rows cannot be written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RowError {
+    /// The key has this many bytes, which exceeds [`MAX_ROW_KEY_BYTES`].
+    #[error("the key of a row has {0} bytes, and at most {MAX_ROW_KEY_BYTES} are allowed: use its hash as the key")]
+    KeyTooLarge(usize),
+    /// The value has this many bytes, which exceeds [`MAX_ROW_BYTES`].
+    #[error("a row has {0} bytes, and at most {MAX_ROW_BYTES} are allowed: divide it into several rows")]
+    TooLarge(usize),
+    /// The key is below one that was passed to [`Collection::trim_before`].
+    #[error("the row is in the trimmed part of its collection: use a higher key")]
+    Trimmed,
+    /// The collection belongs to another name or value, or the name was stored since the collection was opened.
+    #[error("another collection was moved into the collection {name:?}: copy its rows instead")]
+    OpenedElsewhere {
+        /// The name under which the collection should be stored.
+        name: String,
+    },
+}
+
+impl Head {
+    /// Whether the collection cannot be distinguished from one that was never stored.
+    pub(super) fn is_blank(&self) -> bool {
+        self.len == 0 && self.counter == 0 && self.floor.is_empty()
+    }
+
+    /// Returns the start and the end of the rows in the table. `prefix` is that of the directory.
+    pub(super) fn range(&self, prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
+        let prefix = [prefix, &self.id.to_be_bytes()].concat();
+        ([&prefix[..], &self.floor].concat(), after_prefix(&prefix))
+    }
+
+    /// Whether a key, without the directory's prefix, is in [`Self::range`].
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        key.strip_prefix(&self.id.to_be_bytes()).is_some_and(|key| *key >= *self.floor)
+    }
+}
+
+impl Collection {
+    pub(super) fn opened(head: &Head, mut prefix: Vec<u8>, table: Table) -> Self {
+        prefix.extend(head.id.to_be_bytes());
+        Self {
+            head: head.clone(),
+            opened_as: Some(head.clone()),
+            writes: RowBatch::default(),
+            prefix: Some(prefix),
+            table,
+        }
+    }
+
+    /// The number of rows.
+    pub fn len(&self) -> u64 {
+        self.head.len
+    }
+
+    /// Whether the collection has no rows.
+    pub fn is_empty(&self) -> bool {
+        self.head.len == 0
+    }
+
+    /// A number that is stored with the collection, for instance to number its rows. It begins at 0.
+    pub fn counter(&self) -> u64 {
+        self.head.counter
+    }
+
+    /// Sets [`Collection::counter`].
+    pub fn set_counter(&mut self, counter: u64) {
+        self.head.counter = counter;
+    }
+
+    /// Returns the value of a row.
+    pub fn get(&self, key: &[u8]) -> Option<Arc<[u8]>> {
+        self.table.get(&[self.prefix(), key].concat()).filter(|_| *key >= *self.head.floor)
+    }
+
+    /// Returns the rows between two keys, in order.
+    pub fn range(
+        &self,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> impl DoubleEndedIterator<Item = (Vec<u8>, Arc<[u8]>)> + use<'_> {
+        let (prefix, floor) = (self.prefix(), &self.head.floor[..]);
+        let start = match start {
+            Included(key) if key >= floor => [prefix, key].concat(),
+            Excluded(key) if key >= floor => [prefix, key, &[0]].concat(),
+            _ => [prefix, floor].concat(),
+        };
+        let end = match end {
+            Included(key) => [prefix, key, &[0]].concat(),
+            Excluded(key) => [prefix, key].concat(),
+            Unbounded => after_prefix(prefix),
+        };
+        self.table.range(&start, &end).map(|(key, value)| (key[prefix.len()..].to_vec(), value))
+    }
+
+    /// Adds or replaces a row.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        if key.len() > MAX_ROW_KEY_BYTES {
+            return Err(RowError::KeyTooLarge(key.len()));
+        }
+        if value.len() > MAX_ROW_BYTES {
+            return Err(RowError::TooLarge(value.len()));
+        }
+        if *key < *self.head.floor {
+            return Err(RowError::Trimmed);
+        }
+        self.write(key, Some(value));
+        Ok(())
+    }
+
+    /// Deletes a row, and returns its value.
+    pub fn remove(&mut self, key: &[u8]) -> Option<Arc<[u8]>> {
+        self.write(key, None)
+    }
+
+    /// Deletes all rows below `key`. Such rows cannot be added again. The shard frees their memory gradually.
+    pub fn trim_before(&mut self, key: &[u8]) {
+        let sizes = self.range(Unbounded, Excluded(key)).map(|(key, value)| (key.len() + value.len()) as u64);
+        let left = sizes.fold((self.head.len, self.head.bytes), |(len, bytes), size| (len - 1, bytes - size));
+        (self.head.len, self.head.bytes) = left;
+        // No row has a longer key, so the rest of `key` makes no difference.
+        self.head.floor = Ord::max(&key[..key.len().min(MAX_ROW_KEY_BYTES + 1)], &self.head.floor).to_vec();
+    }
+
+    /// The size of the changes that are not stored yet.
+    #[doc(hidden)]
+    pub fn written_bytes(&self) -> usize {
+        self.writes.0.len()
+    }
+
+    fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Arc<[u8]>> {
+        let old = self.get(key);
+        if old.as_deref() != value {
+            let size = |value: Option<&[u8]>| value.map_or(0, |value| (key.len() + value.len()) as u64);
+            self.head.len = self.head.len + u64::from(value.is_some()) - u64::from(old.is_some());
+            self.head.bytes = self.head.bytes + size(value) - size(old.as_deref());
+            self.table.write(&[self.prefix(), key].concat(), value);
+            self.writes.push(key, value);
+        }
+        old
+    }
+
+    fn prefix(&self) -> &[u8] {
+        self.prefix.as_deref().unwrap_or(&[Space::Rows as u8])
+    }
+}
+
+impl std::fmt::Debug for Collection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Collection({} rows)", self.len())
+    }
+}

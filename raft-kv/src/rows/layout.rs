@@ -1,0 +1,72 @@
+//! The keys of a shard's table. Each begins with its *space* and with the hash of the key to which it belongs. So a
+//! move copies one range of each space. All numbers are big-endian.
+//!
+//! ```text
+//!   rows:     0 | hash | generation | collection id | row key   -->  the row
+//!   garbage:  1 | the rest of the first key to delete           -->  the key at which the deletion ends
+//!   staged:   2 | hash | stamp                                  -->  generation | count | until
+//! ```
+
+use crate::hash::{HashRange, KeyHash};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Space {
+    Rows = 0,
+    Garbage = 1,
+    Staged = 2,
+}
+
+impl Space {
+    pub(crate) const ALL: [Self; 3] = [Self::Rows, Self::Garbage, Self::Staged];
+
+    /// Returns the start and the end of the keys that belong to these hashes.
+    pub(crate) fn range(self, hashes: HashRange) -> (Vec<u8>, Vec<u8>) {
+        (self.key(hashes.lower(), &[]), after_prefix(&self.key(hashes.upper(), &[])))
+    }
+
+    /// Returns the key in this space that corresponds to a key of another space.
+    pub(crate) fn counterpart(self, key: &[u8]) -> Vec<u8> {
+        [&[self as u8], &key[1..]].concat()
+    }
+
+    fn key(self, hash: KeyHash, rest: &[u8]) -> Vec<u8> {
+        [&[self as u8], &hash.0.to_be_bytes()[..], rest].concat()
+    }
+}
+
+/// The rows of a backup that have arrived before their value.
+pub(crate) struct Staged {
+    pub(crate) generation: u64,
+    pub(crate) count: u64,
+    /// The log time, in ms, at which the rows become garbage.
+    pub(crate) until: u64,
+}
+
+impl Staged {
+    pub(crate) fn key(hash: KeyHash, stamp: u64) -> Vec<u8> {
+        Space::Staged.key(hash, &stamp.to_be_bytes())
+    }
+
+    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+        let [generation, count, until] = <[_; 3]>::try_from(bytes.as_chunks().0).ok()?.map(u64::from_be_bytes);
+        Some(Self { generation, count, until })
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        [self.generation, self.count, self.until].map(u64::to_be_bytes).concat()
+    }
+}
+
+pub(crate) fn rows_prefix(hash: KeyHash, generation: u64) -> Vec<u8> {
+    Space::Rows.key(hash, &generation.to_be_bytes())
+}
+
+pub(crate) fn hash_of(key: &[u8]) -> KeyHash {
+    KeyHash(key[1..].first_chunk().copied().map_or(0, u32::from_be_bytes))
+}
+
+/// Returns the lowest key above all keys that begin with `prefix`. The prefix must begin with a space.
+pub(crate) fn after_prefix(prefix: &[u8]) -> Vec<u8> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
+    [&prefix[..last], &[prefix[last] + 1]].concat()
+}

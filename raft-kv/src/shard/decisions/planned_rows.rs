@@ -1,0 +1,64 @@
+//! The rows that a key will have after its pending commands: a clone of the table, with their writes applied.
+//!
+//! A busy key always has pending commands. If it kept its first clone, that clone would keep old rows of the whole
+//! shard in memory. So each round takes a new clone, and repeats only the writes that are still pending.
+
+use std::sync::Arc;
+
+use rafted_value::Table;
+
+use crate::hash::KeyHash;
+use crate::rows::batch::RowBatch;
+use crate::rows::layout::rows_prefix;
+use crate::rows::{Identity, Rows};
+
+#[derive(Clone, Default)]
+pub(super) struct PlannedRows {
+    pub(super) table: Table,
+    /// The key's rows when the table was cloned.
+    base: Option<Identity>,
+    /// The pending writes, oldest first, each with the rows that result from it.
+    pending: imbl::Vector<Arc<(Identity, RowBatch)>>,
+    /// The round of the last refresh.
+    round: u64,
+}
+
+impl PlannedRows {
+    /// Returns the rows of a key without pending commands, or `None` if it has no rows.
+    pub(super) fn applied(rows: Option<&Rows>, table: &Table) -> Option<Box<Self>> {
+        Some(Box::new(Self { base: Some(rows?.identity()?), table: table.clone(), ..Self::default() }))
+    }
+
+    /// Takes the writes out of the key's predicted rows.
+    pub(super) fn followed_by(before: Option<Box<Self>>, key: &str, rows: Option<&mut Rows>) -> Option<Box<Self>> {
+        let rows = rows?;
+        let (identity, mut planned) = (rows.identity()?, before.unwrap_or_default());
+        if planned.pending.back().map(|last| last.0).or(planned.base) != Some(identity) {
+            let writes = rows.write_to(&mut planned.table, key);
+            planned.pending.push_back(Arc::new((identity, writes)));
+        }
+        Some(planned)
+    }
+
+    /// The size of the latest pending writes.
+    pub(super) fn last_bytes(&self) -> u64 {
+        self.pending.back().map_or(0, |last| last.1.0.len() as u64)
+    }
+
+    /// Switches to a newer table, in which the key has the rows `applied`. Does nothing if those rows were not
+    /// predicted, because the pending writes may then not fit that table.
+    pub(super) fn refresh(&mut self, round: u64, key: &str, applied: Option<Identity>, table: &Table) {
+        if std::mem::replace(&mut self.round, round) == round {
+            return;
+        }
+        match self.pending.iter().position(|step| Some(step.0) == applied) {
+            Some(last) => self.pending = self.pending.skip(last + 1),
+            None if self.base == applied => {}
+            None => return,
+        }
+        (self.base, self.table) = (applied, table.clone());
+        for (identity, writes) in self.pending.iter().map(Arc::as_ref) {
+            writes.write_to(&mut self.table, &rows_prefix(KeyHash::of(key), identity.generation));
+        }
+    }
+}

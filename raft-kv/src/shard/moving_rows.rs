@@ -1,0 +1,120 @@
+//! Copies a part of the table during a move (`copying.rs`). The target writes the rows directly into its table. No
+//! value refers to them until the target owns the range. Rows outside a shard's range are *strays*, which `Step::Sweep`
+//! deletes.
+//!
+//! Nobody serves a frozen range, so the source freezes it only while few rows are left to copy. If the rows change too
+//! fast for that, the source slows their writers down.
+
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Either;
+use rafted_value::LogTime;
+
+use super::Shard;
+use super::step::Phase;
+use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::KeyedValue;
+use crate::rows::OVERHEAD_BYTES_PER_ROW;
+use crate::rows::batch::RowBatch;
+use crate::rows::layout::Space;
+
+/// Rows are added to a chunk until it has this size.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// A range is frozen only if at most this many bytes of rows are left to copy.
+const MAX_BACKLOG_BYTES: u64 = 2 << 20;
+
+/// From this round on, writers get at most [`FIRST_BYTES_PER_MILLI`]. Each further round halves that rate.
+const FIRST_THROTTLED_ROUND: u32 = 3;
+const FIRST_BYTES_PER_MILLI: u64 = 32 << 10;
+const MIN_BYTES_PER_MILLI: u64 = 256;
+
+/// Writers may use the rate of this much time at once.
+const BURST: Duration = Duration::from_millis(250);
+
+impl<K: KeyedValue> Shard<K> {
+    pub(super) fn is_copying(&self, hash: KeyHash) -> bool {
+        self.ownership.tracked_range().is_some_and(|range| range.contains(hash))
+    }
+
+    /// Makes the next round copy this entry of the table.
+    pub(super) fn mark_row_changed(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
+        let bytes = (key.len() + value.map_or(0, <[u8]>::len)) as u64 + OVERHEAD_BYTES_PER_ROW;
+        self.changed.rows.insert(key.into());
+        self.changed.row_bytes += bytes;
+        if let Some(rate) = self.bytes_per_milli() {
+            self.rate_used_until = self.rate_used_until.max(micros(now)) + bytes * 1_000 / rate;
+        }
+    }
+
+    /// Whether writes of rows with this hash must wait.
+    pub(super) fn is_throttled(&self, hash: KeyHash, now: LogTime) -> bool {
+        self.is_copying(hash)
+            && self.bytes_per_milli().is_some()
+            && self.rate_used_until > micros(now.saturating_add(BURST))
+    }
+
+    /// Whether too many rows would be left to copy if the range were frozen after the round `finished`.
+    pub(super) fn has_backlog(&self, finished: u32) -> bool {
+        let Phase::Sending { round, .. } = *self.ownership.phase() else { return false };
+        self.changed.row_bytes + if round > finished { self.round.row_bytes } else { 0 } > MAX_BACKLOG_BYTES
+    }
+
+    /// Returns the rate for writers, if it is limited. While a checkpoint blocks the move, a limit would be useless.
+    fn bytes_per_milli(&self) -> Option<u64> {
+        let Phase::Sending { round, .. } = self.ownership.phase() else { return None };
+        let halvings = round.checked_sub(FIRST_THROTTLED_ROUND).filter(|_| self.checkpoints.is_empty())?;
+        Some(FIRST_BYTES_PER_MILLI.unbounded_shr(halvings).max(MIN_BYTES_PER_MILLI))
+    }
+
+    /// Returns the entries that a round copies, beginning at the key `from`.
+    pub(super) fn rows_to_copy(
+        &self,
+        range: HashRange,
+        round: u32,
+        from: &[u8],
+    ) -> impl Iterator<Item = (Arc<[u8]>, Option<Arc<[u8]>>)> {
+        if round > 0 {
+            let keys = self.round.rows.range::<_, [u8]>((Included(from), Unbounded));
+            return Either::Left(keys.map(|key| (key.clone(), self.table.get(key))));
+        }
+        let ranges = Space::ALL.map(|space| space.range(range)).into_iter();
+        let rows = ranges.flat_map(move |(start, end)| self.table.range(from.max(&start), &end));
+        Either::Right(rows.map(|(key, value)| (key, Some(value))))
+    }
+
+    /// Returns the rows of one chunk, and the key at which the next chunk begins.
+    pub(super) fn export_rows(&self, range: HashRange, round: u32, from: &[u8]) -> (RowBatch, Option<Vec<u8>>) {
+        let mut batch = RowBatch::default();
+        for (key, value) in self.rows_to_copy(range, round, from) {
+            if batch.0.len() >= CHUNK_BYTES {
+                return (batch, Some(key.to_vec()));
+            }
+            batch.push(&key, value.as_deref());
+        }
+        (batch, None)
+    }
+
+    /// Returns the keys of the strays. A target has none, because it deletes them when its move begins.
+    pub(super) fn strays(&self) -> impl Iterator<Item = Arc<[u8]>> {
+        let (spaces, own) = match *self.ownership.phase() {
+            Phase::Receiving { .. } => (&[][..], None),
+            Phase::Serving { own } | Phase::Sending { own, .. } | Phase::Frozen { own, .. } => {
+                (&Space::ALL[..], Some(own))
+            }
+            Phase::Fresh | Phase::Dropped => (&Space::ALL[..], None),
+        };
+        spaces.iter().flat_map(move |space| self.entries_outside(*space, HashRange::ALL, own)).map(|(key, _)| key)
+    }
+
+    pub(super) fn delete_strays(&mut self, limit: usize) {
+        let keys: Vec<_> = self.strays().take(limit).collect();
+        keys.iter().for_each(|key| self.table.write(key, None));
+    }
+}
+
+fn micros(time: LogTime) -> u64 {
+    time.as_millis().saturating_mul(1_000)
+}

@@ -1,0 +1,162 @@
+//! Keeps a shard's table in step with the directories in its values (`rows.rs`).
+//!
+//! If a value drops rows, the shard only records their range as *garbage*. Commands and ticks then delete a limited
+//! number of rows each. A range that is moving is left alone, and its new owner continues the work.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rafted_value::{Context, LogTime};
+
+use super::Shard;
+use super::message::{ShardReply, StagedRows};
+use super::ownership::Owner;
+use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::{KeyedValue, Next};
+use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
+use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, Rows, draw_id};
+
+/// A command that changes rows deletes this many rows of garbage, plus one for each row that it writes.
+const SWEPT_PER_COMMAND: usize = 16;
+
+/// The number of rows that a tick or a `Step::Sweep` deletes.
+pub(super) const SWEPT_PER_TICK: usize = 5_000;
+
+/// Staged rows become garbage if no further rows, and no value for them, arrive for this long.
+const STAGED_FOR: Duration = Duration::from_secs(3_600);
+
+/// A key's rows before and after a command.
+pub(super) struct RowUpdate {
+    before: Rows,
+    after: Rows,
+}
+
+impl RowUpdate {
+    /// Takes the row writes out of a key's next value. Returns `None` if the rows are unchanged.
+    pub(super) fn take<K: KeyedValue>(current: Option<&K>, next: &mut Next<K>) -> Option<Self> {
+        let after = match next {
+            Next::Keep => return None,
+            Next::Set(value) => value.rows_mut(),
+            Next::Remove => None,
+        };
+        let before = current.and_then(K::rows);
+        (before.and_then(Rows::identity) != after.as_deref().and_then(Rows::identity)).then(|| Self {
+            before: before.cloned().unwrap_or_default(),
+            after: after.map(Rows::take_unwritten).unwrap_or_default(),
+        })
+    }
+}
+
+impl<K: KeyedValue> Shard<K> {
+    /// Writes the rows of a value that was just stored.
+    pub(super) fn update_rows(&mut self, key: &str, update: Option<RowUpdate>, now: LogTime) {
+        let Some(RowUpdate { before, mut after }) = update else { return };
+        let hash = KeyHash::of(key);
+        let written = after.write_to(&mut self.table, key);
+        if let Some(prefix) = after.prefix(hash).filter(|_| self.is_copying(hash)) {
+            written.iter().for_each(|(row, value)| self.mark_row_changed(&[&prefix, row].concat(), value, now));
+        }
+        for (start, end) in after.garbage_since(&before, hash) {
+            self.write_row(&Space::Garbage.counterpart(&start), Some(&end), now);
+        }
+        if after.generation() != before.generation()
+            && self.staged(hash, after.stamp()).is_some_and(|staged| Some(staged.generation) == after.generation())
+        {
+            self.write_row(&Staged::key(hash, after.stamp()), None, now);
+        }
+        self.sweep_garbage(SWEPT_PER_COMMAND + written.iter().count());
+    }
+
+    /// Stores rows of a backup. They stay invisible until a command stores their directory (`Rows::restored`).
+    pub(super) fn stage_rows(&mut self, context: &Context<'_>, page: StagedRows) -> ShardReply<K::Reply> {
+        let (StagedRows { key, stamp, rows }, now) = (page, context.log_time());
+        let hash = KeyHash::of(&key);
+        if let Owner::Moved { wait } = self.ownership.owner(hash) {
+            return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
+        }
+        if self.is_throttled(hash, now) {
+            return ShardReply::Moved { wait: true, to: None };
+        }
+        self.last_version = self.next_version(now);
+        let generation = draw_id(&context.with_table(&self.table, self.last_version), 0);
+        let mut staged = self.staged(hash, stamp).unwrap_or(Staged { generation, count: 0, until: 0 });
+        let prefix = rows_prefix(hash, staged.generation);
+        for (row, value) in rows.iter() {
+            let is_valid = row.len() <= size_of::<u64>() + MAX_ROW_KEY_BYTES;
+            let row = [&prefix, row].concat();
+            if is_valid && value.is_some_and(|value| value.len() <= MAX_ROW_BYTES) && self.table.get(&row).is_none() {
+                self.write_row(&row, value, now);
+                staged.count += 1;
+            }
+        }
+        staged.until = now.saturating_add(STAGED_FOR).as_millis();
+        self.write_row(&Staged::key(hash, stamp), Some(&staged.to_bytes()), now);
+        ShardReply::Staged
+    }
+
+    /// Whether [`Self::clean_rows`] has work to do.
+    pub(super) fn has_garbage(&self, now: LogTime) -> bool {
+        self.resting(Space::Garbage).next().is_some() || self.abandoned(now).is_some()
+    }
+
+    pub(super) fn clean_rows(&mut self, now: LogTime) {
+        if let Some((key, staged)) = self.abandoned(now) {
+            let start = rows_prefix(hash_of(&key), staged.generation);
+            self.table.write(&Space::Garbage.counterpart(&start), Some(&after_prefix(&start)));
+            self.table.write(&key, None);
+        }
+        self.sweep_garbage(SWEPT_PER_TICK);
+    }
+
+    fn sweep_garbage(&mut self, mut limit: usize) {
+        while limit > 0 {
+            let Some((entry, end)) = self.resting(Space::Garbage).next() else { return };
+            let found = self.table.range(&Space::Rows.counterpart(&entry), &end).take(limit + 1);
+            let mut keys: Vec<_> = found.map(|(key, _)| key).collect();
+            self.table.write(&entry, None);
+            if let Some(next) = keys.get(limit).map(|next| Space::Garbage.counterpart(next)) {
+                // Ranges overlap if a value is removed before its trimmed rows are gone.
+                let end = self.table.get(&next).map_or(end.clone(), |other| other.max(end));
+                self.table.write(&next, Some(&end));
+            }
+            keys.truncate(limit);
+            keys.iter().for_each(|key| self.table.write(key, None));
+            limit -= keys.len().max(1);
+        }
+    }
+
+    fn staged(&self, hash: KeyHash, stamp: u64) -> Option<Staged> {
+        Staged::read(&self.table.get(&Staged::key(hash, stamp))?)
+    }
+
+    fn abandoned(&self, now: LogTime) -> Option<(Vec<u8>, Staged)> {
+        let mut all =
+            self.resting(Space::Staged).filter_map(|(key, value)| Some((key.to_vec(), Staged::read(&value)?)));
+        all.find(|(_, staged)| staged.until < now.as_millis())
+    }
+
+    /// Returns the entries of a space whose hashes the shard serves, and is not copying.
+    fn resting(&self, space: Space) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
+        let served = self.ownership.served().filter(|_| !self.table.is_empty());
+        served.into_iter().flat_map(move |served| self.entries_outside(space, served, self.ownership.tracked_range()))
+    }
+
+    /// Returns the entries of a space that belong to `hashes`, but not to `except`.
+    pub(super) fn entries_outside(
+        &self,
+        space: Space,
+        hashes: HashRange,
+        except: Option<HashRange>,
+    ) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
+        let (start, end) = space.range(hashes);
+        let gap = except.map_or_else(|| (end.clone(), end.clone()), |except| space.range(except));
+        self.table.range(&start, &gap.0).chain(self.table.range(&gap.1, &end))
+    }
+
+    fn write_row(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
+        self.table.write(key, value);
+        if self.is_copying(hash_of(key)) {
+            self.mark_row_changed(key, value, now);
+        }
+    }
+}
