@@ -41,6 +41,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::sync::{Mutex, MutexGuard};
 use crate::value::LogTime;
 
+impl From<LogTime> for SystemTime {
+    fn from(time: LogTime) -> Self {
+        UNIX_EPOCH + Duration::from_millis(time.as_millis())
+    }
+}
+
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
     /// Wall time, which may jump.

@@ -287,12 +287,6 @@ pub type LongQuery<A> = Box<dyn FnOnce(&Context<'_>) -> A + Send>;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct LogTime(u64);
 
-impl From<LogTime> for std::time::SystemTime {
-    fn from(time: LogTime) -> Self {
-        Self::UNIX_EPOCH + std::time::Duration::from_millis(time.0)
-    }
-}
-
 impl LogTime {
     /// Makes a time from milliseconds since the Unix epoch.
     pub const fn from_millis(millis: u64) -> Self {

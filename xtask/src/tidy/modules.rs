@@ -10,8 +10,14 @@ use std::collections::BTreeMap;
 use super::source::{Source, Violation, find_word, line_of};
 
 /// The topics of `dist-agent-core` span two layers. Each has the rank of the module `agent`, except for the submodule
-/// that is named here, which has the rank of `agents`.
-const TOPICS: [(&str, &str); 3] = [("effects", "delivery"), ("listeners", "listening"), ("versions", "nodes")];
+/// that is named here, if any, which has the rank of `agents`.
+const TOPICS: [(&str, &str); 5] = [
+    ("methods", "-"),
+    ("collections", "-"),
+    ("effects", "delivery"),
+    ("listeners", "listening"),
+    ("versions", "nodes"),
+];
 
 /// The modules of one crate.
 struct Tree<'a> {

@@ -80,6 +80,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/api/",
     "dist-agent/client/",
     "dist-agent/core/src/node_support",
+    "dist-agent/core/src/methods",
     "dist-agent/core/Cargo.toml",
     "dist-agent/ctl/",
     "dist-agent/dev/",

@@ -70,8 +70,7 @@ impl Harness {
         let module = self.registry.module(self.id.module()).unwrap();
         let answer = module
             .query(
-                Moment::new(Default::default(), Duration::from_secs(1)),
-                &self.id,
+                Inputs::without_rows(&self.id, self.moment(), &context()),
                 StoredState { version: 1, form: 0, bytes },
                 (module.query_version(), &query),
             )
