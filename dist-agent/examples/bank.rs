@@ -1,61 +1,141 @@
-//! Transfers between accounts. An account debits itself, and credits the other account by an effect. The effect runs
-//! exactly once, even if nodes fail, or if the cluster is restored from a backup that was taken during the transfer.
-//! A closed account refuses credits. The money then stays with its sender as a dead letter, until an operator acts.
+//! Accounts with statements. For a transfer, an account debits itself, and calls the other account. That call runs
+//! exactly once, even if nodes fail. If the other account is closed, it refuses the call, and the sender gets a refund.
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example bank -- dev
-//! curl -d '{"credit": 100}' localhost:8101/v1/agents/default/account/ann/command
-//! curl -d '{"transfer": {"to": "bob", "cents": 30}}' localhost:8101/v1/agents/default/account/ann/command
-//! curl -d 'null' localhost:8101/v1/agents/default/account/bob/query
-//! curl -d '"close"' localhost:8101/v1/agents/default/account/bob/command
-//! curl -d '{"transfer": {"to": "bob", "cents": 5}}' localhost:8101/v1/agents/default/account/ann/command
-//! curl localhost:8101/v1/agents/default/account/ann/effects
+//! > command default account ann {"deposit": {"cents": 100}}
+//! > command default account ann {"transfer": {"to": "bob", "cents": 30}}
+//! > command default account bob {"close": {}}
+//! > command default account ann {"transfer": {"to": "bob", "cents": 5}}
+//! > query default account ann {"statement": {}}
 //! ```
 
-use std::process::ExitCode;
+#[dist_agent::agent("account")]
+pub(crate) mod account {
+    use dist_agent::{Context, List, LogTime};
 
-use dist_agent::{Agent, AgentId, Effect, Node, Outcome, messages, versions};
+    const PAGE: usize = 100;
 
-messages! {
-    pub(crate) struct Account { cents: u64, #[since(2)] is_closed: bool }
-    pub(crate) enum AccountCommand {
-        Credit(u32),
-        Transfer { to: String, cents: u32 },
-        #[since(2)] Close,
-        #[since(2)] Reopen,
+    #[derive(Default)]
+    pub struct Account {
+        cents: i64,
+        is_closed: bool,
+        bookings: List<Booking>,
     }
-}
 
-impl Agent for Account {
-    versions!();
-    const MODULE: &'static str = "account";
-    const KEEPS_REFUSED_EFFECTS: bool = true;
-    type Command = AccountCommand;
-    type Reply = bool;
-    type Query = ();
-    type Answer = u64;
+    pub struct Booking {
+        pub at: LogTime,
+        pub cents: i64,
+        pub reason: Reason,
+    }
 
-    /// Replies `false` if the account has too little money, or is closed for credits.
-    fn handle_command(id: &AgentId, state: Option<&Self>, command: AccountCommand) -> Outcome<Self, bool> {
-        let (balance, is_closed) = state.map_or((0, false), |account| (account.cents, account.is_closed));
-        match command {
-            AccountCommand::Close => Outcome::set(Self { cents: balance, is_closed: true }, true),
-            AccountCommand::Reopen => Outcome::set(Self { cents: balance, is_closed: false }, true),
-            AccountCommand::Credit(_) if is_closed => Outcome::refuse(false),
-            AccountCommand::Credit(cents) => Outcome::set(Self { cents: balance + u64::from(cents), is_closed }, true),
-            AccountCommand::Transfer { to, cents } => {
-                let Some(left) = balance.checked_sub(cents.into()) else { return Outcome::refuse(false) };
-                let credit = Effect::command::<Self>(id.quota(), &to, &AccountCommand::Credit(cents));
-                Outcome::set(Self { cents: left, is_closed }, true).effect(credit)
+    pub enum Reason {
+        Deposit,
+        To(String),
+        From(String),
+        /// The transfer with this booking number was refused.
+        Refund(u64),
+    }
+
+    pub enum Refusal {
+        Closed,
+        TooLittleMoney { balance: i64 },
+    }
+
+    impl Account {
+        /// Adds money, and returns the number of the booking.
+        pub fn deposit(&mut self, cx: &mut Context<Self>, cents: u32) -> Result<u64, Refusal> {
+            self.check_open()?;
+            Ok(self.book(cx, cents.into(), Reason::Deposit))
+        }
+
+        /// Sends money to another account, and returns the number of the booking.
+        pub fn transfer(&mut self, cx: &mut Context<Self>, to: String, cents: u32) -> Result<u64, Refusal> {
+            self.check_open()?;
+            if self.cents < i64::from(cents) {
+                return Err(Refusal::TooLittleMoney { balance: self.cents });
             }
+            let booking = self.book(cx, -i64::from(cents), Reason::To(to.clone()));
+            cx.to::<Account>(&to).credit(cx.id().key().into(), cents).or_else(|me| me.refund(booking, cents));
+            Ok(booking)
+        }
+
+        #[internal]
+        pub fn credit(&mut self, cx: &mut Context<Self>, from: String, cents: u32) -> Result<u64, Refusal> {
+            self.check_open()?;
+            Ok(self.book(cx, cents.into(), Reason::From(from)))
+        }
+
+        /// Even a closed account accepts a refund, because the money has no other place to go.
+        #[internal]
+        pub fn refund(&mut self, cx: &mut Context<Self>, booking: u64, cents: u32) {
+            self.book(cx, cents.into(), Reason::Refund(booking));
+        }
+
+        /// Makes the account refuse deposits and transfers.
+        pub fn close(&mut self) {
+            self.is_closed = true;
+        }
+
+        /// Undoes `close`.
+        pub fn reopen(&mut self) {
+            self.is_closed = false;
+        }
+
+        /// Returns the sum of all bookings, in cents.
+        pub fn balance(&self) -> i64 {
+            self.cents
+        }
+
+        /// Returns up to 100 bookings with their numbers, the newest first. For the next page, pass the last number.
+        pub fn statement(&self, before: Option<u64>) -> Vec<(u64, Booking)> {
+            self.bookings.range(..before.unwrap_or(u64::MAX)).rev().take(PAGE).collect()
+        }
+
+        fn check_open(&self) -> Result<(), Refusal> {
+            if self.is_closed { Err(Refusal::Closed) } else { Ok(()) }
+        }
+
+        fn book(&mut self, cx: &Context<Self>, cents: i64, reason: Reason) -> u64 {
+            self.cents += cents;
+            self.bookings.push(Booking { at: cx.now(), cents, reason })
         }
     }
-
-    fn handle_query(&self, _: &AgentId, (): ()) -> u64 {
-        self.cents
-    }
 }
 
-fn main() -> ExitCode {
-    Node::builder().agent::<Account>().main()
+fn main() -> std::process::ExitCode {
+    dist_agent::Node::builder().agent::<account::Account>().show_state::<account::Account>().main()
+}
+
+#[cfg(test)]
+mod tests {
+    use dist_agent::testing::TestAgents;
+
+    use super::account::{Account, Reason, Refusal};
+
+    #[test]
+    fn a_transfer_to_a_closed_account_is_refunded() {
+        let agents = TestAgents::new().with::<Account>();
+        let [ann, bob] = ["ann", "bob"].map(|name| agents.get::<Account>("default", name));
+        assert_eq!(ann.deposit(100), Ok(Ok(0)));
+        assert_eq!(ann.transfer("bob".into(), 30), Ok(Ok(1)));
+        assert_eq!(ann.transfer("bob".into(), 71), Ok(Err(Refusal::TooLittleMoney { balance: 70 })));
+        bob.close().unwrap();
+        assert_eq!(ann.transfer("bob".into(), 5), Ok(Ok(2)));
+        assert_eq!((ann.balance(), bob.balance()), (Ok(70), Ok(30)));
+        assert_eq!(ann.statement(None).unwrap()[0].1.reason, Reason::Refund(2));
+    }
+
+    #[test]
+    fn the_pages_of_a_statement_add_up_to_the_balance() {
+        let agents = TestAgents::new().with::<Account>();
+        let ann = agents.get::<Account>("default", "ann");
+        for cents in 1..=150 {
+            ann.deposit(cents).unwrap().unwrap();
+        }
+        let first = ann.statement(None).unwrap();
+        let second = ann.statement(first.last().map(|(number, _)| *number)).unwrap();
+        assert_eq!((first.len(), second.len()), (100, 50));
+        assert_eq!(ann.balance(), Ok(first.iter().chain(&second).map(|(_, booking)| booking.cents).sum()));
+    }
 }

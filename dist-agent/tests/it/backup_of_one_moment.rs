@@ -24,7 +24,7 @@ const LINKS: usize = 8;
 fn ctl(client: &Client, arguments: &[&str]) -> Value {
     let url = format!("http://{}", client.address);
     let all = ["ctl", "--output", "json", "--http", &url].into_iter().chain(arguments.iter().copied());
-    let output = command_of(&example("bank")).args(all).stdout(Stdio::piped()).output().unwrap();
+    let output = command_of(&example("trait_bank")).args(all).stdout(Stdio::piped()).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
@@ -96,7 +96,7 @@ impl Drop for Stop<'_> {
 #[ignore = "long"]
 fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_the_one_before() {
     let (backups, transfers) = (number_from("BACKUPS", 2), number_from("TRANSFERS", 600));
-    let cluster = Cluster::of(&example("bank"), 3, true, &[]);
+    let cluster = Cluster::of(&example("trait_bank"), 3, true, &[]);
     let client = cluster.client(0);
     put_keyspace(client, "chain", 4);
     commands(client, (0..ACCOUNTS).map(|account| (account.to_string(), json!({ "credit": CENTS }))));
@@ -130,7 +130,7 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
     assert_eq!(until(TIMEOUT, "all transfers have finished", || settled_sum(client)), sum);
     let mut with_transfers = 0;
     for file in &files {
-        let other = Cluster::of(&example("bank"), number_from("RESTORED_NODES", 1), true, &[]);
+        let other = Cluster::of(&example("trait_bank"), number_from("RESTORED_NODES", 1), true, &[]);
         let sent = ctl(other.client(0), &["restore", text(file)])["effects_sent"].take();
         assert_ne!(sent, false);
         with_transfers += usize::from(sent == true);
@@ -144,7 +144,7 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
 /// two shards only a short time apart.
 #[test]
 fn no_backup_has_a_write_without_the_write_before_it() {
-    let cluster = Cluster::of(&example("bank"), 1, true, &[]);
+    let cluster = Cluster::of(&example("trait_bank"), 1, true, &[]);
     let (client, is_over) = (cluster.client(0), AtomicBool::new(false));
     put_keyspace(client, "chain", 4);
     write_chain(client, 0);
@@ -164,7 +164,7 @@ fn no_backup_has_a_write_without_the_write_before_it() {
 
 #[test]
 fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
-    let cluster = Cluster::of(&example("bank"), 1, true, &[]);
+    let cluster = Cluster::of(&example("trait_bank"), 1, true, &[]);
     let (client, file) = (cluster.client(0), cluster.directory().join("backup"));
     let account = |key: &str| client.get(&format!("/v1/agents/default/account/{key}")).json();
     let balance =
@@ -194,7 +194,7 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
 
 #[test]
 fn a_saved_transfer_is_not_sent_if_another_agent_has_changed_since_the_backup() {
-    let cluster = Cluster::of(&example("bank"), 1, true, &[]);
+    let cluster = Cluster::of(&example("trait_bank"), 1, true, &[]);
     let (client, file) = (cluster.client(0), cluster.directory().join("backup"));
     // The quota never has room for cleo, so the transfer to her is under way during the backup. Lowering a limit would
     // not be enough, because a node can still use the room that it has reserved.

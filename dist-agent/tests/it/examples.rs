@@ -3,6 +3,8 @@
 
 #[path = "../../examples/assistant/main.rs"]
 mod assistant;
+#[path = "../../examples/bank.rs"]
+mod bank;
 #[path = "../../examples/cart.rs"]
 mod cart;
 #[path = "../../examples/chat/main.rs"]

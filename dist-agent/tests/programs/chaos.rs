@@ -6,10 +6,8 @@
 //! answer's header `X-Counted` has the three numbers of [`Counted`].
 
 #[allow(dead_code, reason = "nothing calls its `main`")]
-#[path = "../../examples/bank.rs"]
+#[path = "trait_bank.rs"]
 mod bank;
-#[allow(dead_code, reason = "nothing calls its `main`")]
-#[path = "../../examples/raffle.rs"]
 mod raffle;
 
 use std::{

@@ -1,11 +1,11 @@
-//! Tests how an operator finds and repairs failed effects, with a real node that runs the example `bank`.
+//! Tests how an operator finds and repairs failed effects, with a real node that runs the program `trait_bank`.
 
 use serde_json::{Value, json};
 
 use crate::support::{Cluster, START, ctl, example, until};
 
 fn bank() -> Cluster {
-    let cluster = Cluster::of(&example("bank"), 1, false, &[]);
+    let cluster = Cluster::of(&example("trait_bank"), 1, false, &[]);
     cluster.client(0).post("/v1/upgrade/release", "").expect(200);
     cluster.client(0).put_quota("q", "2");
     cluster.client(0).command("account/ann", r#"{"credit": 5000}"#).expect(200);

@@ -2,17 +2,9 @@
 //! Handlers may draw random numbers, because only the leader runs a handler, and all replicas store the leader's
 //! result.
 //!
-//! ```text
-//! cargo run -p dist-agent --features node --example raffle -- dev
-//! curl -d '"buy"' localhost:8101/v1/agents/default/raffle/spring/command
-//! curl -d 'null' localhost:8101/v1/agents/default/raffle/spring/query
-//! ```
-//!
 //! `cargo xtask chaos` runs this agent, and checks that the replicas stay equal.
 
-use std::process::ExitCode;
-
-use dist_agent::{Agent, AgentId, Node, OnTick, Outcome, messages, versions};
+use dist_agent::{Agent, AgentId, OnTick, Outcome, messages, versions};
 
 /// The maximum number of recent tickets that a raffle keeps. The winner is drawn from these tickets.
 const KEPT: usize = 100;
@@ -63,8 +55,4 @@ impl Agent for Raffle {
     fn handle_query(&self, _: &AgentId, (): ()) -> Raffle {
         self.clone()
     }
-}
-
-fn main() -> ExitCode {
-    Node::builder().built_in_modules().agent::<Raffle>().show_state::<Raffle>().main()
 }
