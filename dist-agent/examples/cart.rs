@@ -1,89 +1,83 @@
-//! A shopping cart that uses effects. An effect lets a handler send a command to another agent, or a delivery to
-//! another system. Here, an order reduces the stock and sends the customer an email, even if nodes fail.
+//! A shopping cart that asks other agents, and acts on their answers. An order takes each item from its stock. The
+//! customer then gets a mail with the price, or the item returns to the cart. No step is lost if nodes fail.
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example cart -- dev
-//! curl -X PUT -d '{"limit": null}' localhost:8101/v1/quotas/shop
-//! curl -d '{"deliver": 10}' localhost:8101/v1/agents/shop/stock/tea/command
-//! curl -d '{"add": {"item": "tea", "count": 3}}' localhost:8101/v1/agents/shop/cart/ann/command
-//! curl -d '"check_out"' localhost:8101/v1/agents/shop/cart/ann/command
-//! curl -d 'null' localhost:8101/v1/agents/shop/stock/tea/query
+//! > command default stock tea {"fill": {"count": 10, "cents_each": 250}}
+//! > command default cart ann {"add": {"item": "tea", "count": 3}}
+//! > command default cart ann {"check_out": {}}
+//! > query default stock tea {"left": {}}
 //! ```
 
-use std::collections::BTreeMap;
-use std::process::ExitCode;
+use dist_agent::{Delivery, Node, NotDelivered, Sink};
 
-use dist_agent::{Agent, AgentId, Delivery, Effect, Node, NotDelivered, Outcome, Sink, messages, versions};
+use self::{shopping::Cart, stock::Stock};
 
-messages! {
-    struct Cart { items: BTreeMap<String, u32> }
-    enum CartCommand { Add { item: String, count: u32 }, CheckOut }
+#[dist_agent::agent("cart")]
+mod shopping {
+    use std::collections::BTreeMap;
 
-    struct Stock { left: i64 }
-    enum StockCommand { Deliver(u32), Take { count: u32, customer: String } }
-}
+    use dist_agent::Context;
 
-const SHOP: &str = "shop";
+    use super::Stock;
 
-impl Agent for Cart {
-    versions!();
-    const MODULE: &'static str = "cart";
-    type Command = CartCommand;
-    type Reply = u32;
-    type Query = ();
-    type Answer = BTreeMap<String, u32>;
-
-    /// Replies with the total quantity of all items in the cart. For `CheckOut`, that is the quantity ordered.
-    fn handle_command(id: &AgentId, state: Option<&Self>, command: CartCommand) -> Outcome<Self, u32> {
-        let mut items = state.map(|cart| cart.items.clone()).unwrap_or_default();
-        match command {
-            CartCommand::Add { item, count } => {
-                *items.entry(item).or_default() += count;
-                let pieces = items.values().sum();
-                Outcome::set(Self { items }, pieces)
-            }
-            // Remove the cart, and send one command per item to that item's stock agent. These effects are delivered
-            // even though the cart no longer exists.
-            CartCommand::CheckOut => {
-                items.iter().fold(Outcome::remove(items.values().sum()), |outcome, (item, count)| {
-                    let take = StockCommand::Take { count: *count, customer: id.key().to_owned() };
-                    outcome.effect(Effect::command::<Stock>(SHOP, item, &take))
-                })
-            }
-        }
+    /// A cart stays small, so an ordinary map is enough.
+    #[derive(Default)]
+    pub struct Cart {
+        items: BTreeMap<String, u32>,
     }
 
-    fn handle_query(&self, _: &AgentId, (): ()) -> BTreeMap<String, u32> {
-        self.items.clone()
+    impl Cart {
+        /// Puts pieces of an item into the cart.
+        pub fn add(&mut self, item: String, count: u32) {
+            let total = self.items.entry(item).or_default();
+            *total = total.saturating_add(count);
+        }
+
+        /// Orders all items. Those that are sold out return to the cart.
+        pub fn check_out(&mut self, cx: &mut Context<Self>) {
+            for (item, count) in std::mem::take(&mut self.items) {
+                cx.to::<Stock>(&item).take(count).then(|me| me.taken(item.clone())).or_else(|me| me.add(item, count));
+            }
+        }
+
+        pub fn taken(&mut self, cx: &mut Context<Self>, item: String, #[reply] cents: u64) {
+            cx.deliver("mail", format!("dear {}, your {item} costs {cents} cents", cx.id().key()));
+        }
+
+        /// Returns the number of pieces of each item.
+        pub fn items(&self) -> BTreeMap<String, u32> {
+            self.items.clone()
+        }
     }
 }
 
-impl Agent for Stock {
-    versions!();
-    const MODULE: &'static str = "stock";
-    type Command = StockCommand;
-    type Reply = bool;
-    type Query = ();
-    type Answer = i64;
-
-    /// Replies with `false` if the stock is too low for a `Take`, and with `true` otherwise.
-    fn handle_command(id: &AgentId, state: Option<&Self>, command: StockCommand) -> Outcome<Self, bool> {
-        let left = state.map_or(0, |stock| stock.left);
-        match command {
-            StockCommand::Deliver(count) => Outcome::set(Self { left: left + i64::from(count) }, true),
-            StockCommand::Take { count, customer } => {
-                let (count, item) = (i64::from(count), id.key());
-                let is_enough = count <= left;
-                let left = if is_enough { left - count } else { left };
-                let status = if is_enough { "is on its way" } else { "is sold out" };
-                let mail = format!("dear {customer}, your {item} {status}");
-                Outcome::set(Self { left }, is_enough).effect(Effect::deliver("mail", mail))
-            }
-        }
+#[dist_agent::agent("stock")]
+mod stock {
+    #[derive(Default)]
+    pub struct Stock {
+        left: u64,
+        cents_each: u32,
     }
 
-    fn handle_query(&self, _: &AgentId, (): ()) -> i64 {
-        self.left
+    impl Stock {
+        /// Adds pieces, and sets their price.
+        pub fn fill(&mut self, count: u32, cents_each: u32) {
+            self.left += u64::from(count);
+            self.cents_each = cents_each;
+        }
+
+        /// Removes pieces, and returns their total price.
+        #[internal]
+        pub fn take(&mut self, count: u32) -> Result<u64, String> {
+            self.left = self.left.checked_sub(count.into()).ok_or("sold out")?;
+            Ok(u64::from(count) * u64::from(self.cents_each))
+        }
+
+        /// Returns the number of pieces.
+        pub fn left(&self) -> u64 {
+            self.left
+        }
     }
 }
 
@@ -98,25 +92,25 @@ impl Sink for Mailer {
     }
 }
 
-fn main() -> ExitCode {
+fn main() -> std::process::ExitCode {
     Node::builder().agent::<Cart>().agent::<Stock>().sink("mail", Mailer).main()
 }
 
 #[cfg(test)]
 mod tests {
-    use dist_agent::testing::TestAgents;
+    use dist_agent::{Effect, testing::TestAgents};
 
     use super::*;
 
     #[test]
-    fn an_order_reduces_the_stock_and_the_customer_gets_a_mail() {
+    fn an_order_reduces_the_stock_and_sold_out_items_return_to_the_cart() {
         let agents = TestAgents::new().with::<Cart>().with::<Stock>();
-        let (cart, tea) = (agents.agent::<Cart>(SHOP, "ann"), agents.agent::<Stock>(SHOP, "tea"));
-        tea.command(StockCommand::Deliver(10)).unwrap();
-        cart.command(CartCommand::Add { item: "tea".into(), count: 3 }).unwrap();
-        assert_eq!(cart.command(CartCommand::CheckOut), Ok(3));
-        assert_eq!(cart.state(), None);
-        assert_eq!(tea.query(()), Ok(7));
-        assert_eq!(agents.take_effects(), [Effect::deliver("mail", "dear ann, your tea is on its way")]);
+        let (cart, tea) = (agents.get::<Cart>("shop", "ann"), agents.get::<Stock>("shop", "tea"));
+        tea.fill(10, 250).unwrap();
+        cart.add("tea".into(), 3).unwrap();
+        cart.add("cake".into(), 1).unwrap();
+        cart.check_out().unwrap();
+        assert_eq!((cart.items(), tea.left()), (Ok([("cake".into(), 1)].into()), Ok(7)));
+        assert_eq!(agents.take_effects(), [Effect::deliver("mail", "dear ann, your tea costs 750 cents")]);
     }
 }

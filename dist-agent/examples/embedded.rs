@@ -8,29 +8,28 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use dist_agent::{Agent, AgentId, Agents, Identity, Outcome, messages, versions};
+use dist_agent::{Agents, Identity};
+
+use self::counter::Counter;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-messages! {
-    struct Counter { value: i64 }
-}
-
-impl Agent for Counter {
-    versions!();
-    const MODULE: &'static str = "counter";
-    type Command = i64;
-    type Reply = i64;
-    type Query = ();
-    type Answer = i64;
-
-    fn handle_command(_: &AgentId, state: Option<&Self>, add: i64) -> Outcome<Self, i64> {
-        let value = state.map_or(0, |counter| counter.value) + add;
-        Outcome::set(Self { value }, value)
+#[dist_agent::agent("counter")]
+mod counter {
+    #[derive(Default)]
+    pub struct Counter {
+        value: i64,
     }
 
-    fn handle_query(&self, _: &AgentId, (): ()) -> i64 {
-        self.value
+    impl Counter {
+        pub fn add(&mut self, amount: i64) -> i64 {
+            self.value += amount;
+            self.value
+        }
+
+        pub fn value(&self) -> i64 {
+            self.value
+        }
     }
 }
 
@@ -51,11 +50,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("3 nodes have formed a cluster");
 
     n1.quotas().put("acme", Some(100), TIMEOUT).await?;
-    println!("n1 adds 1: {}", n1.agent::<Counter>("acme", "visits")?.command(1).await?);
+    println!("n1 adds 1: {}", n1.get::<Counter>("acme", "visits")?.add(1).await?);
     n1.shutdown().await;
     println!("n1 has shut down");
-    println!("n2 adds 1: {}", n2.agent::<Counter>("acme", "visits")?.command(1).await?);
-    println!("n3 reads:  {}", n3.agent::<Counter>("acme", "visits")?.query(()).await?);
+    println!("n2 adds 1: {}", n2.get::<Counter>("acme", "visits")?.add(1).await?);
+    println!("n3 reads:  {}", n3.get::<Counter>("acme", "visits")?.value().await?);
     tokio::join!(n2.shutdown(), n3.shutdown());
     Ok(())
 }

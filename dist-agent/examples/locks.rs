@@ -4,61 +4,76 @@
 //! ```text
 //! cargo run -p dist-agent --features node --example locks -- dev
 //! curl -d '{"acquire": {"owner": "w1", "seconds": 30}}' localhost:8101/v1/agents/default/lock/backup/command
-//! curl -N 'localhost:8101/v1/agents/default/lock/backup/watch?query=null'
+//! curl -NG --data-urlencode 'query={"owner":{}}' localhost:8101/v1/agents/default/lock/backup/watch
 //! ```
 
-use std::process::ExitCode;
+#[dist_agent::agent("lock")]
+mod lock {
+    use std::time::Duration;
 
-use dist_agent::{Agent, AgentId, Node, OnTick, Outcome, messages, versions};
+    use dist_agent::Context;
 
-messages! {
     /// A lock. It keeps its last token while it is free, so that the next holder gets a higher token.
-    struct Lock { token: u64, owner: Option<String> }
-
-    enum LockCommand {
-        /// Acquires the lock for `seconds`, or extends it if `owner` already holds it.
-        Acquire { owner: String, seconds: u64 },
-        Release { owner: String },
+    #[derive(Default)]
+    pub struct Lock {
+        token: u64,
+        owner: Option<String>,
     }
-}
 
-impl Agent for Lock {
-    versions!();
-    const MODULE: &'static str = "lock";
-    type Command = LockCommand;
-    /// The token, or `None` if the caller does not hold the lock after the command.
-    type Reply = Option<u64>;
-    type Query = ();
-    type Answer = Option<String>;
+    pub enum Refusal {
+        HeldBy(String),
+    }
 
-    fn handle_command(_: &AgentId, state: Option<&Self>, command: LockCommand) -> Outcome<Self, Option<u64>> {
-        let Self { token, owner: holder } = state.cloned().unwrap_or(Self { token: 0, owner: None });
-        match command {
-            LockCommand::Acquire { owner, .. } if holder.as_ref().is_some_and(|holder| *holder != owner) => {
-                Outcome::keep(None)
+    impl Lock {
+        /// Acquires the lock for `seconds`, or extends it if `owner` already holds it. Returns the token.
+        pub fn acquire(&mut self, cx: &mut Context<Self>, owner: String, seconds: u64) -> Result<u64, Refusal> {
+            match &self.owner {
+                Some(holder) if *holder != owner => return Err(Refusal::HeldBy(holder.clone())),
+                Some(_) => {}
+                None => self.token += 1,
             }
-            LockCommand::Acquire { owner, seconds } => {
-                let token = if holder.is_some() { token } else { token + 1 };
-                // The timeout counts ticks, and a tick is one second by default.
-                Outcome::set(Self { token, owner: Some(owner) }, Some(token))
-                    .on_tick(OnTick::Timeout { ticks: seconds })
+            self.owner = Some(owner.clone());
+            cx.timer("expiry").after(Duration::from_secs(seconds)).release(owner);
+            Ok(self.token)
+        }
+
+        /// Frees the lock if `owner` holds it.
+        pub fn release(&mut self, cx: &mut Context<Self>, owner: String) {
+            if self.owner == Some(owner) {
+                self.owner = None;
+                cx.timer("expiry").cancel();
             }
-            LockCommand::Release { owner } if holder.as_ref() == Some(&owner) => {
-                Outcome::set(Self { token, owner: None }, None).on_tick(OnTick::None)
-            }
-            LockCommand::Release { .. } => Outcome::keep(None),
+        }
+
+        /// Returns the holder of the lock.
+        pub fn owner(&self) -> Option<String> {
+            self.owner.clone()
         }
     }
-
-    fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
-        Outcome::set(Self { token: self.token, owner: None }, ())
-    }
-
-    fn handle_query(&self, _: &AgentId, (): ()) -> Option<String> {
-        self.owner.clone()
-    }
 }
 
-fn main() -> ExitCode {
-    Node::builder().agent::<Lock>().main()
+fn main() -> std::process::ExitCode {
+    dist_agent::Node::builder().agent::<lock::Lock>().main()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use dist_agent::testing::TestAgents;
+
+    use super::lock::{Lock, Refusal};
+
+    #[test]
+    fn a_lock_expires_unless_its_holder_extends_it() {
+        let agents = TestAgents::new().with::<Lock>();
+        let lock = agents.get::<Lock>("default", "backup");
+        for _ in 0..3 {
+            assert_eq!(lock.acquire("w1".into(), 30), Ok(Ok(1)));
+            agents.pass(Duration::from_secs(29));
+            assert_eq!(lock.acquire("w2".into(), 30), Ok(Err(Refusal::HeldBy("w1".into()))));
+        }
+        agents.pass(Duration::from_secs(1));
+        assert_eq!(lock.acquire("w2".into(), 30), Ok(Ok(2)));
+    }
 }

@@ -7,7 +7,7 @@
 //!
 //! ID=$(curl --json '{"email": "eve@example.org", "text": "It is broken"}' localhost:8101/tickets)
 //! curl -d 'It is still broken' localhost:8101/tickets/$ID
-//! curl --oauth2-bearer the-token-of-ann -d '"close"' localhost:8101/v1/agents/default/ticket/$ID/command
+//! curl --oauth2-bearer the-token-of-ann -d '{"close": {}}' localhost:8101/v1/agents/default/ticket/$ID/command
 //! curl localhost:8101/tickets/$ID
 //! curl --oauth2-bearer the-token-of-ann localhost:8101/v1/kv/mails
 //! ```
@@ -17,116 +17,124 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use dist_agent::axum::extract::{DefaultBodyLimit, Path, State};
-use dist_agent::axum::{Json, Router, routing::get, routing::post};
-use dist_agent::{Agent, AgentError, AgentId, Agents, Caller, Delivery, Effect, Moment, Node, NodeHandle};
-use dist_agent::{NotDelivered, Outcome, Role, SinkAnswer, errors::KeysError, messages, versions};
+use dist_agent::axum::{Json, Router, http::StatusCode, response::IntoResponse, routing::get, routing::post};
+use dist_agent::{AgentError, Agents, Delivery, Node, NodeHandle, NotDelivered, SinkAnswer, errors::KeysError};
 
-messages! {
-    struct Ticket { email: String, lines: Vec<String>, assignee: Option<String>, closed_by: Option<String> }
-    struct NewTicket { email: String, text: String }
-    enum TicketCommand { Open(NewTicket), Comment(String), Assign(String), Close }
-
-    struct Queue { assigned: u64 }
-}
+use self::queue::Queue;
+use self::ticket::{NewTicket, Ticket};
 
 const DESK: &str = "default";
-const STAFF: [&str; 2] = ["ann", "bob"];
-const MAX_LINES: usize = 100;
 const MAX_BODY_BYTES: usize = 10_000;
 
-impl Agent for Ticket {
-    versions!();
-    const MODULE: &'static str = "ticket";
-    type Command = TicketCommand;
-    type Reply = bool;
-    type Query = ();
-    type Answer = Self;
+#[dist_agent::agent("ticket")]
+mod ticket {
+    use dist_agent::{Agent, Caller, Context};
 
-    fn allows(caller: &Caller, command: &TicketCommand) -> bool {
-        match command {
-            TicketCommand::Open(_) | TicketCommand::Comment(_) => *caller == Caller::Program,
-            TicketCommand::Assign(_) => matches!(caller, Caller::Agent(_)),
-            TicketCommand::Close => matches!(caller, Caller::Client { name: Some(_), role } if *role >= Role::Write),
+    const MAX_LINES: usize = 100;
+
+    pub struct Ticket {
+        email: String,
+        lines: Vec<String>,
+        assignee: Option<String>,
+        closed_by: Option<String>,
+    }
+
+    pub struct NewTicket {
+        email: String,
+        text: String,
+    }
+
+    impl Ticket {
+        #[internal]
+        pub fn open(cx: &mut Context<Self>, new: NewTicket) -> Self {
+            cx.to::<super::Queue>("main").next_assignee().then(|me| me.assign());
+            Self { email: new.email, lines: vec![new.text], assignee: None, closed_by: None }
+        }
+
+        pub fn assign(&mut self, cx: &mut Context<Self>, #[reply] name: String) {
+            self.mail(cx, &format!("is assigned to {name}"));
+            self.assignee = Some(name);
+        }
+
+        #[internal]
+        pub fn comment(&mut self, cx: &mut Context<Self>, text: String) -> Result<(), String> {
+            if self.closed_by.is_some() || self.lines.len() >= MAX_LINES {
+                return Err("the ticket is closed or full: open a new one".into());
+            }
+            self.lines.push(text);
+            self.mail(cx, "has a new comment");
+            Ok(())
+        }
+
+        /// Closes the ticket in the caller's name. Returns `false` if it was already closed.
+        pub fn close(&mut self, cx: &mut Context<Self>) -> bool {
+            let (None, Some(name)) = (&self.closed_by, cx.caller().client_name()) else { return false };
+            self.closed_by = Some(name.to_owned());
+            self.mail(cx, &format!("was closed by {name}"));
+            true
+        }
+
+        /// Returns the whole ticket.
+        pub fn read(&self) -> Ticket {
+            self.clone()
+        }
+
+        fn mail(&self, cx: &mut Context<Self>, news: &str) {
+            cx.deliver("mail", format!("To {:?}: ticket {} {news}", self.email, cx.id().key()));
         }
     }
 
-    /// Replies with `false` if the ticket does not exist, is closed, or has no room for a comment.
-    fn handle_command_from(
-        caller: &Caller,
-        _: Moment,
-        id: &AgentId,
-        state: Option<&Self>,
-        command: TicketCommand,
-    ) -> Outcome<Self, bool> {
-        let (ticket, effect) = match (state.cloned(), command) {
-            (None, TicketCommand::Open(NewTicket { email, text })) => {
-                let ticket = Self { email, lines: vec![text], assignee: None, closed_by: None };
-                (ticket, Effect::command::<Queue>(DESK, "main", &id.key().to_owned()))
-            }
-            (Some(mut ticket @ Self { closed_by: None, .. }), command) => {
-                let news = match command {
-                    TicketCommand::Open(_) => return Outcome::keep(false),
-                    TicketCommand::Comment(_) if ticket.lines.len() >= MAX_LINES => return Outcome::keep(false),
-                    TicketCommand::Comment(text) => {
-                        ticket.lines.push(text);
-                        "has a new comment".to_owned()
-                    }
-                    TicketCommand::Assign(name) => format!("is assigned to {}", ticket.assignee.insert(name)),
-                    TicketCommand::Close => {
-                        let name = caller.client_name().unwrap_or_default().to_owned();
-                        format!("was closed by {}", ticket.closed_by.insert(name))
-                    }
-                };
-                let mail = format!("To {:?}: ticket {} {news}", ticket.email, id.key());
-                (ticket, Effect::deliver("mail", mail))
-            }
-            _ => return Outcome::keep(false),
-        };
-        Outcome::set(ticket, true).effect(effect)
-    }
-
-    fn handle_query(&self, _: &AgentId, (): ()) -> Self {
-        self.clone()
+    impl Agent for Ticket {
+        /// Only the staff, who have names, may close a ticket.
+        fn allows(caller: &Caller, command: &TicketCommand) -> bool {
+            caller.client_name().is_some() || !matches!(command, TicketCommand::Close { .. })
+        }
     }
 }
 
-/// Assigns tickets to the staff in turn. Its command is the key of a ticket.
-impl Agent for Queue {
-    versions!();
-    const MODULE: &'static str = "queue";
-    type Command = String;
-    type Reply = ();
-    type Query = ();
-    type Answer = u64;
+#[dist_agent::agent("queue")]
+mod queue {
+    const STAFF: [&str; 2] = ["ann", "bob"];
 
-    fn allows(caller: &Caller, _: &String) -> bool {
-        matches!(caller, Caller::Agent(_))
+    /// Assigns tickets to the staff in turn.
+    #[derive(Default)]
+    pub struct Queue {
+        assigned: u64,
     }
 
-    fn handle_command(_: &AgentId, state: Option<&Self>, ticket: String) -> Outcome<Self, ()> {
-        let assigned = state.map_or(0, |queue| queue.assigned);
-        let assign = TicketCommand::Assign(STAFF[assigned as usize % STAFF.len()].to_owned());
-        Outcome::set(Self { assigned: assigned + 1 }, ()).effect(Effect::command::<Ticket>(DESK, &ticket, &assign))
-    }
+    impl Queue {
+        #[internal]
+        pub fn next_assignee(&mut self) -> String {
+            let name = STAFF[self.assigned as usize % STAFF.len()];
+            self.assigned += 1;
+            name.to_owned()
+        }
 
-    fn handle_query(&self, _: &AgentId, (): ()) -> u64 {
-        self.assigned
+        /// Returns the number of tickets so far.
+        pub fn assigned(&self) -> u64 {
+            self.assigned
+        }
     }
 }
 
 /// Returns the id of the new ticket. The id cannot be guessed, so it is also the customer's password for this ticket.
 async fn open(State(agents): State<Agents>, Json(new): Json<NewTicket>) -> Result<String, AgentError> {
     let id = format!("{:032x}", rand::random::<u128>());
-    agents.agent::<Ticket>(DESK, &id)?.command(TicketCommand::Open(new)).await?;
+    agents.get::<Ticket>(DESK, &id)?.open(new).await?;
     Ok(id)
 }
 
-async fn comment(State(agents): State<Agents>, Path(id): Path<String>, text: String) -> Result<Json<bool>, AgentError> {
-    Ok(Json(agents.agent::<Ticket>(DESK, &id)?.command(TicketCommand::Comment(text)).await?))
+async fn comment(
+    State(agents): State<Agents>,
+    Path(id): Path<String>,
+    text: String,
+) -> Result<impl IntoResponse, AgentError> {
+    let added = agents.get::<Ticket>(DESK, &id)?.comment(text).await?;
+    Ok(added.map_err(|reason| (StatusCode::CONFLICT, reason)))
 }
 
 async fn read(State(agents): State<Agents>, Path(id): Path<String>) -> Result<Json<Ticket>, AgentError> {
-    Ok(Json(agents.agent::<Ticket>(DESK, &id)?.query(()).await?))
+    Ok(Json(agents.get::<Ticket>(DESK, &id)?.read().await?))
 }
 
 /// A repeated delivery has the same id, so each mail is stored once.
@@ -139,7 +147,7 @@ async fn mail(agents: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDeliv
 async fn report(agents: &Agents) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mails = agents.keys("mails")?;
     mails.create().await?;
-    let assigned = match agents.agent::<Queue>(DESK, "main")?.query(()).await {
+    let assigned = match agents.get::<Queue>(DESK, "main")?.assigned().await {
         Err(AgentError::AgentNotFound { .. }) => 0,
         assigned => assigned?,
     };

@@ -3,34 +3,42 @@
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example assistant -- dev
-//! > command default assistant ann {"say": "book a table"}
+//! > command default assistant ann {"say": {"text": "book a table"}}
 //! > command default assistant ann {"approve": {"call": 1}}
-//! > query default assistant ann null
+//! > query default assistant ann {"talk": {"from": 0}}
 //! ```
 
 mod stand_ins;
 
 use std::process::ExitCode;
 
-use dist_agent::{Agent, AgentId, Caller, Effect, Moment, Node, OnTick, Outcome, Tells, messages, versions};
+use dist_agent::Node;
 
-/// A request for approval is withdrawn after this many ticks. A tick is one second by default.
-const APPROVAL_TICKS: u64 = 7 * 86_400;
-/// If the model or the tool has not answered after this many ticks, the session stops waiting, and accepts the person's
-/// next message.
-const ANSWER_TICKS: u64 = 3_600;
-/// The maximum length of a text. A longer text is refused if it comes from a person, and truncated if it comes from the
-/// model or the tool.
-const MAX_TEXT_CHARS: usize = 8_000;
-/// The maximum size of the talk as JSON. If the talk grows larger, its older half is forgotten.
-const MAX_TALK_BYTES: usize = 128 << 10;
+use self::session::Assistant;
 
-messages! {
+#[dist_agent::agent("assistant", tells = Entry)]
+mod session {
+    use std::time::Duration;
+
+    use dist_agent::{Agent, Caller, Context, List};
+    use serde_json::{Value, json};
+
+    /// A request for approval is withdrawn after this time.
+    const APPROVAL_TIME: Duration = Duration::from_secs(7 * 86_400);
+    /// If the model or the tool has not answered after this time, the session accepts the person's next message.
+    const ANSWER_TIME: Duration = Duration::from_secs(3_600);
+    /// A longer text is refused if it comes from a person, and truncated if it comes from the model or the tool.
+    pub const MAX_TEXT_CHARS: usize = 8_000;
+    const PAGE_ENTRIES: usize = 50;
+
     #[derive(Default)]
-    struct Assistant { talk: Vec<Entry>, tool_calls: u64 }
+    pub struct Assistant {
+        talk: List<Entry>,
+        tool_calls: u64,
+    }
 
     /// One step of the talk. The last entry shows what the session waits for.
-    enum Entry {
+    pub enum Entry {
         Person(String),
         Model(String),
         Proposed { call: u64, action: String },
@@ -41,111 +49,108 @@ messages! {
         Unanswered,
     }
 
-    enum Command {
-        Say(String),
-        Approve { call: u64 },
-        Deny { call: u64 },
-        ModelAnswered(String),
-        ModelProposed(String),
-        ToolAnswered(String),
-    }
-}
+    impl Assistant {
+        /// Adds the person's message, and asks the model.
+        pub fn say(&mut self, cx: &mut Context<Self>, text: String) -> Result<(), String> {
+            let length = text.trim().chars().count();
+            if !(1..=MAX_TEXT_CHARS).contains(&length) {
+                return Err(format!("the text has {length} characters: send 1 to {MAX_TEXT_CHARS}"));
+            }
+            match self.talk.last() {
+                Some(Entry::Proposed { call, .. }) => Err(format!("approve or deny call {call} first")),
+                Some(Entry::Person(_) | Entry::Approved { .. } | Entry::Tool(_)) => {
+                    Err("the assistant is still working: wait for its answer".to_owned())
+                }
+                _ => {
+                    self.ask_model(cx, Entry::Person(text.trim().to_owned()));
+                    Ok(())
+                }
+            }
+        }
 
-impl Tells for Assistant {
-    type Message = Entry;
-}
+        /// Lets the tool carry out a proposal.
+        pub fn approve(&mut self, cx: &mut Context<Self>, call: u64) -> Result<(), String> {
+            let action = self.proposal(call)?;
+            self.add(cx, Entry::Approved { call, by: name(cx.caller()) });
+            ask(cx, "tool", json!(action));
+            Ok(())
+        }
 
-impl Agent for Assistant {
-    versions!();
-    const MODULE: &'static str = "assistant";
-    type Command = Command;
-    type Reply = Result<(), String>;
-    type Query = ();
-    type Answer = Vec<Entry>;
+        /// Rejects a proposal.
+        pub fn deny(&mut self, cx: &mut Context<Self>, call: u64) -> Result<(), String> {
+            self.proposal(call)?;
+            self.add(cx, Entry::Denied { call, by: name(cx.caller()) });
+            Ok(())
+        }
 
-    /// A client cannot fake an answer, and the model cannot approve its own proposal.
-    fn allows(caller: &Caller, command: &Command) -> bool {
-        let is_sink = |name: &str| matches!(caller, Caller::Sink(sink) if sink == name);
-        match command {
-            Command::ModelAnswered(_) | Command::ModelProposed(_) => is_sink("model"),
-            Command::ToolAnswered(_) => is_sink("tool"),
-            Command::Say(_) | Command::Approve { .. } | Command::Deny { .. } => matches!(caller, Caller::Client { .. }),
+        /// Returns up to 50 entries, beginning with the number `from`. The first entry has the number 0.
+        pub fn talk(&self, from: u64) -> Vec<Entry> {
+            self.talk.range(from..).take(PAGE_ENTRIES).map(|(_, entry)| entry).collect()
+        }
+
+        #[internal]
+        pub fn model_answered(&mut self, cx: &mut Context<Self>, text: String) {
+            self.add(cx, Entry::Model(cut(&text)));
+        }
+
+        #[internal]
+        pub fn model_proposed(&mut self, cx: &mut Context<Self>, action: String) {
+            self.tool_calls += 1;
+            self.add(cx, Entry::Proposed { call: self.tool_calls, action: cut(&action) });
+            cx.timer("waiting").after(APPROVAL_TIME).add(Entry::Withdrawn { call: self.tool_calls });
+        }
+
+        #[internal]
+        pub fn tool_answered(&mut self, cx: &mut Context<Self>, text: String) {
+            self.ask_model(cx, Entry::Tool(cut(&text)));
+        }
+
+        /// Stores an entry, sends it to the listeners, and stops waiting.
+        #[internal]
+        pub fn add(&mut self, cx: &mut Context<Self>, entry: Entry) {
+            self.talk.push(entry.clone());
+            cx.tell(entry);
+            cx.timer("waiting").cancel();
+        }
+
+        /// The talk may be too long for a delivery. So the sink gets its length, and reads the entries in pages.
+        fn ask_model(&mut self, cx: &mut Context<Self>, entry: Entry) {
+            self.add(cx, entry);
+            ask(cx, "model", json!(self.talk.len()));
+        }
+
+        fn proposal(&self, call: u64) -> Result<String, String> {
+            match self.talk.last() {
+                Some(Entry::Proposed { call: open, action }) if open == call => Ok(action),
+                _ => Err(format!("call {call} is not waiting for approval: query the talk, and read its last entry")),
+            }
         }
     }
 
-    fn handle_command_from(caller: &Caller, _: Moment, _: &AgentId, state: Option<&Self>, command: Command) -> Step {
-        let mut session = state.cloned().unwrap_or_default();
-        let by = caller.client_name().unwrap_or("anonymous").to_owned();
-        let cut = |text: String| text.chars().take(MAX_TEXT_CHARS).collect();
-        let refuse = |reason: String| Outcome::keep(Err(reason));
-        match (command, session.talk.last().cloned()) {
-            (Command::Say(text), _) if !(1..=MAX_TEXT_CHARS).contains(&text.trim().chars().count()) => {
-                refuse(format!("the text has {} characters: send 1 to {MAX_TEXT_CHARS}", text.trim().chars().count()))
+    impl Agent for Assistant {
+        /// One sink cannot answer for the other, and the model cannot approve its own proposal.
+        fn allows(caller: &Caller, command: &AssistantCommand) -> bool {
+            let Caller::Sink(sink) = caller else { return true };
+            match command {
+                AssistantCommand::ModelAnswered { .. } | AssistantCommand::ModelProposed { .. } => sink == "model",
+                AssistantCommand::ToolAnswered { .. } => sink == "tool",
+                _ => false,
             }
-            (Command::Say(_), Some(Entry::Proposed { call, .. })) => {
-                refuse(format!("approve or deny call {call} first"))
-            }
-            (Command::Say(_), Some(Entry::Person(_) | Entry::Approved { .. } | Entry::Tool(_))) => {
-                refuse("the assistant is still working: wait for its answer".to_owned())
-            }
-            (Command::Say(text), _) => session.ask_model(Entry::Person(text.trim().to_owned())),
-            (Command::ModelAnswered(text), _) => session.add(Entry::Model(cut(text)), Ok(())),
-            (Command::ModelProposed(action), _) => {
-                session.tool_calls += 1;
-                let proposed = Entry::Proposed { call: session.tool_calls, action: cut(action) };
-                session.add(proposed, Ok(())).on_tick(OnTick::Timeout { ticks: APPROVAL_TICKS })
-            }
-            (Command::Approve { call }, Some(Entry::Proposed { call: open, action })) if call == open => {
-                session.call("tool", json(&action), Entry::Approved { call, by })
-            }
-            (Command::Deny { call }, Some(Entry::Proposed { call: open, .. })) if call == open => {
-                session.add(Entry::Denied { call, by }, Ok(()))
-            }
-            (Command::Approve { call } | Command::Deny { call }, _) => {
-                refuse(format!("call {call} is not waiting for approval: query the talk, and read its last entry"))
-            }
-            (Command::ToolAnswered(text), _) => session.ask_model(Entry::Tool(cut(text))),
         }
     }
 
-    fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
-        match self.talk.last() {
-            Some(&Entry::Proposed { call, .. }) => self.clone().add(Entry::Withdrawn { call }, ()),
-            _ => self.clone().add(Entry::Unanswered, ()),
-        }
+    fn ask(cx: &mut Context<Assistant>, sink: &str, payload: Value) {
+        cx.deliver(sink, payload.to_string());
+        cx.timer("waiting").after(ANSWER_TIME).add(Entry::Unanswered);
     }
 
-    fn handle_query(&self, _: &AgentId, (): ()) -> Vec<Entry> {
-        self.talk.clone()
-    }
-}
-
-type Step = Outcome<Assistant, Result<(), String>>;
-
-impl Assistant {
-    /// Stores an entry, sends it to the listeners, and stops the timer.
-    fn add<R>(mut self, entry: Entry, reply: R) -> Outcome<Self, R> {
-        self.talk.push(entry.clone());
-        while json(&self.talk).len() > MAX_TALK_BYTES {
-            self.talk.drain(..self.talk.len() / 2);
-        }
-        Outcome::set(self, reply).tell(entry).on_tick(OnTick::None)
+    fn name(caller: &Caller) -> String {
+        caller.client_name().unwrap_or("anonymous").to_owned()
     }
 
-    /// Adds an entry, and sends the talk with that entry to the model.
-    fn ask_model(self, entry: Entry) -> Step {
-        let question = json(&[self.talk.as_slice(), std::slice::from_ref(&entry)].concat());
-        self.call("model", question, entry)
+    fn cut(text: &str) -> String {
+        text.chars().take(MAX_TEXT_CHARS).collect()
     }
-
-    /// Adds an entry, calls a sink, and sets the timer for the sink's answer.
-    fn call(self, sink: &str, payload: Vec<u8>, entry: Entry) -> Step {
-        self.add(entry, Ok(())).effect(Effect::deliver(sink, payload)).on_tick(OnTick::Timeout { ticks: ANSWER_TICKS })
-    }
-}
-
-fn json(value: &impl serde::Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("texts and entries can always be written as JSON")
 }
 
 fn main() -> ExitCode {

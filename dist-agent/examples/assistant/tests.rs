@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use dist_agent::Role;
 use dist_agent::testing::{TestAgent, TestAgents};
+use dist_agent::{Caller, Effect, Role};
 
-use super::*;
+use super::session::{Assistant, AssistantCommand as Command, AssistantHandle, Entry, MAX_TEXT_CHARS};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -17,16 +17,12 @@ fn sink(name: &str) -> Caller {
     Caller::Sink(name.to_owned())
 }
 
-fn send(session: &TestAgent<'_, Assistant>, caller: Caller, command: Command) -> Result<(), String> {
-    session.command_from(caller, command).unwrap()
-}
-
 /// Returns a session in which call 1 waits for approval.
-fn with_proposal(agents: &TestAgents) -> TestAgent<'_, Assistant> {
-    let session = agents.agent::<Assistant>("default", "ann");
-    send(&session, person("ann"), Command::Say("a table".into())).unwrap();
-    assert_eq!(agents.take_effects(), [Effect::deliver("model", r#"[{"person":"a table"}]"#)]);
-    send(&session, sink("model"), Command::ModelProposed("book".into())).unwrap();
+fn with_proposal(agents: &TestAgents) -> AssistantHandle<TestAgent<'_, Assistant>> {
+    let session = agents.get::<Assistant>("default", "ann");
+    session.say("a table".into()).unwrap().unwrap();
+    assert_eq!(agents.take_effects(), [Effect::deliver("model", "1")]);
+    session.model_proposed("book".into()).unwrap();
     assert_eq!(
         session.take_told(),
         [Entry::Person("a table".into()), Entry::Proposed { call: 1, action: "book".into() }]
@@ -40,8 +36,8 @@ fn an_approval_after_three_days_calls_the_tool_once() {
     let session = with_proposal(&agents);
     agents.pass(3 * DAY);
     assert_eq!(agents.take_effects(), []);
-    assert_eq!(send(&session, person("bob"), Command::Approve { call: 1 }), Ok(()));
-    assert!(send(&session, person("eve"), Command::Approve { call: 1 }).is_err());
+    session.command_from(person("bob"), Command::Approve { call: 1 }).unwrap();
+    assert!(session.approve(1).unwrap().is_err());
     assert_eq!(agents.take_effects(), [Effect::deliver("tool", r#""book""#)]);
     assert_eq!(session.take_told(), [Entry::Approved { call: 1, by: "bob".into() }]);
 }
@@ -54,12 +50,12 @@ fn after_a_week_the_proposal_is_withdrawn_and_its_approval_fits_no_later_call() 
     assert_eq!(session.take_told(), []);
     agents.pass(Duration::from_secs(1));
     assert_eq!(session.take_told(), [Entry::Withdrawn { call: 1 }]);
-    let approve = |call| send(&session, person("bob"), Command::Approve { call });
+    let approve = |call| session.approve(call).unwrap();
     assert!(approve(1).unwrap_err().starts_with("call 1 is not waiting for approval"));
     assert_eq!(agents.take_effects(), []);
 
-    send(&session, person("ann"), Command::Say("again".into())).unwrap();
-    send(&session, sink("model"), Command::ModelProposed("book more".into())).unwrap();
+    session.say("again".into()).unwrap().unwrap();
+    session.model_proposed("book more".into()).unwrap();
     agents.take_effects();
     assert!(approve(1).is_err() && approve(3).is_err());
     assert_eq!(approve(2), Ok(()));
@@ -70,9 +66,9 @@ fn after_a_week_the_proposal_is_withdrawn_and_its_approval_fits_no_later_call() 
 fn a_denial_calls_no_tool_and_lets_the_talk_continue() {
     let agents = TestAgents::new().with::<Assistant>();
     let session = with_proposal(&agents);
-    let say = || send(&session, person("ann"), Command::Say("hello".into()));
+    let say = || session.say("hello".into()).unwrap();
     assert_eq!(say(), Err("approve or deny call 1 first".into()));
-    assert_eq!(send(&session, person("bob"), Command::Deny { call: 1 }), Ok(()));
+    session.command_from(person("bob"), Command::Deny { call: 1 }).unwrap();
     agents.pass(30 * DAY);
     assert_eq!(session.take_told(), [Entry::Denied { call: 1, by: "bob".into() }]);
     assert_eq!(agents.take_effects(), []);
@@ -86,10 +82,10 @@ fn only_the_sinks_answer_and_only_people_approve() {
     let session = with_proposal(&agents);
     for (caller, command) in [
         (sink("model"), Command::Approve { call: 1 }),
-        (sink("model"), Command::ToolAnswered("done".into())),
-        (sink("tool"), Command::ModelProposed("pay".into())),
-        (person("eve"), Command::ModelAnswered("yes".into())),
-        (person("eve"), Command::ToolAnswered("done".into())),
+        (sink("model"), Command::ToolAnswered { text: "done".into() }),
+        (sink("tool"), Command::ModelProposed { action: "pay".into() }),
+        (person("eve"), Command::ModelAnswered { text: "yes".into() }),
+        (person("eve"), Command::ToolAnswered { text: "done".into() }),
     ] {
         assert!(session.command_from(caller, command).unwrap_err().is_forbidden());
     }
@@ -97,27 +93,29 @@ fn only_the_sinks_answer_and_only_people_approve() {
 }
 
 #[test]
-fn a_long_talk_keeps_its_newest_entries() {
+fn a_long_talk_keeps_all_entries() {
     let agents = TestAgents::new().with::<Assistant>();
-    let session = agents.agent::<Assistant>("default", "ann");
+    let session = agents.get::<Assistant>("default", "ann");
     // Use the characters with the longest encodings: U+0001 takes six bytes in JSON, and the emoji takes four in UTF-8.
-    for character in ["\u{1}", "\u{1f600}"].repeat(4) {
+    for character in ["\u{1}", "\u{1f600}"].repeat(15) {
         let (longest, too_long) = (character.repeat(MAX_TEXT_CHARS), character.repeat(MAX_TEXT_CHARS + 1));
-        assert!(send(&session, person("ann"), Command::Say(too_long.clone())).unwrap_err().contains("8001"));
-        send(&session, person("ann"), Command::Say(longest.clone())).unwrap();
-        send(&session, sink("model"), Command::ModelAnswered(too_long)).unwrap();
-        let talk = session.query(()).unwrap();
-        assert!(json(&talk).len() <= MAX_TALK_BYTES && talk.last() == Some(&Entry::Model(longest)));
+        assert!(session.say(too_long.clone()).unwrap().unwrap_err().contains("8001"));
+        session.say(longest).unwrap().unwrap();
+        session.model_answered(too_long).unwrap();
     }
+    let pages = [0, 50].map(|from| session.talk(from).unwrap());
+    assert_eq!((pages[0].len(), pages[1].len()), (50, 10));
+    assert_eq!(pages[0][0], Entry::Person("\u{1}".repeat(MAX_TEXT_CHARS)));
+    assert_eq!(pages[1][9], Entry::Model("\u{1f600}".repeat(MAX_TEXT_CHARS)));
 }
 
 #[test]
 fn the_person_may_continue_if_a_sink_has_not_answered_for_an_hour() {
     let agents = TestAgents::new().with::<Assistant>();
     let session = with_proposal(&agents);
-    send(&session, person("ann"), Command::Approve { call: 1 }).unwrap();
-    assert!(send(&session, person("ann"), Command::Say("well?".into())).is_err());
+    session.approve(1).unwrap().unwrap();
+    assert!(session.say("well?".into()).unwrap().is_err());
     agents.pass(DAY / 24);
     assert_eq!(session.take_told().last(), Some(&Entry::Unanswered));
-    assert_eq!(send(&session, person("ann"), Command::Say("well?".into())), Ok(()));
+    assert_eq!(session.say("well?".into()).unwrap(), Ok(()));
 }

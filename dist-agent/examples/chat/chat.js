@@ -71,7 +71,7 @@ async function run(agent, command) {
         if (response.ok) throw error;
         return { message: `the server answered ${response.status}` };
       });
-      return response.ok ? answer.reply.Err : answer.message;
+      return response.ok ? undefined : (answer.refusal ?? answer.message);
     } catch {
       // No answer has arrived, so the command may or may not have run.
     }
@@ -102,7 +102,7 @@ if (parameters.has("name") && checkName(from) && checkName(room)) {
   document.title = element("title").textContent = `${from} in ${room}`;
   [element("enter").hidden, element("say").hidden] = [true, false];
   element("text").focus();
-  send(url("person", from), "enter", "enter");
+  send(url("person", from), { enter: {} }, "enter");
   void listen(url("room", room));
   void listen(url("person", from));
   element("say").addEventListener("submit", (event) => {

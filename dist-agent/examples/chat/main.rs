@@ -6,95 +6,106 @@
 //!
 //! Then open <http://127.0.0.1:8101/chat>, and the same page on the ports 8102 and 8103.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
+use dist_agent::Node;
 use dist_agent::axum::Router;
 use dist_agent::axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use dist_agent::axum::routing::get;
-use dist_agent::{Agent, AgentId, Caller, Effect, Node, OnTick, Outcome, Tells, messages, versions};
+
+use self::{person::Person, room::Room};
 
 const MAX_NAME_CHARS: usize = 32;
 const MAX_TEXT_CHARS: usize = 1_000;
-/// Rooms and people end after 30 days without a command. A tick is one second by default.
-const END_WHEN_IDLE: OnTick = OnTick::Deactivate { ticks: 30 * 86_400 };
+/// Rooms and people end after this time without a command.
+const MAX_IDLE: Duration = Duration::from_secs(30 * 86_400);
 
-messages! {
-    /// A room only counts its lines. Their text is stored in the messages that the agent keeps for its listeners.
-    struct Room { lines: u64 }
-    enum RoomCommand { Say { from: String, text: String } }
-    struct Line { number: u64, from: String, text: String }
-}
+#[dist_agent::agent("room", tells = Line)]
+mod room {
+    use dist_agent::{Context, List};
 
-impl Tells for Room {
-    type Message = Line;
-}
+    #[derive(Default)]
+    pub struct Room {
+        lines: List<Line>,
+    }
 
-impl Agent for Room {
-    versions!();
-    const MODULE: &'static str = "room";
-    type Command = RoomCommand;
-    /// The number of the new line, or the reason for a refusal.
-    type Reply = Result<u64, String>;
-    type Query = ();
-    /// The number of lines so far.
-    type Answer = u64;
+    pub struct Line {
+        pub number: u64,
+        pub from: String,
+        pub text: String,
+    }
 
-    fn handle_command(_: &AgentId, room: Option<&Self>, command: RoomCommand) -> Outcome<Self, Self::Reply> {
-        let RoomCommand::Say { from, text } = command;
-        if let Err(reason) = check(&from, &text) {
-            return Outcome::keep(Err(reason));
+    impl Room {
+        /// Adds a line, and returns its number.
+        pub fn say(&mut self, cx: &mut Context<Self>, from: String, text: String) -> Result<u64, String> {
+            super::check(&from, &text)?;
+            let line = Line { number: self.lines.next_number(), from, text };
+            cx.tell(line.clone());
+            cx.timer("idle").after(super::MAX_IDLE).close();
+            Ok(self.lines.push(line))
         }
-        let number = room.map_or(0, |room| room.lines) + 1;
-        Outcome::set(Self { lines: number }, Ok(number)).tell(Line { number, from, text }).on_tick(END_WHEN_IDLE)
-    }
 
-    fn handle_query(&self, _: &AgentId, (): ()) -> u64 {
-        self.lines
+        /// Returns up to 100 lines, the newest first. For the next page, pass the last number.
+        pub fn history(&self, before: Option<u64>) -> Vec<Line> {
+            self.lines.range(..before.unwrap_or(u64::MAX)).rev().take(100).map(|(_, line)| line).collect()
+        }
+
+        #[internal]
+        pub fn close(&mut self, cx: &mut Context<Self>) {
+            cx.end();
+        }
     }
 }
 
-messages! {
+#[dist_agent::agent("person", tells = Whispered)]
+mod person {
+    use dist_agent::Context;
+
     /// An agent for one person, whose name is the agent's key. Each browser tab that the person has open listens to
     /// this agent, through any node.
-    struct Person;
-    enum PersonCommand { Enter, Whisper { from: String, text: String }, CopyToSender(Whispered) }
-    struct Whispered { from: String, to: String, text: String }
-}
-
-impl Tells for Person {
-    type Message = Whispered;
-}
-
-impl Agent for Person {
-    versions!();
-    const MODULE: &'static str = "person";
-    type Command = PersonCommand;
-    type Reply = Result<(), String>;
-    type Query = ();
-    type Answer = ();
-
-    fn allows(caller: &Caller, command: &PersonCommand) -> bool {
-        matches!(caller, Caller::Agent(_)) || !matches!(command, PersonCommand::CopyToSender(_))
+    #[derive(Default)]
+    pub struct Person {
+        has_entered: bool,
     }
 
-    fn handle_command(id: &AgentId, person: Option<&Self>, command: PersonCommand) -> Outcome<Self, Self::Reply> {
-        match command {
-            PersonCommand::Enter => Outcome::set(Self, Ok(())).on_tick(END_WHEN_IDLE),
-            _ if person.is_none() => Outcome::keep(Err(format!("nobody is called {}: check the name", id.key()))),
-            PersonCommand::Whisper { from, text } => {
-                if let Err(reason) = check(&from, &text) {
-                    return Outcome::keep(Err(reason));
-                }
-                let message = Whispered { from: from.clone(), to: id.key().to_owned(), text };
-                let copy = Effect::command::<Self>(id.quota(), &from, &PersonCommand::CopyToSender(message.clone()));
-                let outcome = Outcome::keep(Ok(())).tell(message);
-                if from == id.key() { outcome } else { outcome.effect(copy) }
+    pub struct Whispered {
+        pub from: String,
+        pub to: String,
+        pub text: String,
+    }
+
+    impl Person {
+        /// Lets the person receive private messages.
+        pub fn enter(&mut self, cx: &mut Context<Self>) {
+            self.has_entered = true;
+            cx.timer("idle").after(super::MAX_IDLE).leave();
+        }
+
+        /// Shows a private message to this person, and to its sender.
+        pub fn whisper(&mut self, cx: &mut Context<Self>, from: String, text: String) -> Result<(), String> {
+            if !self.has_entered {
+                return Err(format!("nobody is called {}: check the name", cx.id().key()));
             }
-            PersonCommand::CopyToSender(message) => Outcome::keep(Ok(())).tell(message),
+            super::check(&from, &text)?;
+            let message = Whispered { from, to: cx.id().key().to_owned(), text };
+            if message.from != message.to {
+                cx.to::<Person>(&message.from).show(message.clone());
+            }
+            self.show(cx, message);
+            Ok(())
+        }
+
+        #[internal]
+        pub fn show(&mut self, cx: &mut Context<Self>, message: Whispered) {
+            cx.tell(message);
+            cx.timer("idle").after(super::MAX_IDLE).leave();
+        }
+
+        #[internal]
+        pub fn leave(&mut self, cx: &mut Context<Self>) {
+            cx.end();
         }
     }
-
-    fn handle_query(&self, _: &AgentId, (): ()) {}
 }
 
 fn check(name: &str, text: &str) -> Result<(), String> {
@@ -125,32 +136,41 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use dist_agent::testing::TestAgents;
+    use dist_agent::{Caller, Role, testing::TestAgents};
 
     use super::*;
 
     #[test]
     fn a_room_numbers_its_lines_and_refuses_empty_and_long_ones() {
         let agents = TestAgents::new().with::<Room>();
-        let lobby = agents.agent::<Room>("default", "lobby");
-        let say = |from: &str, text: &str| lobby.command(RoomCommand::Say { from: from.into(), text: text.into() });
+        let lobby = agents.get::<Room>("default", "lobby");
+        let say = |from: &str, text: &str| lobby.say(from.into(), text.into());
         assert_eq!(say("", "hi"), Ok(Err("the name has 0 characters: send 1 to 32".into())));
         assert_eq!(say("ann", &"ü".repeat(1_001)), Ok(Err("the text has 1001 characters: send 1 to 1000".into())));
-        assert_eq!(say("ann", "hi"), Ok(Ok(1)));
-        assert_eq!(lobby.take_told(), [Line { number: 1, from: "ann".into(), text: "hi".into() }]);
+        assert_eq!(say("ann", "hi"), Ok(Ok(0)));
+        let lines = vec![room::Line { number: 0, from: "ann".into(), text: "hi".into() }];
+        assert_eq!(lobby.take_told(), lines);
+        assert_eq!(lobby.history(None), Ok(lines));
+        agents.pass(MAX_IDLE);
+        assert!(lobby.state().is_none());
     }
 
     #[test]
     fn a_private_message_reaches_its_recipient_and_its_sender_once() {
         let agents = TestAgents::new().with::<Person>();
-        let [ann, bob] = ["ann", "bob"].map(|name| agents.agent::<Person>("default", name));
-        let whisper = PersonCommand::Whisper { from: "ann".into(), text: "psst".into() };
-        let to = |name: &str| Whispered { from: "ann".into(), to: name.into(), text: "psst".into() };
-        assert_eq!(ann.command(PersonCommand::Enter), Ok(Ok(())));
-        assert_eq!(bob.command(whisper.clone()), Ok(Err("nobody is called bob: check the name".into())));
-        assert_eq!(bob.command(PersonCommand::Enter), Ok(Ok(())));
-        assert_eq!((bob.command(whisper.clone()), ann.command(whisper)), (Ok(Ok(())), Ok(Ok(()))));
+        let [ann, bob] = ["ann", "bob"].map(|name| agents.get::<Person>("default", name));
+        let to = |name: &str| person::Whispered { from: "ann".into(), to: name.into(), text: "psst".into() };
+        assert_eq!(ann.enter(), Ok(()));
+        assert_eq!(bob.whisper("ann".into(), "psst".into()), Ok(Err("nobody is called bob: check the name".into())));
+        assert_eq!(bob.enter(), Ok(()));
+        assert_eq!(
+            (bob.whisper("ann".into(), "psst".into()), ann.whisper("ann".into(), "psst".into())),
+            (Ok(Ok(())), Ok(Ok(())))
+        );
         assert_eq!((bob.take_told(), ann.take_told()), (vec![to("bob")], vec![to("bob"), to("ann")]));
-        assert!(ann.command(PersonCommand::CopyToSender(to("eve"))).unwrap_err().is_forbidden());
+        let client = Caller::Client { name: None, role: Role::Admin };
+        assert!(
+            ann.command_from(client, person::PersonCommand::Show { message: to("eve") }).unwrap_err().is_forbidden()
+        );
     }
 }

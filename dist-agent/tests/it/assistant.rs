@@ -105,7 +105,14 @@ impl Test {
     }
 
     fn stored_talk(&self) -> Vec<Value> {
-        serde_json::from_value(self.post("query", Value::Null).expect(200).json()["answer"].take()).unwrap()
+        let mut talk = Vec::new();
+        loop {
+            let page = self.post("query", json!({"talk": {"from": talk.len()}})).expect(200).json();
+            match page["answer"].as_array().unwrap().as_slice() {
+                [] => return talk,
+                entries => talk.extend_from_slice(entries),
+            }
+        }
     }
 
     /// Accepts calls. A call with a known key gets the stored answer, as from a service with idempotency keys.
@@ -153,21 +160,33 @@ fn model_and_tool_act_once_although_the_calling_node_is_killed_during_each_call(
     let rounds = number_from("ASSISTANT_ROUNDS", 1);
     for call in 1..=rounds {
         let (answers_first, action) = (call % 2 == 0, format!("book table {call}"));
-        assert_eq!(test.reply(json!({"say": "a table, please"})), json!({"Ok": null}));
+        assert_eq!(test.reply(json!({"say": {"text": "a table, please"}})), Value::Null);
         test.talk.push(json!({"person": "a table, please"}));
         let proposed = json!({"proposed": {"call": call, "action": action}});
-        test.serve(("model", json!(test.talk)), json!({"model_proposed": action}), proposed, answers_first);
+        test.serve(
+            ("model", json!(test.talk.len())),
+            json!({"model_proposed": {"action": action}}),
+            proposed,
+            answers_first,
+        );
 
-        test.post("command", json!({"tool_answered": "a fake"})).expect_error(403, "forbidden");
+        test.post("command", json!({"tool_answered": {"text": "a fake"}})).expect_error(403, "forbidden");
         for other in [call - 1, call + 1] {
-            let refusal = test.reply(json!({"approve": {"call": other}}))["Err"].take();
+            let refusal =
+                test.post("command", json!({"approve": {"call": other}})).expect(409).json()["refusal"].take();
             assert!(refusal.as_str().unwrap().starts_with(&format!("call {other} is not waiting")), "{refusal}");
         }
-        assert_eq!(test.reply(json!({"approve": {"call": call}})), json!({"Ok": null}));
+        assert_eq!(test.reply(json!({"approve": {"call": call}})), Value::Null);
         test.talk.push(json!({"approved": {"call": call, "by": "bob"}}));
-        test.serve(("tool", json!(action)), json!({"tool_answered": "ok"}), json!({"tool": "ok"}), answers_first);
-        let (command, entry) = (json!({"model_answered": "It is booked."}), json!({"model": "It is booked."}));
-        test.serve(("model", json!(test.talk)), command, entry, answers_first);
+        test.serve(
+            ("tool", json!(action)),
+            json!({"tool_answered": {"text": "ok"}}),
+            json!({"tool": "ok"}),
+            answers_first,
+        );
+        let (command, entry) =
+            (json!({"model_answered": {"text": "It is booked."}}), json!({"model": "It is booked."}));
+        test.serve(("model", json!(test.talk.len())), command, entry, answers_first);
     }
     let stored = test.cluster.client(0).send("GET", SESSION, &[AUTHORIZATION], None).expect(200).json();
     assert_eq!([&stored["effects_waiting"], &stored["dead_letters"]], [0, 0]);
@@ -183,11 +202,12 @@ fn the_stand_ins_book_a_table_in_the_console() {
     let first = r#"{"person":"book a table"},{"proposed":{"call":1,"action":"book a table"}}"#;
     let rest = r#"{"approved":{"call":1,"by":"anonymous"}},{"tool":"done: book a table"}"#;
     let last = r#"{"model":"The tool reports: done: book a table"}"#;
+    let talk = r#"{"talk":{"from":0}}"#;
     let lines = [
-        r#"command default assistant ann {"say": "book a table"}"#.to_owned(),
-        format!("until query default assistant ann null [{first}]"),
+        r#"command default assistant ann {"say": {"text": "book a table"}}"#.to_owned(),
+        format!("until query default assistant ann {talk} [{first}]"),
         r#"command default assistant ann {"approve": {"call": 1}}"#.to_owned(),
-        format!("until query default assistant ann null [{first},{rest},{last}]"),
+        format!("until query default assistant ann {talk} [{first},{rest},{last}]"),
     ];
     std::fs::write(&script, lines.join("\n")).unwrap();
     let mut dev = command_of(&example("assistant"));

@@ -121,7 +121,7 @@ fn speak(nodes: &[SocketAddr], room: usize, lines: usize, first: Instant, interv
     let mut clients = nodes.iter().cycle().skip(room).map(|node| Client::new(*node));
     let mut client = clients.next().unwrap();
     let say = |number: usize| {
-        std::thread::sleep((first + interval * (number - 1) as u32).saturating_duration_since(Instant::now()));
+        std::thread::sleep((first + interval * number as u32).saturating_duration_since(Instant::now()));
         let (key, command) = (format!("line-{number}"), json!({"say": {"from": "ann", "text": text(number)}}));
         let (path, command) = (format!("{}/command", path(room)), command.to_string());
         let response = until(TIMEOUT, "a node answers", || {
@@ -131,10 +131,10 @@ fn speak(nodes: &[SocketAddr], room: usize, lines: usize, first: Instant, interv
                 None
             })
         });
-        assert_eq!(response.expect(200).json(), json!({"reply": {"Ok": number}}));
+        assert_eq!(response.expect(200).json(), json!({"reply": number}));
         Instant::now()
     };
-    (1..=lines).map(say).collect()
+    (0..lines).map(say).collect()
 }
 
 fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {

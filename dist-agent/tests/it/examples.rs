@@ -9,5 +9,7 @@ mod bank;
 mod cart;
 #[path = "../../examples/chat/main.rs"]
 mod chat;
-#[path = "../../examples/scheduler.rs"]
-mod scheduler;
+#[path = "../../examples/locks.rs"]
+mod locks;
+#[path = "../../examples/saas/main.rs"]
+mod saas;

@@ -52,20 +52,20 @@ fn customers_open_tickets_that_only_the_queue_assigns_and_only_the_staff_close()
     let (id, assignee) = open(node);
     assert_eq!(assignee, "ann");
     let (page, command) = (format!("/tickets/{id}"), format!("/v1/agents/default/ticket/{id}/command"));
-    assert_eq!(node.post(&page, "Still broken").expect(200).json(), true);
-    assert_eq!(node.post("/tickets/guessed", "Hello").expect(200).json(), false);
+    node.post(&page, "Still broken").expect(200);
+    node.post("/tickets/guessed", "Hello").expect_error(404, "agent_not_found");
     node.get("/tickets/guessed").expect_error(404, "agent_not_found");
     node.post(&page, "x".repeat(10_001)).expect(413);
 
-    node.post(&command, r#""close""#).expect_error(401, "unauthenticated");
-    send_as("intern", node, "POST", &command, Some(r#""close""#)).expect_error(403, "forbidden");
-    for forged in [r#"{"assign": "boss"}"#, r#"{"comment": "Works for me"}"#] {
+    node.post(&command, r#"{"close": {}}"#).expect_error(401, "unauthenticated");
+    send_as("intern", node, "POST", &command, Some(r#"{"close": {}}"#)).expect_error(403, "forbidden");
+    for forged in [r#"{"assign": {"name": "boss"}}"#, r#"{"comment": {"text": "Works for me"}}"#] {
         send_as("boss", node, "POST", &command, Some(forged)).expect_error(403, "forbidden");
     }
     let queue = "/v1/agents/default/queue/main/command";
-    send_as("boss", node, "POST", queue, Some(&format!("{id:?}"))).expect_error(403, "forbidden");
-    assert_eq!(send_as("ann", node, "POST", &command, Some(r#""close""#)).expect(200).json()["reply"], true);
-    assert_eq!(node.post(&page, "Too late").json(), false);
+    send_as("boss", node, "POST", queue, Some(r#"{"next_assignee": {}}"#)).expect_error(403, "forbidden");
+    assert_eq!(send_as("ann", node, "POST", &command, Some(r#"{"close": {}}"#)).expect(200).json()["reply"], true);
+    node.post(&page, "Too late").expect(409);
     let lines = ["It is broken", "Still broken"];
     let closed = json!({"email": "eve@example.org", "lines": lines, "assignee": "ann", "closed_by": "ann"});
     assert_eq!(node.get(&page).json(), closed);
@@ -74,7 +74,7 @@ fn customers_open_tickets_that_only_the_queue_assigns_and_only_the_staff_close()
     assert_eq!(open(node).1, "bob");
 
     let metrics = String::from_utf8(send_as("intern", node, "GET", "/metrics", None).expect(200).body).unwrap();
-    assert!(metrics.contains(r#"method="POST",path="/tickets/{id}",status="200"} 3"#), "{metrics}");
+    assert!(metrics.contains(r#"method="POST",path="/tickets/{id}",status="200"} 1"#), "{metrics}");
     cluster.nodes[0].process().signal("TERM");
     let (status, log) = (cluster.nodes[0].process().wait(START), cluster.nodes[0].logged());
     assert!(status.success() && !log.contains("is cancelled"), "{log}");
@@ -89,7 +89,7 @@ fn the_desk_continues_when_a_node_is_killed() {
     cluster.nodes[0].kill();
     let command = format!("/v1/agents/default/ticket/{id}/command");
     let close =
-        || (send_as("boss", cluster.client(1), "POST", &command, Some(r#""close""#)).status == 200).then_some(());
+        || (send_as("boss", cluster.client(1), "POST", &command, Some(r#"{"close": {}}"#)).status == 200).then_some(());
     until(START, "the ticket is closed", close);
     assert_eq!(cluster.client(2).get(&format!("/tickets/{id}")).json()["closed_by"], "boss");
     assert!(mails(cluster.client(2), 2)[1].ends_with("was closed by boss"));
@@ -101,7 +101,7 @@ fn each_command_of_a_request_has_the_client_as_its_caller() {
     let node = cluster.client(0);
     let (id, _) = open(node);
     let item = |command: Value| json!({"module": "ticket", "key": id, "command": command});
-    let body = json!({"commands": [item(json!({"assign": "eve"})), item(json!("close"))]}).to_string();
+    let body = json!({"commands": [item(json!({"assign": {"name": "eve"}})), item(json!({"close": {}}))]}).to_string();
     let answer = send_as("ann", node, "POST", "/v1/agents/default", Some(&body)).expect(200).json();
     assert_eq!((&answer["results"][0]["error"], &answer["results"][1]["reply"]), (&json!("forbidden"), &json!(true)));
     assert_eq!(node.get(&format!("/tickets/{id}")).json()["closed_by"], "ann");

@@ -15,8 +15,8 @@ const LOWEST: [&str; 2] = ["-Z", "direct-minimal-versions"];
 
 /// A script for the console of the `dev` command. The function `check` builds a sample project like a user's, and tests
 /// the project's executable with this script.
-const SMOKE_TEST_SCRIPT: &str = "command default room lobby {\"say\":{\"from\":\"ann\",\"text\":\"hi\"}}\nkill n2\n\
-                     query default room lobby {\"since\":0}\n";
+const SMOKE_TEST_SCRIPT: &str = "command default room lobby {\"say\":{\"text\":\"hi\"}}\nkill n2\n\
+                     query default room lobby {\"latest\":{}}\n";
 
 /// Resolves the dependencies twice: once with the newest versions, and once with the lowest allowed versions. Builds
 /// nothing. Fails if the newest versions need a crate that `deny.toml` bans.

@@ -101,14 +101,14 @@ impl Listener {
                 streams.fetch_add(1, Relaxed);
             }
             (None, Some(data)) => {
-                let number = self.lines + 1;
+                let number = self.lines;
                 assert_eq!(data, format!(r#"{{"number":{number},"from":"ann","text":"{}"}}"#, text(number)));
                 *observed.arrivals[self.room][self.lines].lock() = Some(self.last_event);
                 observed.max_line_bytes.fetch_max(socket_bytes, Relaxed);
                 observed.received.fetch_add(1, Relaxed);
-                self.lines = number;
+                self.lines += 1;
             }
-            (Some(_), _) => panic!("after line {} and the id {:?} came {event:?}", self.lines, self.last_id),
+            (Some(_), _) => panic!("after {} lines and the id {:?} came {event:?}", self.lines, self.last_id),
         }
         self.last_id = Some(field("id:").expect("each event has an id").to_owned());
     }
