@@ -98,10 +98,13 @@ pub use rafted_value;
 #[doc(hidden)]
 pub use serde;
 
-/// Runs the examples in the repository's README and in `docs/agents.md` as doctests.
+/// Runs the examples in the repository's README and in the manual as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/agents.md")]
+#[doc = include_str!("../../docs/collections.md")]
+#[doc = include_str!("../../docs/versions.md")]
+#[doc = include_str!("../../docs/trait.md")]
 #[doc = include_str!("../../docs/push.md")]
 #[doc = include_str!("../../docs/finding.md")]
 struct RepositoryPages;
