@@ -108,6 +108,8 @@ pub struct Problem {
     pub code: String,
     /// Distinguishes errors that have the same code.
     pub detail: Option<Detail>,
+    /// With the code `refused`, the error that the agent's method has returned, as JSON text.
+    pub refusal: Option<Box<str>>,
     /// The explanation for a person.
     pub message: String,
     /// The HTTP status, if there was an answer.
@@ -331,7 +333,7 @@ fn classify(node: &str, outcome: Outcome, proof: Proof) -> Classified {
         // A 503 proves that the request had no effect only if it carries a node's own error code. A proxy may return
         // 503 although the request ran.
         (503, Some(Code::NoLeader | Code::NotReady | Code::OtherVersion)) => (Kind::NotHappened, Retry::OnNextNode),
-        (500, Some(Code::AgentFailed)) => (Kind::Refused, Retry::Settled),
+        (500, Some(Code::AgentFailed)) | (409, Some(Code::Refused)) => (Kind::Refused, Retry::Settled),
         (500.., _) => (Kind::Unknown, Retry::OnNextNode),
         (429, Some(Code::Overloaded)) => (Kind::NotHappened, Retry::OnNextNode),
         (429, _) => (Kind::NotHappened, Retry::OnSameNode),
@@ -380,6 +382,7 @@ fn read_error(node: &str, answer: &Response) -> Problem {
         status: Some(status),
         retry_after,
         detail,
+        refusal: body.refusal.map(Into::into),
         ..Problem::new(Kind::Refused, node, &body.error, body.message)
     }
 }
@@ -394,6 +397,7 @@ impl Problem {
             code,
             message,
             detail: None,
+            refusal: None,
             status: None,
             retry_after: None,
             is_overtaken: false,
@@ -424,7 +428,8 @@ impl fmt::Display for Problem {
                 let each: Vec<String> = by_node.iter().map(|one| format!("{}: {}", one.node, one.message)).collect();
                 f.write_str(&each.join("; "))
             }
-            _ if self.is_of_a_node() => write!(f, "{code}: {message}"),
+            // The message quotes only the start of a long refusal.
+            _ if self.is_of_a_node() => write!(f, "{code}: {}", self.refusal.as_deref().unwrap_or(message)),
             _ => write!(f, "{node}: {message}"),
         }
     }

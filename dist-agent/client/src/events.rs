@@ -1,6 +1,7 @@
 //! Parses server-sent events, line by line.
 
-use serde::Deserialize;
+use std::collections::BTreeMap;
+
 use serde_json::value::RawValue;
 
 /// A server-sent event, or the part of it that was parsed so far.
@@ -36,20 +37,16 @@ impl Event {
     ///
     /// If a client subscribes to a query of an agent, each event contains the query's answer and the version of the
     /// agent's state. Each write raises that version, even if the answer stays the same. So for such events, only the
-    /// `answer` field is compared.
+    /// field `answer` or `refusal` is compared.
     pub(super) fn has_same_content(&self, last: &Event) -> bool {
         self.data == last.data || answer(&self.data).is_some_and(|own| answer(&last.data) == Some(own))
     }
 }
 
-/// Returns the `answer` field of an agent's event as raw JSON, or `None` if the event has no such field.
-fn answer(data: &str) -> Option<&str> {
-    #[derive(Deserialize)]
-    struct Answered<'a> {
-        #[serde(borrow)]
-        answer: &'a RawValue,
-    }
-    serde_json::from_str::<Answered<'_>>(data).ok().map(|found| found.answer.get())
+/// Returns the name and the raw JSON of an event's field `answer` or `refusal`, if it has one.
+fn answer(data: &str) -> Option<(&str, &str)> {
+    let fields: BTreeMap<&str, &RawValue> = serde_json::from_str(data).ok()?;
+    ["answer", "refusal"].into_iter().find_map(|name| Some((name, fields.get(name).copied()?.get())))
 }
 
 #[cfg(test)]
@@ -77,6 +74,8 @@ mod tests {
             assert!(!same(five, other) && !same(other, five), "{other}");
         }
         assert!(!same(r#"{"active":true,"version":7}"#, r#"{"active":true,"version":8}"#), "versions are compared");
+        let refused = r#"{"active":true,"version":8,"refusal":5}"#;
+        assert!(!same(five, refused) && same(refused, r#"{"active":true,"version":9,"refusal":5}"#));
         assert!(same("{}", "{}") && !same("{", "}"));
     }
 }

@@ -58,8 +58,8 @@ pytestmark = pytest.mark.skipif(not PROGRAM, reason="DIST_AGENT_PROGRAM is not s
 class Nodes:
     """Runs `nodes.py` as a subprocess, and sends commands to it."""
 
-    def __init__(self, *flags: str) -> None:
-        command = [sys.executable, str(Path(__file__).with_name("nodes.py")), PROGRAM, *flags]
+    def __init__(self, *flags: str, program: str = PROGRAM) -> None:
+        command = [sys.executable, str(Path(__file__).with_name("nodes.py")), program, *flags]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.known: dict[str, Any] = json.loads(self._read())
         self.addresses: list[str] = self.known["nodes"]

@@ -221,6 +221,7 @@ export class Client {
         }
       } catch (error) {
         signal?.throwIfAborted();
+        if (error instanceof DistAgentError) throw error;
         if (error instanceof requests.InvalidEvent) {
           throw errorOf(this.#notFromNode(request, call, 200, error.message), () => Promise.resolve());
         }
@@ -384,6 +385,7 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
    *
    * If several changes happen in quick succession, you may get only the last answer. If a node fails, the watch
    * reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the watch.
+   * If the agent's method refuses the query, the watch ends with `Refused`.
    */
   watch(query: Query, options: CallOptions = {}): AsyncGenerator<Seen<Answer>, void, undefined> {
     return this.#client.stream(requests.watch(this.#path, query), new requests.Changes<Answer>(), options);

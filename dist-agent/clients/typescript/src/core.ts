@@ -24,6 +24,8 @@
  * All times are in milliseconds.
  */
 
+import { parse } from "./json.js";
+
 /**
  * The maximum number of serials from a name's oldest open serial to its newest serial, inclusive. Nodes remember only
  * the 64 highest serials of each name.
@@ -125,6 +127,8 @@ export interface Problem {
   readonly status?: number;
   /** How long to wait before a retry. Set if the node specified a delay, or if the failure is permanent. */
   readonly retryAfter?: number | undefined;
+  /** With the code `refused`, the error that the agent's method has returned. */
+  readonly refusal?: unknown;
 }
 
 /** The next step of a call: another attempt, the successful response, or the final error. */
@@ -161,6 +165,7 @@ function classify(got: Answer | Lost): [Problem, Next] {
   if (code === "agent_failed") return [problem("refused"), "settled"];
   if (status >= 500) return [problem("unknown"), "elsewhere"];
   if (status === 429) return [problem("not happened"), code === "overloaded" ? "elsewhere" : "here"];
+  if (code === "refused") return [problem("refused"), "settled"];
   if (code === "already_done") return [problem("reply lost"), "settled"];
   if (code === "serial_too_old") return [problem("unknown"), "settled"];
   if (status === 412) return [problem("refused"), "settled"];
@@ -171,11 +176,13 @@ function classify(got: Answer | Lost): [Problem, Next] {
  * Parses the code, the message and the retry delay of an error response. If the response does not come from a node, the
  * code is `http_STATUS`, and the message quotes the start of the body.
  */
-function readError({ status, body }: Answer): { code: string; message: string; retryAfter?: number } {
+function readError({ status, body }: Answer): Omit<Problem, "kind" | "status"> {
   const text = new TextDecoder().decode(body);
   try {
     const { error: code, message, retry_after_ms: retryAfter } = JSON.parse(text) as Record<string, unknown>;
     if (typeof code === "string" && typeof message === "string") {
+      // Unlike `JSON.parse`, `parse` keeps all digits of large integers.
+      if (code === "refused") return { code, message, refusal: (parse(text) as Problem).refusal };
       return typeof retryAfter === "number" ? { code, message, retryAfter } : { code, message };
     }
   } catch {

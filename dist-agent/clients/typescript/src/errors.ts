@@ -29,9 +29,20 @@ export class DistAgentError extends Error {
  *
  * The code `forbidden` means that this client may not send the request: either its role is too low, it has no access to
  * the quota, or the agent does not allow the command from this client.
+ *
+ * The code `refused` means that the agent's method has returned an error. The same request may succeed once the agent's
+ * state has changed. If you passed your own `key`, that also applies to a delayed earlier attempt of the call.
  */
 export class Refused extends DistAgentError {
   override readonly name: "Refused" | "NotFound" | "PreconditionFailed" = "Refused";
+  /** With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `undefined`. */
+  readonly refusal: unknown;
+
+  /** @internal */
+  constructor(problem: Omit<Problem, "kind">) {
+    super(problem);
+    this.refusal = problem.refusal;
+  }
 }
 
 /** The key, agent, keyspace, quota or module does not exist. `code` shows which of them is missing. */

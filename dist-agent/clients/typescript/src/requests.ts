@@ -1,7 +1,7 @@
 /** Builds the requests of the HTTP interface, and parses their responses. Like `core.ts`, this module does no I/O. */
 
 import type { Answer as NodeAnswer } from "./core.js";
-import { ExpiryIgnored } from "./errors.js";
+import { ExpiryIgnored, Refused } from "./errors.js";
 import { parse, write, writeExact } from "./json.js";
 
 /** An HTTP request, with the function that parses its response. */
@@ -114,11 +114,12 @@ export interface AgentWithDeadLetters {
 
 /**
  * One agent's answer to `queryAll`. If the query has failed for this agent, `error` is the error code, such as
- * `agent_failed` or `too_large`.
+ * `agent_failed` or `too_large`. With the code `refused`, `refusal` is the error that the agent's method has returned.
  */
-export type AgentAnswer<Answer> =
+export type AgentAnswer<Answer> = { readonly refusal?: unknown } & (
   | { readonly key: string; readonly answer: Answer; readonly error?: undefined; readonly message?: undefined }
-  | { readonly key: string; readonly answer?: undefined; readonly error: string; readonly message: string };
+  | { readonly key: string; readonly answer?: undefined; readonly error: string; readonly message: string }
+);
 
 /** The conditions of a write. If a condition is not met, the write fails with `PreconditionFailed`. */
 export interface Conditions {
@@ -387,7 +388,7 @@ export abstract class Events<T> {
       try {
         found.push(...this.items(data, fields.get("event")?.at(-1) ?? "", fields.get("id")?.at(-1) ?? ""));
       } catch (error) {
-        throw new InvalidEvent(String(error));
+        throw error instanceof Refused ? error : new InvalidEvent(String(error));
       }
       this.hasBegun = true;
     }
@@ -405,6 +406,10 @@ export class Changes<Answer> extends Events<Seen<Answer>> {
 
   protected items(data: string): Seen<Answer>[] {
     const [seen, before] = [parse(data) as Seen<Answer>, this.#shown];
+    if ("refusal" in seen) {
+      const message = "the agent has refused the query of the watch";
+      throw new Refused({ code: "refused", message, status: 409, refusal: seen.refusal });
+    }
     this.#shown = write([seen.active, seen.answer]);
     // Skip an event that repeats the last answer. A new stream starts with the current answer, which may be unchanged
     // even if the agent's version has changed.

@@ -15,7 +15,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import * as undici from "undici";
 
-import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, START, type Agent } from "../src/index.js";
+import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, Refused, START } from "../src/index.js";
+import type { Agent } from "../src/index.js";
 
 const program = process.env["DIST_AGENT_PROGRAM"] ?? "";
 const isFull = process.env["DIST_AGENT_FULL"] !== undefined;
@@ -41,9 +42,13 @@ class Nodes {
     [this.#process, this.#lines] = [process, lines];
   }
 
-  static async start(...flags: string[]): Promise<Nodes> {
+  static start(...flags: string[]): Promise<Nodes> {
+    return Nodes.of(program, ...flags);
+  }
+
+  static async of(executable: string, ...flags: string[]): Promise<Nodes> {
     const script = join(folder, "../python/tests/nodes.py");
-    const process = spawn("python3", [script, program, ...flags], { stdio: ["pipe", "pipe", "inherit"] });
+    const process = spawn("python3", [script, executable, ...flags], { stdio: ["pipe", "pipe", "inherit"] });
     const lines = createInterface(process.stdout);
     const [line] = (await once(lines, "line")) as [string];
     return new Nodes(process, lines, JSON.parse(line) as Known);
@@ -356,6 +361,48 @@ void describe("on real nodes", { skip }, () => {
       await assert.rejects(stranger.command({ add: 1 }), { name: "NotHappened", message: /certificate/ });
     } finally {
       await secure.stop();
+    }
+  });
+});
+
+const sell = (pieces: bigint): unknown => ({ sell: { item: "tea", count: pieces } });
+const refused = (refusal: unknown): object => ({ name: "Refused", code: "refused", status: 409, refusal });
+
+void describe("with methods that refuse", { skip }, () => {
+  const open = { open: { item: "tea", count: 3 } };
+  let nodes: Nodes;
+  let client: Client;
+  before(async () => {
+    nodes = await Nodes.of(join(program, "../examples/refusing"));
+    client = new Client(nodes.known.nodes, { timeout });
+  });
+  after(() => nodes.stop());
+
+  test("each command gets its own refusal", async () => {
+    const [shop, large] = [client.agent("acme", "shop", "a"), 2n ** 60n];
+    await shop.command(open);
+    const check = (missing: bigint): Promise<void> =>
+      assert.rejects(shop.command(sell(3n + missing)), refused({ too_few: { missing } }));
+    await check(large);
+    // The client batches concurrent commands.
+    await Promise.all(Array.from({ length: 200 }, (_, number) => check(large + BigInt(number))));
+    const commands = [5n, 1n].map((pieces) => ({ module: "shop", key: "a", command: sell(pieces) }));
+    const [first, second] = await client.commands("acme", commands);
+    assert.ok(first?.error instanceof Refused);
+    assert.deepEqual([first.error.refusal, second], [{ too_few: { missing: 2 } }, { reply: 2 }]);
+  });
+
+  test("queries and watches report refusals", async () => {
+    for (const [method, answer, refusal] of [["count", 3, { unknown: "tea" }], ["check", null, null]] as const) {
+      const [shop, query] = [client.agent("acme", "shop", method), { [method]: { item: "tea" } }];
+      await shop.command(open);
+      const watch = shop.watch(query);
+      assert.equal((await watch.next()).value?.answer, answer);
+      await shop.command(sell(3n));
+      await assert.rejects(watch.next(), refused(refusal));
+      await assert.rejects(shop.query(query), refused(refusal));
+      const row = (await collect(client.queryAll("acme", "shop", query))).find(({ key }) => key === method);
+      assert.deepEqual([row?.error, row?.refusal], ["refused", refusal]);
     }
   });
 });

@@ -136,6 +136,8 @@ class Problem:
     retry_after: float | None = None
     """How long to wait before a retry, in seconds. Set if the node specified a delay, or if the failure is
     permanent."""
+    refusal: object = None
+    """With the code `refused`, the error that the agent's method has returned."""
 
 
 Step = Send | Answer | Problem
@@ -177,6 +179,9 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
             return problem(Kind.NOT_HAPPENED), Next.ELSEWHERE
         case 429, _:
             return problem(Kind.NOT_HAPPENED), Next.HERE
+        case 409, "refused":
+            refusal = json.loads(got.body).get("refusal")
+            return Problem(Kind.REFUSED, code, message, got.status, refusal=refusal), Next.SETTLED
         case 409, "already_done":
             return problem(Kind.REPLY_LOST), Next.SETTLED
         case 409, "serial_too_old":

@@ -39,7 +39,17 @@ class Refused(DistAgentError):
 
     The code `forbidden` means that this client may not send the request: either its role is too low, it has no access
     to the quota, or the agent does not allow the command from this client.
+
+    The code `refused` means that the agent's method has returned an error. The same request may succeed once the
+    agent's state has changed. If you passed your own `key`, that also applies to a delayed earlier attempt of the call.
     """
+
+    refusal: Any
+    """With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `None`."""
+
+    def __init__(self, problem: Problem | _Report) -> None:
+        super().__init__(problem)
+        self.refusal = problem.refusal if isinstance(problem, Problem) else None
 
 
 class NotFound(Refused):

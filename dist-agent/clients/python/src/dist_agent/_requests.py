@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
-from ._core import Answer
-from ._errors import ExpiryIgnored
+from ._core import Answer, Kind, Problem
+from ._errors import ExpiryIgnored, Refused
 
 T = TypeVar("T")
 
@@ -160,6 +160,8 @@ class AgentAnswer:
     """The error code if the query has failed for this agent, such as `agent_failed` or `too_large`."""
     message: str | None = None
     """The human-readable description of the error."""
+    refusal: Any = None
+    """With the error `refused`, the error that the agent's method has returned."""
 
 
 def agent_path(quota: str, module: str, key: str) -> str:
@@ -214,7 +216,7 @@ def answer_page(
     def read(answer: Answer) -> tuple[list[AgentAnswer], str | None]:
         found = _parsed(answer.body)
         rows = [
-            AgentAnswer(row["key"], None, row["error"], row["message"])
+            AgentAnswer(row["key"], None, row["error"], row["message"], row.get("refusal"))
             if "error" in row
             else AgentAnswer(row["key"], row["answer"])
             for row in found["agents"]
@@ -368,6 +370,9 @@ class Changes(Events[Seen]):
 
     def _items(self, _kind: str, _event_id: str, data: bytes, /) -> list[Seen]:
         event = _parsed(data)
+        if "refusal" in event:
+            message = "the agent has refused the query of the watch"
+            raise Refused(Problem(Kind.REFUSED, "refused", message, 409, refusal=event["refusal"]))
         seen = Seen(event["active"], event.get("version"), event.get("answer"))
         before, self._shown = self._shown, json.dumps([seen.active, seen.answer])
         # Skip an event that repeats the last answer. A new stream starts with the current answer, which may be

@@ -190,7 +190,7 @@ class Agent:
 
         If several changes happen in quick succession, you may get only the last answer. If a node fails, the watch
         reconnects to another node, and continues until you leave the loop. `timeout` applies only to starting the
-        watch.
+        watch. If the agent's method refuses the query, the watch ends with `Refused`.
         """
         return self._client._stream(requests.watch(self._path, query), Changes(), timeout, Stop())
 
