@@ -15,8 +15,8 @@ use dist_agent_core::node_support::duration::duration;
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
-    AgentArgs, DeadLetterArgs, EffectArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MaxAgeArgs, OnceArgs,
-    QueryAllArgs, Unsure, ValueArgs,
+    AgentArgs, AgentName, DeadLetterArgs, EffectArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MaxAgeArgs,
+    OnceArgs, QueryAllArgs, RowArgs, Unsure, ValueArgs,
 };
 
 /// The default addresses for `ctl`: those of the three nodes that `dev` starts. All three are listed, so that `ctl`
@@ -95,6 +95,15 @@ pub(crate) enum CtlCommand {
     Watch(AgentArgs),
     /// Prints each message that an agent sends to its listeners. Runs until you interrupt it
     Listen(ListenArgs),
+    /// Shows an agent's state, and lists its collections
+    Show(AgentName),
+    /// Prints one line for each row of an agent's collection. The rows are read in pages, each at a different moment
+    Rows(RowArgs),
+    /// Lists the methods of agents, each with its description and a request to fill in
+    Methods {
+        /// The module (agent type) whose methods to list. The default is all modules
+        module: Option<String>,
+    },
     /// Lists dead letters (effects that have failed permanently), sends them again, or drops them
     DeadLetters(DeadLetterArgs),
     /// Lists the effects that wait to be carried out, or gives one up

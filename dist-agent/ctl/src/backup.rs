@@ -190,7 +190,7 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
             saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
         }
         saved.counts.add(&block, None);
-        progress.print_if_due(&saved.counts);
+        progress.print_if_due(&block, &saved.counts);
         out.write_all(&body).map_err(failed)?;
         unsynced_bytes += body.len();
         if unsynced_bytes >= MAX_UNSYNCED_BYTES {
@@ -252,18 +252,31 @@ pub(super) fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> CtlErro
 pub(super) struct Progress {
     what: &'static str,
     printed_at: Instant,
+    /// The rows of the large agent that is in progress.
+    rows: usize,
 }
 
 impl Progress {
     pub(super) fn new(what: &'static str) -> Self {
-        Self { what, printed_at: Instant::now() }
+        Self { what, printed_at: Instant::now(), rows: 0 }
     }
 
-    pub(super) fn print_if_due(&mut self, counts: &Counts) {
+    pub(super) fn print_if_due(&mut self, block: &Block, counts: &Counts) {
+        let line = self.line_after(block, counts);
         if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            eprintln!("{} so far: {}", self.what, counts.text());
+            eprintln!("{line}");
             self.printed_at = Instant::now();
         }
+    }
+
+    fn line_after(&mut self, block: &Block, counts: &Counts) -> String {
+        let line = format!("{} so far: {}", self.what, counts.text());
+        let Block::Rows { agent, rows, .. } = block else {
+            self.rows = 0;
+            return line;
+        };
+        self.rows += rows.iter().count();
+        format!("{line}; now at row {} of {agent:?}", self.rows)
     }
 }
 
@@ -294,6 +307,15 @@ mod tests {
 
     use super::super::requests::failed;
     use super::*;
+
+    #[test]
+    fn the_progress_counts_the_rows_of_a_large_agent() {
+        let one_row = raft_kv::RowBatch(b"\x01\0\x02\0\0\0kv".to_vec());
+        let (rows, mut progress) = (Block::Rows { agent: "a".into(), stamp: 1, rows: one_row }, Progress::new("saved"));
+        for (block, part) in [(&rows, "row 1 of"), (&rows, "row 2 of"), (&Block::End, "agents"), (&rows, "row 1 of")] {
+            assert!(progress.line_after(block, &Counts::default()).contains(part), "{part}");
+        }
+    }
 
     #[test]
     fn a_backup_is_retried_if_the_shards_could_not_be_paused() {

@@ -110,6 +110,7 @@ fn answer(data: &str) -> String {
     match serde_json::from_str(data) {
         Ok(AgentEvent { active: false, .. }) => "not active".to_owned(),
         Ok(AgentEvent { answer: Some(answer), .. }) => answer.to_string(),
+        Ok(AgentEvent { refusal: Some(refusal), .. }) => format!("refused: {refusal}"),
         Ok(AgentEvent { version: Some(version), .. }) => format!("version {version}"),
         _ => data.to_owned(),
     }

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod agent_requests;
+mod inspecting;
 mod lists;
 mod restore;
 mod backup;
@@ -205,6 +206,9 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
+        CtlCommand::Show(agent) => inspecting::show(client, agent),
+        CtlCommand::Rows(rows) => return inspecting::rows(client, rows, args.output).map(|()| None),
+        CtlCommand::Methods { module } => inspecting::methods(client, module.as_deref()),
         CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
         CtlCommand::Effects(args) => effects::waiting(client, args),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),

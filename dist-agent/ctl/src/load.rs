@@ -232,7 +232,9 @@ impl Load<'_> {
                     is_node_failing |= status >= 500 && code != Some(Code::NotRun);
                     obstacle.get_or_insert_with(|| format!("line {}: {error}: {message}", chunk.line(row)));
                 }
-                _ if is_new || code == Some(Code::AgentFailed) => self.fail(chunk, row, &format!("{error}: {message}")),
+                _ if is_new || matches!(code, Some(Code::AgentFailed | Code::Refused)) => {
+                    self.fail(chunk, row, &format!("{error}: {message}"));
+                }
                 // The node has rejected a retry of this line. An earlier attempt may have run the line anyway, because
                 // a node may reject a line before it looks up the idempotency key.
                 _ => self.fail(chunk, row, &format!("{error}: {message}; {MAY_HAVE_RUN}")),

@@ -94,7 +94,7 @@ fn answer(row: &KeyAnswer) -> &str {
 }
 
 fn message(row: &KeyAnswer) -> String {
-    printable(row.message.as_deref().unwrap_or_default())
+    row.refusal.as_ref().map_or_else(|| printable(row.message.as_deref().unwrap_or_default()), ToString::to_string)
 }
 
 /// The rows with the largest numbers so far. Of two rows with the same number, the one with the smaller key wins.

@@ -8,6 +8,7 @@
 //! letters*, which an operator can send or drop later.
 
 pub(super) mod offline;
+mod row_check;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -22,6 +23,7 @@ use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_
 use dist_agent_dev::signals;
 use serde_json::json;
 
+use self::row_check::RowCheck;
 use super::backup::{Counts, Progress, file_error, retry_for, time_text};
 use super::{Answer, Client, CtlError};
 
@@ -159,6 +161,7 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
     let done = if query.check { "checked" } else { "restored" };
     let (mut totals, mut progress) = (Totals { moment: survey.moment, ..Totals::default() }, Progress::new(done));
     let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
+    let mut rows = RowCheck::default();
     let sent = for_each_block(file, |block, bytes| {
         if let Block::Agents { agents, .. } = block {
             may_hold = query.hold && !query.check;
@@ -167,14 +170,18 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
             }
         }
         let call = routes::RESTORE.at(&[]).query(&query).bytes(bytes.to_vec());
-        let answer = retry_for(client.timeout, || client.ask(&call))?.body;
+        let mut answer = retry_for(client.timeout, || client.ask(&call))?.body;
+        if query.check {
+            rows.add(block);
+            rows.correct(block, &mut answer);
+        }
         totals.restored.add(block, Some(answer.restored));
         totals.kept.add(block, Some(answer.kept));
         totals.expired += answer.expired;
         totals.changed += answer.changed;
         totals.failed.extend(answer.failed);
         totals.held.extend(answer.held);
-        progress.print_if_due(&totals.restored);
+        progress.print_if_due(block, &totals.restored);
         Ok(())
     });
     match sent {

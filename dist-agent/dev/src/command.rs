@@ -25,13 +25,16 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 24] = [
+pub const CTL_NAMES: [&str; 27] = [
     "command",
     "load",
     "query",
     "query-all",
     "watch",
     "listen",
+    "show",
+    "rows",
+    "methods",
     "dead-letters",
     "effects",
     "end",
@@ -69,6 +72,7 @@ Nodes (kill, start, pause and resume also accept `all` as NODE):
   remove NODE                    remove a killed node; its replicas are rebuilt on the other nodes
 
 Agents:
+  methods [MODULE]               list the methods of agents, each with a line to fill in
   command QUOTA MODULE KEY JSON  send a command to an agent, and create QUOTA if it does not exist
                                  example: command default counter a {\"add\":1}
   query QUOTA MODULE KEY JSON    send a query to an agent
@@ -87,7 +91,7 @@ Keys and shards:
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
   agents, backup, dead-letters, delete, effects, end, events, get, groups, keyspace, listen, load, query-all,
-  quota, recover, restore, top, upgrade, wait-safe, watch, watch-keys, workers
+  quota, recover, restore, rows, show, top, upgrade, wait-safe, watch, watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

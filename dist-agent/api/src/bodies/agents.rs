@@ -109,8 +109,8 @@ answers! {
     RowPage { rows: Vec<Row>, next?: String }
     Row {
         /// The number of a list's item, or the key of a map.
-        key: serde_json::Value,
-        value: serde_json::Value,
+        key: RawJson,
+        value: RawJson,
     }
     AgentList { agents: Vec<AgentRow>, next?: String }
     /// `letters` and `last_reason` need the parameter `dead_letters`. `waiting` and `oldest` need `effects_waiting`.

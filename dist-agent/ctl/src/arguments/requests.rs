@@ -28,6 +28,32 @@ pub(crate) struct AgentArgs {
     pub(crate) json: JsonArgs,
 }
 
+/// The address of an agent.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct AgentName {
+    /// The quota (tenant) that the agent belongs to
+    pub(crate) quota: String,
+    /// The agent's module (its type), such as `list`
+    pub(crate) module: String,
+    /// The agent's key
+    pub(crate) key: String,
+}
+
+/// The arguments of `ctl rows`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(crate) struct RowArgs {
+    #[command(flatten)]
+    pub(crate) agent: AgentName,
+    /// The name of the collection, as `ctl show` lists it
+    pub(crate) collection: String,
+    /// Begin with the highest key, which is the newest item of a list
+    #[arg(long)]
+    pub(crate) reverse: bool,
+    /// Print at most this many rows. The default is all rows
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) limit: Option<u64>,
+}
+
 /// Allows a read to return an old answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub(crate) struct MaxAgeArgs {

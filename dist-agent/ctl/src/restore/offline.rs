@@ -11,13 +11,16 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 
+use super::row_check::RowCheck;
 use super::{Totals, checked, for_each_block};
 use crate::{Answer, CtlError};
 
 pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let (mut totals, mut quotas) = (Totals::default(), HashSet::from([DEFAULT_QUOTA.to_owned()]));
+    let mut rows = RowCheck::default();
     for_each_block(file, |block, _| {
+        rows.add(block);
         // The number of the block's items that a restore would write. `None` stands for all of them.
         let mut count = None;
         match block {
@@ -35,7 +38,8 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
             Block::Agents { agents, .. } => {
                 let before = totals.failed.len();
                 totals.failed.extend(agents.iter().filter_map(|(key, cell)| {
-                    check_agent(registry, &quotas, key, cell).err().map(|reason| format!("{key}: {reason}"))
+                    let checked = check_agent(registry, &quotas, key, cell).and_then(|()| rows.check(key, cell));
+                    checked.err().map(|reason| format!("{key}: {reason}"))
                 }));
                 count = Some(agents.len() - (totals.failed.len() - before));
             }

@@ -101,7 +101,10 @@ pub(in crate::node::http) async fn rows(
     let query = RowsQuery { collection: collection.stored_name.to_owned(), after, limit, is_reverse };
     let (found, more) = serving.agents.stored_rows(&id, query, options.timeout()).await?;
     let next = found.last().filter(|_| more).map(|(key, _)| URL_SAFE_NO_PAD.encode(key));
-    let rows = found.iter().map(|(key, value)| (collection.show)(key, value).map(|(key, value)| Row { key, value }));
+    // A `Value` is always valid JSON.
+    let raw = |value: Value| serde_json::value::to_raw_value(&value).unwrap_or_default();
+    let row = |(key, value)| Row { key: raw(key), value: raw(value) };
+    let rows = found.iter().map(|(key, value)| (collection.show)(key, value).map(row));
     let unreadable = |error| ApiError::new(Code::OtherVersion, format!("this node cannot show the rows: {error}"));
     Answer::json(&RowPage { rows: rows.collect::<Result<_, _>>().map_err(unreadable)?, next })
 }

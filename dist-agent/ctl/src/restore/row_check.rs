@@ -1,0 +1,43 @@
+//! Checks that a backup has all rows of its large agents. The blocks with an agent's rows directly precede the agent.
+
+use dist_agent_api::bodies::RestoreCounts;
+use dist_agent_core::agents::saved_rows::missing_rows;
+use dist_agent_core::node_support::backup::Block;
+
+/// Counts the rows in the latest run of blocks that belong to one agent.
+#[derive(Debug, Default)]
+pub(super) struct RowCheck {
+    agent: String,
+    stamp: u64,
+    count: u64,
+    /// Keys increase. Comparing with this one keeps a repeated block from hiding a missing block.
+    last_key: Option<Vec<u8>>,
+}
+
+impl RowCheck {
+    pub(super) fn add(&mut self, block: &Block) {
+        let Block::Rows { agent, stamp, rows } = block else { return };
+        if (agent, *stamp) != (&self.agent, self.stamp) {
+            *self = Self { agent: agent.clone(), stamp: *stamp, ..Self::default() };
+        }
+        self.count += rows.iter().filter(|(key, _)| Some(*key) > self.last_key.as_deref()).count() as u64;
+        self.last_key = self.last_key.take().max(rows.iter().last().map(|(key, _)| key.to_vec()));
+    }
+
+    /// Corrects a node's answer to a dry run. The node sees each block alone, so it cannot notice missing rows.
+    pub(super) fn correct(&self, block: &Block, answer: &mut RestoreCounts) {
+        let Block::Agents { agents, .. } = block else { return };
+        for (key, reason) in agents.iter().filter_map(|(key, cell)| Some((key, self.check(key, cell).err()?))) {
+            answer.restored = answer.restored.saturating_sub(1);
+            answer.failed.push(format!("{key}: {reason}"));
+        }
+    }
+
+    pub(super) fn check(&self, agent: &str, cell: &[u8]) -> Result<(), String> {
+        let Some((stamp, needed)) = missing_rows(cell) else { return Ok(()) };
+        match if (agent, stamp) == (&self.agent, self.stamp) { self.count } else { 0 } {
+            found if found == needed => Ok(()),
+            found => Err(format!("the file has {found} of its {needed} rows: use another backup")),
+        }
+    }
+}
