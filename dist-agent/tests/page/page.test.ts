@@ -93,6 +93,41 @@ void describe("the page", () => {
     await page.context().close();
   });
 
+  test("methods are offered, and a collection is paged from both ends", async () => {
+    const commands = Array.from({ length: 60 }, (_, value) => ({ module: "list", key: "a/b", command: { append: { value } } }));
+    const headers = { "X-Timeout-Ms": `${PATIENCE}` };
+    assert.ok((await fetch(`${proxy?.page}v1/agents/acme`, { method: "POST", headers, body: JSON.stringify({ commands }) })).ok);
+    const page = await open("#/agents/acme/list/a%2Fb");
+    const click = (name: string): Promise<void> => page.getByRole("button", { name, exact: true }).click();
+    const [body, text] = [page.getByRole("textbox", { name: "as JSON" }), "<img src=x onerror=alert(1)>"];
+    await body.fill("edited");
+    await page.getByRole("radio", { name: "query" }).check();
+    await click("append");
+    await page.getByText("Appends a value").waitFor();
+    assert.deepEqual(JSON.parse(await body.inputValue()), { append: { keep: null, value: null } });
+    assert.ok(await page.getByRole("radio", { name: "command" }).isChecked());
+    await body.fill(JSON.stringify({ append: { value: { tag: "img", text } } }));
+    await click("Send");
+    await page.getByText("61 rows").waitFor();
+    await click("count");
+    await page.getByText("Returns the number of values").waitFor();
+    await click("Send");
+    await page.locator("[role=status] pre", { hasText: "61" }).waitFor();
+    const keys = page.getByRole("region", { name: "Rows of items" }).locator("tbody th");
+    const turns = [["First rows", 0], ["Next", 25], ["Next", 50], ["Last rows", 60], ["Next", 35], ["Previous", 60]] as const;
+    for (const [name, first] of turns) {
+      await click(name);
+      await keys.first().getByText(`${first}`, { exact: true }).waitFor();
+      const isLast = await page.getByRole("button", { name: "Next" }).isDisabled();
+      assert.deepEqual([await keys.count(), isLast], first === 50 ? [11, true] : [25, false]);
+    }
+    await page.locator("td", { hasText: text }).waitFor();
+    assert.equal(await page.locator("main img").count(), 0);
+    await page.evaluate(axe.source);
+    await accessible(page);
+    await page.context().close();
+  });
+
   test("all agents of a type are queried, and sorted by a number in their answers", async () => {
     for (const [key, used] of [["a", 9], ["<b>", 30], ["c", 10]] as const) {
       const url = `${nodes?.known.nodes[0]}/v1/agents/default/register/${encodeURIComponent(key)}/command`;

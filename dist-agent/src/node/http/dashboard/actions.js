@@ -2,7 +2,7 @@
 
 import { fill, h } from "./dom.js";
 import { foresee, plural, pretty, python, without, word } from "./numbers.js";
-import { button, code, copy, link, note, number, sign, table, text as textColumn } from "./parts.js";
+import { button, code, copy, link, note, number, sign, table, text as textColumn, told } from "./parts.js";
 import { ask, ctl, list, may, path, state, token } from "./state.js";
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
@@ -163,6 +163,10 @@ const EXAMPLES = {
 	budget: ['{"take": {"tokens": 1}}', '"usage"'],
 };
 
+/** A module's methods. A user who is limited to quotas may not read them. */
+const methodsOf = (type) =>
+	(!state.me?.quotas && told("v1/modules", true)?.modules.find(({ name }) => name === type)?.methods) || [];
+
 /** The inputs and answers of the form, by agent. */
 const trials = new Map();
 
@@ -175,7 +179,7 @@ export function tryIt(agent) {
 	const id = path(...agent);
 	const kinds = may("write") ? ["command", "query"] : ["query"];
 	const [command, query] = EXAMPLES[agent[1]] ?? ["{}", "null"];
-	const trial = trials.get(id) ?? { kind: kinds[0], command, query };
+	const trial = trials.get(id) ?? { kind: kinds[0], command, query, picks: 0 };
 	const { kind } = trial;
 	const change = (other) => {
 		trials.set(id, Object.assign(trial, other));
@@ -211,9 +215,18 @@ export function tryIt(agent) {
 		return h("label", h("input", { type: "radio", name: "kind", checked: name === kind, onchange }), ` ${name} `);
 	};
 	const oninput = (event) => change({ [kind]: event.target.value, open: null });
+	const methods = methodsOf(agent[1]).filter((method) => kinds.includes(method.kind));
+	const picked = methods.find(({ name }) => name === /^[\s{]*"(.*?)"/.exec(trial[kind])?.[1]);
+	const offer = (method) => button(method.name, () => {
+		change({ kind: method.kind, [method.kind]: pretty(method.body), picks: trial.picks + 1, open: null });
+	}, { title: method.description, "aria-pressed": `${method === picked}` });
+	// An edited textarea ignores new content, so each pick needs a new element.
+	const field = { key: kind + trial.picks, rows: Math.min(12, Math.max(4, trial[kind].split("\n").length)), oninput };
 	return h("form", { onsubmit, key: id }, [
-		h("p", kinds.map(choice)),
-		h("textarea", { key: kind, "aria-label": `The ${kind}, as JSON`, rows: 4, spellcheck: "false", oninput }, trial[kind]),
+		methods.length > 0 && h("p.row", h("span.note", "Methods"), methods.map(offer)),
+		picked && note(picked.description),
+		h("p", { key: `kinds ${trial.picks}` }, kinds.map(choice)),
+		h("textarea", { ...field, "aria-label": `The ${kind}, as JSON`, spellcheck: "false" }, trial[kind]),
 		h("p.row", h("button.act", "Send"), h("span.note", "Copy as"), Object.keys(SAMPLES).map(sample)),
 		trial.sample && h("pre", { key: "sample", tabindex: 0 }, trial.sample),
 		h("div", { key: "answer", role: "status" }, trial.answer),

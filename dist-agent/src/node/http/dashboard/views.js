@@ -171,7 +171,43 @@ function effects(title, rows, names, verbs) {
 	return rows.length > 0 && card(title, "", table(title, columns, named));
 }
 
-const agent = (...names) => [agentState(names), known(`v1/agents/${path(...names)}/effects`, (its) => [
+/** The open collection: its path, its direction, and the cursors that lead to the current page. */
+let paging = {};
+
+const rowsPath = ({ at = "", isReverse = false, cursors = [] }) =>
+	`${at}?limit=25&reverse=${isReverse}${cursors.length ? `&cursor=${cursors.at(-1)}` : ""}`;
+
+const turn = (label, other, props) => p.button(label, () => {
+	state.answers.delete(rowsPath(paging));
+	paging = { ...paging, ...other };
+	state.look();
+	state.draw();
+}, props);
+
+function rowPage(name) {
+	const [{ cursors }, what] = [paging, rowsPath(paging)];
+	const next = p.told(what)?.next;
+	const cell = (value) => h("div.long", { tabindex: 0 }, n.pretty(value).replace(/\n */g, " "));
+	const columns = ["key", "value"].map((field) => text(field, (row) => cell(row[field]), ""));
+	return [
+		h("p.row", [
+			turn("Previous", { cursors: cursors.slice(0, -1) }, { disabled: !cursors.length }),
+			`Page ${cursors.length + 1}`,
+			turn("Next", { cursors: [...cursors, next] }, { disabled: !next }),
+		]),
+		known(what, ({ rows }) => table(`Rows of ${name}`, columns, rows, undefined, ({ key }) => n.pretty(key))),
+	];
+}
+
+const collections = (names) => p.told(`v1/agents/${path(...names)}`)?.collections?.map(({ name, rows, bytes }) => {
+	const at = `v1/agents/${path(...names, "collections", name)}`;
+	const end = (label, isReverse) =>
+		turn(label, { at, isReverse, cursors: [] }, { "aria-pressed": `${paging.at === at && paging.isReverse === isReverse}` });
+	const ends = h("div.row", `${n.plural(rows, "row")}, ${n.bytes(bytes)}`, end("First rows", false), end("Last rows", true));
+	return card(`Collection ${name}`, ends, paging.at === at && rowPage(name));
+});
+
+const agent = (...names) => [agentState(names), collections(names), known(`v1/agents/${path(...names)}/effects`, (its) => [
 	effects("Dead letters", its.dead_letters, names, ["Resend", "Drop"]),
 	effects("Waiting effects", its.waiting, names, ["Give up"]),
 ])];
