@@ -166,8 +166,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer, topic and budget.
-    /// If your program has its own module named `topic` or `budget`, that module is used instead.
+    /// Adds the built-in [modules] of the `dist-agent` program: counter, register, log, lease, timer, list, schedule,
+    /// topic and budget. If your program has its own module with one of the last four names, yours is used instead.
     pub fn built_in_modules(mut self) -> Self {
         self.has_built_in_modules = true;
         self.agent::<modules::Counter>()
