@@ -437,6 +437,11 @@ impl<K: KeyedValue> Shard<K> {
         self.ownership.served().into_iter().flat_map(|range| self.cells.iter(range))
     }
 
+    /// Returns the rows of all keys, including garbage.
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
     /// Returns the earliest deadline of the keys that the shard serves.
     pub fn next_deadline(&self) -> Option<LogTime> {
         self.cells.next_deadline(self.ownership.served()?)

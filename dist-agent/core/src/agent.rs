@@ -33,7 +33,7 @@ use crate::id::AgentId;
 use crate::listeners::feed::Told;
 use crate::methods::context::Context;
 use crate::versions::Versions;
-use crate::versions::stored_state::HandlerError;
+use crate::versions::stored_state::{HandlerError, StoredState};
 
 /// An agent type. A value of the implementing type is the state of one agent. Most programs let
 /// [`#[agent]`](macro@crate::agent) implement this trait.
@@ -239,6 +239,12 @@ pub trait Agent: Wire {
     /// The module of [`Upgrade::Former`](crate::Upgrade::Former).
     #[doc(hidden)]
     fn former() -> Option<module_registry::Successor> {
+        None
+    }
+
+    /// If the state is one of the former agent, reads it with its collections, and converts it.
+    #[doc(hidden)]
+    fn read_converted(_: &module_registry::Inputs<'_>, _: StoredState<'_>) -> Option<Result<Self, HandlerError>> {
         None
     }
 

@@ -93,3 +93,6 @@ impl Untyped {
         F::read(row).unwrap_or_else(|error| abort(error))
     }
 }
+
+#[cfg(test)]
+mod model_tests;

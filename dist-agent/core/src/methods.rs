@@ -33,7 +33,7 @@ pub trait Methods: Agent {
 /// with `#[agent("name", version = N)]`, where `N` is one above the last version of the former code.
 ///
 /// The former code stays in your program. It serves requests of older programs until an agent's first new command,
-/// which converts the state. Collections whose names are unchanged keep their rows, unless `state` fills them.
+/// which converts the state.
 #[diagnostic::on_unimplemented(
     message = "`version = N` needs the former code: write `impl dist_agent::Upgrade for {Self}`"
 )]
@@ -42,6 +42,9 @@ pub trait Upgrade: Agent {
     type Former: Agent;
 
     /// Converts a state. Queries call this, too, until a command has stored the result.
+    ///
+    /// To keep a collection, move it to the field of the same name, with [`List::retyped`](crate::List::retyped) if
+    /// needed. All other collections of the former agent are deleted.
     fn state(former: Self::Former) -> Self;
 
     /// Converts a command for an agent that is already converted, such as an effect that was still waiting.
@@ -105,14 +108,14 @@ pub mod generated {
     pub use {super::description::*, schemars, serde_json::Value as AnyJson};
 
     pub use super::{Continuation, Methods, TakesCommands, TakesQueries};
-    pub use crate::agent::module_registry::Successor;
+    pub use crate::agent::module_registry::{Inputs, Successor};
     pub use crate::collections::Field;
     pub use crate::collections::key::Key;
     pub use crate::collections::row::{Declared, Native};
     pub use crate::forms::ROWS_FORMS;
     pub use crate::versions::conversions::{read_command, read_former_state};
     pub use crate::versions::foreign::{Foreign, ForeignType};
-    pub use crate::versions::stored_state::HandlerError;
+    pub use crate::versions::stored_state::{HandlerError, StoredState};
 
     /// `Returned::<T>::IS_RESULT` is whether `T` is a `Result`, because an inherent constant hides that of a trait.
     pub struct Returned<T>(T);

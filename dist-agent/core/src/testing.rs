@@ -240,11 +240,12 @@ impl<A: Tells> TestAgent<'_, A> {
 
 impl Effect {
     /// Decodes the command that this effect sends to an agent of type `A`. Returns `None` if the effect is not a
-    /// command to such an agent, or if `A` cannot read the command's version.
+    /// command to such an agent, or if `A` can read the command's version only with handwritten code.
     pub fn as_command<A: Agent>(&self) -> Option<(AgentId, A::Command)> {
         let kind = self.0.as_ref().ok()?;
         let (id, (version, command)) = (AgentId::from_stored(&kind.target()).ok()?, kind.command()?);
-        (id.module() == A::MODULE).then(|| Some((id, read_command::<A>(version, command).ok()?)))?
+        let is_known = version == A::VERSION || A::versions().is_some_and(|versions| versions.cover(version));
+        (id.module() == A::MODULE && is_known).then(|| Some((id, read_command::<A>(version, command).ok()?)))?
     }
 
     /// The sink and the payload; `None` if this effect is a command.

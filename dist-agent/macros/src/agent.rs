@@ -77,7 +77,7 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
         return Err(Error::new(options.name.span(), message));
     };
     let scope = Scope::new(&mut items);
-    let found = find_state(&items, [ident.to_string(), options.name.value().to_snake_case()]);
+    let found = find_state(&items, [ident.to_string(), options.name.value().to_snake_case()])?;
     let Some(syn::Item::Struct(state)) = found.map(|at| items.remove(at)) else {
         return Err(Error::new(ident.span(), "this module has no agent: add a struct, and an `impl` with `pub fn`s"));
     };
@@ -114,18 +114,24 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
     })
 }
 
-/// Finds the struct that has one of these names. If there is none, finds the first struct that has methods.
-fn find_state(items: &[syn::Item], names: [String; 2]) -> Option<usize> {
+/// Finds the struct that has one of these names. If there is none, finds the only struct that has methods.
+fn find_state(items: &[syn::Item], names: [String; 2]) -> syn::Result<Option<usize>> {
     let has_methods = |name: &Ident| {
         items.iter().any(|item| matches!(item, syn::Item::Impl(block) if block.trait_.is_none() && last_name(&block.self_ty) == Some(name)))
     };
     let structs = items.iter().enumerate().filter_map(|(at, item)| match item {
         syn::Item::Struct(item) if has_methods(&item.ident) => {
-            Some((!names.contains(&item.ident.to_string().to_snake_case()), at))
+            Some((!names.contains(&item.ident.to_string().to_snake_case()), at, &item.ident))
         }
         _ => None,
     });
-    structs.min().map(|(_, at)| at)
+    match (structs.clone().min(), structs.count()) {
+        (Some((true, _, name)), 2..) => Err(Error::new(
+            name.span(),
+            "several structs could be the agent: name the module after the right one, as in `mod chat_room`",
+        )),
+        (found, _) => Ok(found.map(|(_, at, _)| at)),
+    }
 }
 
 impl Agent {

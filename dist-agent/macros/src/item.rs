@@ -126,11 +126,15 @@ pub fn has_serde_option(attributes: &[Attribute], name: &str) -> bool {
     of_serde.any(|attribute| mentions(attribute.meta.to_token_stream(), &|option| option == name))
 }
 
-/// Returns the options for serde's derives, without those that the user has set.
-pub fn serde_options(ty: &DeriveInput) -> TokenStream {
+/// Returns the options for serde's derives, without those that the user has set. `is_strict` refuses unknown fields.
+pub fn serde_options(ty: &DeriveInput, is_strict: bool) -> TokenStream {
     let defaults =
         [("rename_all", quote!(rename_all = "snake_case")), ("deny_unknown_fields", quote!(deny_unknown_fields))];
-    let options = defaults.into_iter().filter(|(name, _)| !has_serde_option(&ty.attrs, name)).map(|(_, option)| option);
+    let options = defaults
+        .into_iter()
+        .take(1 + usize::from(is_strict))
+        .filter(|(name, _)| !has_serde_option(&ty.attrs, name))
+        .map(|(_, option)| option);
     // Spell out the crate's path, because serde takes it as a string, in which `$crate` does not work.
     quote!(#[serde(crate = "::dist_agent::serde", #(#options),*)])
 }

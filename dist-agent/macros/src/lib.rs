@@ -73,7 +73,7 @@ impl Input {
         let derive = quote!(#[derive(#dist_agent::serde::Serialize, #dist_agent::serde::Deserialize)]);
         let json = items
             .iter()
-            .map(|item| is_json.then(|| serde_options(&item.written)).map(|options| quote!(#derive #options)));
+            .map(|item| is_json.then(|| serde_options(&item.written, true)).map(|options| quote!(#derive #options)));
         let declared = items.iter().map(|item| item.declared(is_json));
         let versions = Block::new(&dist_agent, &items)?.declared();
         Ok(quote! {

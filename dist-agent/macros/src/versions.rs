@@ -21,7 +21,7 @@ use syn::{Attribute, Member};
 use crate::item::{FIRST, Field, Item, Style, mentions, text};
 
 const CHANGES_ELSEWHERE: &str =
-    "this type has the `#[since]` versions of another module: write `#[foreign]` before its `use` line";
+    "this type has the `#[since]` versions of another module: declare a copy of it in this module";
 
 /// The types of one `messages!` invocation.
 pub struct Block<'a> {
@@ -118,10 +118,11 @@ impl<'a> Block<'a> {
                         quote!(<#ty as #dist_agent::versions::Versioned>::describe(types))
                     }
                     None if field.is_foreign => quote!(::std::string::String::from("Foreign")),
-                    None if self.has_known_fields => quote_spanned! {ty.span()=> {
-                        const _: () = assert!(!<#ty as #dist_agent::versions::Versioned>::CHANGES, #CHANGES_ELSEWHERE);
-                        <#ty as #dist_agent::versions::Versioned>::describe(types)
-                    }},
+                    None if self.has_known_fields => {
+                        let versioned = quote!(<#ty as #dist_agent::versions::Versioned>);
+                        let check = quote_spanned!(ty.span()=> assert!(!#versioned::CHANGES, #CHANGES_ELSEWHERE));
+                        quote!({ const _: () = #check; #versioned::describe(types) })
+                    }
                     None => quote!((&&#dist_agent::versions::Described::<#ty>::NEW).describe(types)),
                 };
                 // Include the default in the description, so that a changed default is detected. A value that was

@@ -51,6 +51,8 @@ mod loading;
 mod failing_disk;
 mod many_tenants;
 mod max_age;
+mod methods;
+mod methods_over_http;
 mod metrics_over_http;
 mod numbers_over_http;
 mod public_types;

@@ -3,6 +3,8 @@
 //! A *workload* sends requests until the faults end, and then checks its agents. To add one, write a function like
 //! [`timers`], and list it in [`WORKLOADS`]. Register a new agent type in [`modules`].
 
+mod ledger;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,10 +26,13 @@ const WORKLOADS: &[Workload] = &[
     |run, random| Box::pin(transfers(run, random)),
     |run, random| Box::pin(timers(run, random)),
     |run, random| Box::pin(ballast(run, random)),
+    |run, random| Box::pin(ledger::answered_transfers(run, random)),
 ];
 
 fn modules() -> Registry {
-    registry::<Account>()
+    let mut registry = registry::<Account>();
+    registry.register::<ledger::Ledger>().unwrap();
+    registry
 }
 
 /// With the default seed, the two rounds have both kinds of power failure, and both kinds of cut links.

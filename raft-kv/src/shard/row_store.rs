@@ -160,3 +160,45 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::{ShardId, Step};
+
+    rafted_value::messages! { struct Nothing; }
+
+    impl KeyedValue for Nothing {
+        const NAME: &'static str = "nothing";
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn command(_: Option<&Self>, _: &str, (): ()) -> crate::Outcome<Self, ()> {
+            crate::Outcome::keep(())
+        }
+
+        fn query(&self, _: &str, (): ()) {}
+    }
+
+    #[test]
+    fn staged_rows_are_restored_only_if_complete_and_expire_otherwise() {
+        let (context, mut source) = (Context::new(LogTime::default(), 1, None), rafted_value::Table::default());
+        let (mut saved, mut lines, mut shard) =
+            (Rows::default(), crate::Collection::default(), Shard::<Nothing>::default());
+        [b"a", b"b"].iter().for_each(|key| lines.put(*key, b"line").unwrap());
+        saved.store(&context, "lines", lines).unwrap();
+        saved.write_to(&mut source, "k");
+        let page = |from: &[u8]| saved.page(&context.with_table(&source, 0), "k", from, 1);
+        shard.take(&context, Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }).unwrap();
+        for (from, is_complete) in [(vec![], false), (vec![], false), (page(&[]).1.unwrap(), true)] {
+            shard.stage_rows(&context, StagedRows { key: "k".into(), stamp: saved.stamp(), rows: page(&from).0 });
+            assert_eq!(saved.clone().restored(&context.with_table(&shard.table, 2), "k").is_some(), is_complete);
+        }
+        let end = LogTime::default().saturating_add(STAGED_FOR);
+        assert!(!shard.has_garbage(end) && shard.has_garbage(end.saturating_add(STAGED_FOR)));
+        shard.clean_rows(end.saturating_add(STAGED_FOR));
+        assert!(shard.table.is_empty());
+    }
+}

@@ -13,6 +13,7 @@ mod max_age;
 mod moves;
 mod moves_model;
 mod nodes;
+mod rows;
 mod shard_model;
 mod timeouts;
 mod upgrades;

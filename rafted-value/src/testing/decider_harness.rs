@@ -24,6 +24,7 @@ pub struct DeciderHarness<V: Value> {
     decider: Arc<dyn AnyDecider>,
     now: Duration,
     gate: Arc<SlowCode>,
+    environment: Option<Arc<dyn Any + Send + Sync>>,
     /// The threads of slow decider calls. The rounds did not wait for these calls. [`DeciderHarness::finish_slow`]
     /// joins these threads.
     late: Vec<JoinHandle<()>>,
@@ -95,7 +96,7 @@ struct Source<V> {
     value: V,
     log_time: LogTime,
     now: Duration,
-    gate: Arc<SlowCode>,
+    environment: Arc<dyn Any + Send + Sync>,
 }
 
 impl<V: Value> ReadValue for Source<V> {
@@ -104,7 +105,7 @@ impl<V: Value> ReadValue for Source<V> {
     }
 
     fn environment(&self) -> Option<&(dyn Any + Send + Sync)> {
-        Some(&*self.gate)
+        Some(&*self.environment)
     }
 
     fn monotonic(&self) -> Duration {
@@ -120,7 +121,20 @@ impl<V: Value + Clone> DeciderHarness<V> {
     /// Creates the decider of a new replica; `None` if the value has no decider.
     pub fn new() -> Option<Self> {
         let decider = Arc::from(ValueFactory::of::<V>(None).decider()?);
-        Some(Self { decider, now: Duration::ZERO, gate: Arc::default(), late: Vec::new(), value: PhantomData })
+        Some(Self {
+            decider,
+            now: Duration::ZERO,
+            gate: Arc::default(),
+            environment: None,
+            late: Vec::new(),
+            value: PhantomData,
+        })
+    }
+
+    /// Gives the decider this environment instead of a [`SlowCode`].
+    #[must_use]
+    pub fn with_environment(self, environment: Arc<dyn Any + Send + Sync>) -> Self {
+        Self { environment: Some(environment), ..self }
     }
 
     /// Runs one round of the decider on `commands`, with `value` as the replica's state. Returns one decision per
@@ -138,7 +152,8 @@ impl<V: Value + Clone> DeciderHarness<V> {
             let payload = encode_to_vec(&command)?.into();
             waiting.push(EncodedCandidate { place, id, schema: V::VERSION, payload, rejected_in });
         }
-        let source = Arc::new(Source { value: value.clone(), log_time, now: self.now, gate: self.gate.clone() });
+        let environment = self.environment.clone().unwrap_or_else(|| self.gate.clone());
+        let source = Arc::new(Source { value: value.clone(), log_time, now: self.now, environment });
         let progress = Arc::new(Progress::new(source.clone(), waiting.len()));
         let mut basis = RoundBasis {
             source,

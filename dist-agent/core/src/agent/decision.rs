@@ -294,7 +294,9 @@ fn decide_handler(
         return Err(Undecided::Later);
     };
     let inputs = Inputs { id: &id, moment: at, context, rows: Some(&cell.rows) };
-    let handled = run_handler(deciding, (&id, module), (on, Some(state)), || module.timeout(inputs, state))?;
+    let handled = run_handler(deciding, (&id, module), (on, Some(state)), || {
+        module.timeout(inputs, state, cell.outbox.as_deref())
+    })?;
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
 

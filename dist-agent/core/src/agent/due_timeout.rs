@@ -28,7 +28,7 @@ pub(super) fn run(context: &Context<'_>, cell: &AgentCell, key: &str, moment: Mo
         return retry_later(context, cell, key, moment, "only the leader may run named timers");
     }
     let handled = module
-        .timeout(Inputs::without_rows(&id, moment, context), state)
+        .timeout(Inputs::without_rows(&id, moment, context), state, None)
         .and_then(|outcome| outcome.check_format(context));
     report_on_replica(context, &id, &handled);
     let handled = match handled {

@@ -9,6 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rafted_value::LogTime;
 
+/// If an agent's timeout handler fails, it is run again after this delay.
+pub const TIMEOUT_RETRY_AFTER: Duration = Duration::from_secs(10);
+
 /// The maximum number of recorded agents. While the map is full, failures of agents that have no entry yet are ignored.
 const MAX_AGENTS: usize = 1_024;
 

@@ -23,6 +23,8 @@ use crate::forms::KEEPS_LETTERS_SINCE;
 use crate::listeners::feed::{Feed, KEPT_AFTER_END};
 use crate::versions::stored_state::{HandlerError, StoredState};
 
+pub use super::failed_timeouts::TIMEOUT_RETRY_AFTER;
+
 /// The keyspace in which agents live.
 pub const AGENTS_KEYSPACE: &str = "agents";
 
@@ -32,9 +34,6 @@ pub(crate) const TYPE_NAME: &str = "agent";
 /// The maximum size of an encoded agent in a message between nodes. The whole agent must fit into one message, which
 /// has at most 8 MiB.
 pub(crate) const MAX_SENT_BYTES: usize = 7 << 20;
-
-/// If an agent's timeout handler fails, it is run again after this delay.
-pub const TIMEOUT_RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The reservation id of an agent that was created without a quota slot. Real reservation ids start at 1.
 pub(crate) const NO_RESERVATION: u64 = 0;

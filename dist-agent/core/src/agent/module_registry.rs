@@ -3,6 +3,7 @@
 #![allow(missing_docs, reason = "public only for the node")]
 
 mod builder;
+mod firing;
 mod calling;
 mod outcome;
 
@@ -27,6 +28,7 @@ use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::effects::health::EffectHealth;
 use crate::effects::new_effects::NewEffects;
+use crate::effects::outbox::Outbox;
 use crate::effects::{AnySink, Sink};
 use crate::error::AgentError;
 use crate::error::cause::NOT_ALLOWED;
@@ -379,7 +381,12 @@ pub trait Module: Send + Sync {
     fn oldest_form(&self, command: &[u8]) -> Option<Vec<u8>>;
     /// Converts a reply from any version's format to the module's current format.
     fn read_reply(&self, reply: Vec<u8>) -> Result<Vec<u8>, HandlerError>;
-    fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError>;
+    fn timeout(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        outbox: Option<&Outbox>,
+    ) -> Result<HandlerOutcome, HandlerError>;
     /// Whether the module can answer queries of `version` on a state of the version `state`.
     fn answers(&self, version: u32, state: u32) -> bool;
     /// Runs a query. The answer is encoded for the same version as the query.
@@ -515,7 +522,12 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 
     fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError> {
-        decode(&self.read_reply(reply)?).map(A::reply_for_agent).map_err(failed)
+        if let Some(former) = former::<A>(conversions::split_reply(&reply).0) {
+            return former.reply_for_agent(reply);
+        }
+        decode(&self.read_reply(reply)?)
+            .map(A::reply_for_agent)
+            .map_err(|error| HandlerError::Malformed(error.to_string()))
     }
 
     fn insert_reply(&self, (version, command): (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError> {
@@ -539,9 +551,14 @@ impl<A: Agent> Module for TypedModule<A> {
         conversions::read_reply::<A>(reply)
     }
 
-    fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError> {
+    fn timeout(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        outbox: Option<&Outbox>,
+    ) -> Result<HandlerOutcome, HandlerError> {
         former::<A>(state.version)
-            .map_or_else(|| calling::timeout::<A>(inputs, state), |former| former.timeout(inputs, state))
+            .map_or_else(|| firing::timeout::<A>(inputs, state, outbox), |former| former.timeout(inputs, state, outbox))
     }
 
     fn answers(&self, version: u32, state: u32) -> bool {

@@ -343,7 +343,7 @@ fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &s
         && let Some(registry) = context.environment::<Registry>()
     {
         let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
-        registry.new_effects.report(key, added.iter().map(|effect| effect.kind.target()));
+        registry.new_effects.report(key, added.iter().map(|effect| effect.kind.lane()));
     }
 }
 

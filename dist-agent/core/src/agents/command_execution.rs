@@ -19,8 +19,8 @@ use crate::agent::results::unreadable;
 use crate::agent::sender::Call;
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
-use crate::effects::VersionedCommand;
 use crate::effects::outbox::EffectId;
+use crate::effects::{EffectKind, VersionedCommand};
 use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::LOSSLESS_FORMS;
@@ -78,6 +78,7 @@ pub(crate) struct CommandExecution<'a> {
 
 /// A command from another agent.
 struct SentEffect {
+    sequence: String,
     then: Option<VersionedCommand>,
     /// The target agent uses this id to detect duplicates.
     id: EffectId,
@@ -160,11 +161,12 @@ impl<'a> CommandExecution<'a> {
         (sender, id): (&AgentId, EffectId),
         version: u32,
         origin: Origin,
-        then: Option<VersionedCommand>,
+        kind: &EffectKind,
     ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
         self.caller = Caller::Agent(sender.clone());
-        self.effect = Some(Box::new(SentEffect { then, id, origin, end: EffectEnd::Ran }));
+        let (sequence, then) = (kind.sequence(sender.as_stored()), kind.follow_ups().then.clone());
+        self.effect = Some(Box::new(SentEffect { sequence, then, id, origin, end: EffectEnd::Ran }));
         let result = self.run().await;
         match (result, self.effect.map_or(EffectEnd::Ran, |effect| effect.end)) {
             (Err(error), EffectEnd::Ran) => Err(error),
@@ -463,10 +465,10 @@ impl<'a> CommandExecution<'a> {
             // count as the same request.
             request = key.name(request, self.fingerprint);
         }
-        if let (Some(SentEffect { id, .. }), Caller::Agent(sender)) = (self.effect.as_deref(), &self.caller) {
+        if let (Some(SentEffect { id, sequence, .. }), Caller::Agent(sender)) = (self.effect.as_deref(), &self.caller) {
             let sender = sender.as_stored();
             request = match id.position() {
-                Some(position) => request.in_sequence(sender, position),
+                Some(position) => request.in_sequence(sequence, position),
                 None => {
                     request.idempotency(&format!("{PROGRAM}{}", id.epoch.name(sender)), id.serial, self.fingerprint)
                 }

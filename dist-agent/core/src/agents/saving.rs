@@ -142,7 +142,9 @@ fn request_of(sender: &str, outbox: &Outbox, effect: &PendingEffect) -> Option<(
     let (epoch, serial) = (outbox.epoch, effect.serial);
     let former =
         || Once { client: format!("{PROGRAM}{}", epoch.name(sender)), serial, fingerprint: fingerprint(command) };
-    let once = EffectId { epoch, serial }.position().map_or_else(former, |position| position.to_once(sender));
+    let once = EffectId { epoch, serial }
+        .position()
+        .map_or_else(former, |position| position.to_once(&effect.kind.sequence(sender)));
     Some((effect.kind.target(), once))
 }
 

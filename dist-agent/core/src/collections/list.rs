@@ -101,6 +101,12 @@ impl<T, F> List<T, F> {
         self.rows.clear();
     }
 
+    /// Keeps the rows in an [`Upgrade`](crate::Upgrade) whose new module has its own copies of their types. The fields
+    /// of these types must be unchanged, because no row is converted.
+    pub fn retyped<U, G>(self) -> List<U, G> {
+        List { rows: self.rows, types: PhantomData }
+    }
+
     #[doc(hidden)]
     pub fn untyped(&mut self) -> &mut Untyped {
         &mut self.rows

@@ -92,6 +92,12 @@ impl<K, V, F> Map<K, V, F> {
         self.rows.clear();
     }
 
+    /// Keeps the rows in an [`Upgrade`](crate::Upgrade) whose new module has its own copies of their types. The fields
+    /// of these types must be unchanged, because no row is converted.
+    pub fn retyped<L, W, G>(self) -> Map<L, W, G> {
+        Map { rows: self.rows, types: PhantomData }
+    }
+
     #[doc(hidden)]
     pub fn untyped(&mut self) -> &mut Untyped {
         &mut self.rows

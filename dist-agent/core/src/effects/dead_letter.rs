@@ -21,11 +21,14 @@ pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600
 /// of letters, which backups and older clients share. Users cannot forge the tag, because the reason of a command to an
 /// agent always begins with a text from this crate.
 const ROUTINE_TAG: &str = "refused: ";
-/// The reason of an effect that an operator has given up.
+/// The reason of an effect that an operator has given up. This reason and the next two are stored forms.
 pub(crate) const GIVEN_UP: &str = "may have run: an operator gave it up while it was waiting";
 /// The reason of an effect that its target can no longer recognize as a duplicate.
 pub(crate) const FORGOTTEN: &str =
     "may have run: its target no longer remembers whether it did; check the target before you send it again";
+/// The failure reason that is recorded when an effect from a backup becomes a dead letter.
+pub(crate) const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
+
 /// Explains why an effect cannot become a dead letter now.
 pub const NO_ROOM: &str =
     "the agent has no room for more dead letters (256, and 1 MiB): send or drop them with `ctl dead-letters`";
@@ -40,6 +43,17 @@ impl DeadLetter {
     /// Returns the reason for an effect that its target has refused with `reply`.
     pub(crate) fn refusal(reply: &str, is_kept: bool) -> String {
         format!("{}the target replied {reply}", if is_kept { "refused, and kept: " } else { ROUTINE_TAG })
+    }
+
+    /// Returns the effect to send again. If it may have run, it loses its `or_else`: a target that recognizes the
+    /// duplicate would refuse it, although the first copy has succeeded.
+    pub(crate) fn into_effect(mut self) -> EffectKind {
+        if self.kind.follow_ups().or_else.is_some()
+            && [GIVEN_UP, FORGOTTEN, SAVED_WHILE_WAITING].contains(&&*self.reason)
+        {
+            self.kind.follow_ups_mut().into_iter().for_each(|follow_ups| follow_ups.or_else = None);
+        }
+        self.kind
     }
 
     pub(crate) fn is_routine(&self) -> bool {

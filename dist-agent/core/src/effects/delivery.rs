@@ -240,7 +240,7 @@ fn search(
         }
         let Some(outbox) = &cell.outbox else { continue };
         if outbox.has_effects_to_send() {
-            let targets: BTreeSet<String> = outbox.waiting.iter().map(|effect| effect.kind.target()).collect();
+            let targets: BTreeSet<String> = outbox.waiting.iter().map(|effect| effect.kind.lane()).collect();
             found.extend(targets.iter().map(|target| (LaneId::new(&agent, target), group.clone())));
         }
         if let Some((newest, letters)) = outbox.kept_letters().zip(1..).last() {

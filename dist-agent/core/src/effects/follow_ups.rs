@@ -6,7 +6,8 @@
 //! ```
 //!
 //! From then on, a follow-up is an ordinary effect. So it runs once, survives crashes and restores, and becomes a dead
-//! letter if it fails. But it has its own room in the outbox, and begins a new chain of effects.
+//! letter if it fails. But it has its own room in the outbox, and begins a new chain of effects. It also has its
+//! own *lane* to its target. Otherwise it could wait behind a call that is waiting for the follow-up's room.
 
 use super::EffectKind;
 use crate::agent::module_registry::Module;
@@ -56,6 +57,20 @@ impl EffectKind {
 
     pub(crate) fn is_follow_up(&self) -> bool {
         matches!(self.link(), Some(Link::Is { .. }))
+    }
+
+    /// Returns the name of the effect's lane among those of its sender.
+    pub fn lane(&self) -> String {
+        self.qualified(self.target())
+    }
+
+    /// Returns the name under which the target remembers the effects of this lane. It is a stored form.
+    pub(crate) fn sequence(&self, sender: &str) -> String {
+        self.qualified(sender.to_owned())
+    }
+
+    fn qualified(&self, agent: String) -> String {
+        if self.is_follow_up() { format!("answer:{agent}") } else { agent }
     }
 
     pub(crate) fn follow_ups(&self) -> &FollowUps {

@@ -17,7 +17,7 @@ use raft_kv::{Position, fingerprint, written_version};
 use rafted_value::{Context, LogTime};
 
 use crate::effects::EffectKind;
-use crate::effects::dead_letter::{self, DeadLetter, GIVEN_UP};
+use crate::effects::dead_letter::{self, DeadLetter, GIVEN_UP, SAVED_WHILE_WAITING};
 use crate::forms::{KEEPS_LETTERS_SINCE, LOSSLESS_SINCE};
 
 /// While an agent has this many waiting effects, commands that add more are refused.
@@ -31,6 +31,9 @@ pub(crate) const MAX_EFFECTS_FOR_FOLLOW_UPS: usize = MAX_EFFECTS + MAX_NEW_EFFEC
 pub const FORMER_MAX_EFFECTS: usize = 256;
 /// The maximum total size of an agent's waiting effects.
 pub const MAX_EFFECT_BYTES: usize = 1 << 20;
+/// Replaces [`MAX_EFFECT_BYTES`] for the same commands as [`MAX_EFFECTS_FOR_FOLLOW_UPS`].
+const MAX_BYTES_FOR_FOLLOW_UPS: usize = 2 * MAX_EFFECT_BYTES;
+
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
@@ -50,9 +53,6 @@ const HELD_INDEX: u64 = u64::MAX;
 /// In a held outbox, the effects from the backup have serial numbers up to this value. Newer effects have higher ones.
 /// If the backup has more effects, the remaining ones share this number until the hold ends.
 const LAST_SAVED_SERIAL: u64 = 256;
-/// The failure reason that is recorded when an effect from a backup becomes a dead letter.
-const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
-
 rafted_value::messages! {
     /// The effects of an agent. An agent without effects has no outbox, which saves memory for idle agents.
     pub struct Outbox {
@@ -186,9 +186,16 @@ impl Outbox {
         };
         let follow_ups = outbox.waiting.iter().filter(|effect| effect.kind.is_follow_up());
         let reserved: usize = follow_ups.map(|effect| effect.kind.bytes()).sum();
-        let is_full = (adds_ordinary && (!has_room || outbox.waiting_bytes() - reserved > MAX_EFFECT_BYTES))
+        let max_bytes =
+            if is_new_work || !outbox.is_lossless(context) { MAX_EFFECT_BYTES } else { MAX_BYTES_FOR_FOLLOW_UPS };
+        let is_full = (adds_ordinary && (!has_room || outbox.waiting_bytes() - reserved > max_bytes))
             || ((adds_follow_up || is_new_work) && reserved > MAX_EFFECT_BYTES);
         if is_full { Err(OutboxFull) } else { Ok(Some(Box::new(outbox))) }
+    }
+
+    /// Returns how many bytes of effects a timeout can certainly add.
+    pub(crate) fn room(&self) -> usize {
+        if self.waiting.len() < MAX_EFFECTS { MAX_EFFECT_BYTES.saturating_sub(self.waiting_bytes()) } else { 0 }
     }
 
     /// Replaces a waiting effect of the agent `sender` with its `or_else`, which needs no further room.
@@ -297,7 +304,7 @@ impl Outbox {
         send: bool,
     ) -> Option<Box<Self>> {
         let mut left = self.clone();
-        let removed = left.dead.drain(letters).map(|letter| letter.kind).collect();
+        let removed = left.dead.drain(letters).map(DeadLetter::into_effect).collect();
         if send {
             left.append(context, removed, 1);
         }

@@ -177,7 +177,7 @@ impl<A: Agent> TakesCommands<A> for ToTimer<'_, A> {
         let (command, mut actions) = (encoded::<A>(&command), self.timer.actions.borrow_mut());
         let period = self.period.map_or(0, |period| period.as_millis().try_into().unwrap_or(u64::MAX).max(1));
         actions.version = actions.version.max(command.version);
-        let timer = StoredTimer { due: self.due, period, command };
+        let timer = StoredTimer { due: self.due, first: self.due, period, command };
         actions.timers.set(&self.timer.name, &timer).unwrap_or_else(|error| abort(error));
     }
 }

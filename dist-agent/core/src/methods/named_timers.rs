@@ -24,6 +24,8 @@ const ROWS_PER_TIMER: u64 = 2;
 rafted_value::messages! {
     pub(crate) struct StoredTimer {
         pub(crate) due: LogTime,
+        /// The first due time, from which the periods are counted.
+        pub(crate) first: LogTime,
         /// The period in ms; 0 if the timer fires only once.
         pub(crate) period: u64,
         pub(crate) command: VersionedCommand,
@@ -70,11 +72,15 @@ impl NamedTimers {
         Some(timer)
     }
 
+    pub(crate) fn postponed(mut self, name: &str, due: LogTime) -> Result<Self, HandlerError> {
+        self.cancel(name).map_or(Ok(()), |timer| self.set(name, &StoredTimer { due, ..timer })).map(|()| self)
+    }
+
     /// If the timer is due, returns its command, and the timers after it has fired. A repeating timer skips the periods
     /// that it has missed.
     pub(crate) fn fire(mut self, name: &str, now: LogTime) -> Option<(VersionedCommand, Self)> {
         let mut timer = self.cancel(name).filter(|timer| timer.due <= now)?;
-        if let Some(late) = (now.as_millis() - timer.due.as_millis()).checked_rem(timer.period) {
+        if let Some(late) = now.as_millis().saturating_sub(timer.first.as_millis()).checked_rem(timer.period) {
             timer.due = LogTime::from_millis(now.as_millis().saturating_add(timer.period - late));
             self.set(name, &timer).ok()?;
         }

@@ -170,7 +170,10 @@ impl TestShard {
         let mut refused = 0;
         while let Some(key) = self.senders.pop_front() {
             let Some(outbox) = self.agents.get(&key).and_then(|agent| agent.outbox.clone()) else { continue };
-            let Some(effect @ &PendingEffect { serial, hops, ref kind }) = outbox.waiting.first() else { continue };
+            let follow_up = outbox.waiting.iter().find(|effect| effect.kind.is_follow_up());
+            let Some(effect @ &PendingEffect { serial, hops, ref kind }) = follow_up.or(outbox.waiting.first()) else {
+                continue;
+            };
             if let Err(reason) = check_hops(hops) {
                 panic!("an effect of agent {key} cannot be carried out: {kind}: {reason}");
             }

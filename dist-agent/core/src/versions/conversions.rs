@@ -169,14 +169,19 @@ pub(crate) fn write_reply<A: Agent>(version: u32, reply: &A::Reply) -> Result<Ve
     Ok([&REPLY_VERSION[..], &version.to_le_bytes(), &type_head, &encoded].concat())
 }
 
-/// Converts a reply of any version to the newest format.
-pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
-    let Some(versions) = A::versions() else { return Ok(reply) };
+/// Returns the version of a reply, and the bytes after its header.
+pub(crate) fn split_reply(reply: &[u8]) -> (u32, &[u8]) {
     let head = reply.split_at_checked(REPLY_HEAD_BYTES).and_then(|(head, encoded)| {
         let version = head.strip_prefix(REPLY_VERSION)?.try_into().ok()?;
         Some((u32::from_le_bytes(version), encoded))
     });
-    let (version, encoded) = head.unwrap_or((FIRST_VERSION, &reply));
+    head.unwrap_or((FIRST_VERSION, reply))
+}
+
+/// Converts a reply of any version to the newest format.
+pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+    let Some(versions) = A::versions() else { return Ok(reply) };
+    let (version, encoded) = split_reply(&reply);
     let fingerprints = encoded.starts_with(REPLY_TYPE).then(TypeFingerprints::of::<A>).flatten();
     if let Some(of_same_type) = fingerprints.and_then(|own| encoded.strip_prefix(&own.reply_head()[..])) {
         return Ok(of_same_type.to_vec());

@@ -2,7 +2,7 @@
 //! this record in its data directory. The node refuses to start if its program declares different types for a recorded
 //! version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -19,6 +19,10 @@ const PARTS: [&str; 5] = ["state", "command", "reply", "query", "answer"];
 
 /// The maximum number of changes in one error message.
 const MAX_REPORTED: usize = 8;
+
+/// `#[agent]` describes the error of a method as a variant with this suffix, and adds a placeholder to its enums.
+const REFUSAL_SUFFIX: &str = "::Err";
+const PLACEHOLDER: &str = "__None";
 
 const HEAD: &str = "# What each version of a module stores and sends: its types, with their variants and fields.\n";
 
@@ -78,6 +82,11 @@ impl KnownTypes {
             let next = of_module.map(|(_, version, _)| *version).max().unwrap_or(*version).saturating_add(1);
             let raised = if ["query", "answer"].contains(&part.as_str()) { "QUERY_VERSION" } else { "VERSION" };
             let change = change(then, now, (next, raised));
+            let change = if self.has_methods(module, *version) {
+                change.replace(&other_advice(next), &advice_for_methods(next))
+            } else {
+                change
+            };
             let rank = PARTS.iter().position(|one| one == part).unwrap_or(PARTS.len());
             let whole = format!("version {version} of module {module:?} has another {part} than before: {change}");
             changes.push((rank, change, whole));
@@ -86,6 +95,13 @@ impl KnownTypes {
         changes.dedup_by(|(_, one, _), (_, other, _)| one == other);
         let changes: Vec<String> = changes.into_iter().take(MAX_REPORTED).map(|(.., whole)| whole).collect();
         (!changes.is_empty()).then(|| changes.join(".\n"))
+    }
+
+    fn has_methods(&self, module: &str, version: u32) -> bool {
+        let command = self.0.get(&(module.to_owned(), version, "command".to_owned()));
+        command
+            .and_then(|command| command.types.first()?.variants.first())
+            .is_some_and(|first| first.name == PLACEHOLDER)
     }
 
     fn text(&self) -> String {
@@ -155,16 +171,18 @@ fn change(then: &Description, now: &Description, (next, raised): (u32, &str)) ->
         );
     }
     if now.root != then.root {
-        let (then, now) = (then.named(&then.root), now.named(&now.root));
-        return format!("it was {then}, and is {now}. {}", other_advice(next));
+        return format!("it was {}, and is {}. {}", then.named(&then.root), now.named(&now.root), other_advice(next));
     }
     let differs = |(then, now): &(&DescribedType, &DescribedType)| then.variants != now.variants;
     let Some((old, new)) = then.types.iter().zip(&now.types).find(differs) else {
         return format!("it took {} bytes, and takes {}. {}", then.size, now.size, other_advice(next));
     };
-    let advice = match added(&old.variants, &new.variants) {
+    let advice = match added(&then.with_names(old), &now.with_names(new)) {
         Some(names) => format!("Write `#[since({next})]` before {}", names.join(" and ")),
-        None => other_advice(next),
+        None => match renamed(old, new) {
+            Some((old, new)) => format!("If this is a rename, write `#[was({old:?})]` before `{new}`"),
+            None => other_advice(next),
+        },
     };
     format!("{} was {}, and is {}. {advice}", new.name, then.body(old), now.body(new))
 }
@@ -174,6 +192,13 @@ fn other_advice(next: u32) -> String {
     format!(
         "Change it back, and add new fields and variants with `#[since({next})]`. Or start again with \
          `versions!({next}..)`, and read the earlier versions in Agent::upgrade"
+    )
+}
+
+fn advice_for_methods(next: u32) -> String {
+    format!(
+        "Change it back, and add a field or method with `#[since({next})]`; `#[internal]` hides an old method. Or convert \
+         the data with `version = {next}` and `impl Upgrade`, as in docs/versions.md"
     )
 }
 
@@ -194,28 +219,56 @@ fn added(then: &[DescribedVariant], now: &[DescribedVariant]) -> Option<Vec<Stri
                     return None;
                 }
             }
-            None => names.push(format!("`{}`", variant.name)),
+            None => match variant.name.strip_suffix(REFUSAL_SUFFIX) {
+                Some(method) if then.iter().any(|then| then.name == method) => return None,
+                Some(_) => {}
+                None => names.push(format!("`{}`", variant.name)),
+            },
         }
     }
     (left.next().is_none() && !names.is_empty()).then_some(names)
 }
 
+/// If exactly one name of a variant or field was replaced by another one, returns both.
+fn renamed<'a>(then: &'a DescribedType, now: &'a DescribedType) -> Option<(&'a str, &'a str)> {
+    let names = |ty: &'a DescribedType| -> BTreeSet<&'a str> {
+        let variants = ty.variants.iter().filter(|variant| !variant.name.ends_with(REFUSAL_SUFFIX));
+        variants
+            .flat_map(|variant| variant.fields.iter().map(|(name, _)| name).chain([&variant.name]))
+            .map(String::as_str)
+            .collect()
+    };
+    let (then, now) = (names(then), names(now));
+    let (&[old], &[new]) = (&Vec::from_iter(&then - &now)[..], &Vec::from_iter(&now - &then)[..]) else { return None };
+    [old, new].iter().all(|name| !name.is_empty() && !name.contains(' ')).then_some((old, new))
+}
+
 impl Description {
+    /// Returns the variants with names in place of placeholders, whose numbers shift if a new field brings a new type.
+    fn with_names(&self, ty: &DescribedType) -> Vec<DescribedVariant> {
+        let mut variants = ty.variants.clone();
+        variants.iter_mut().flat_map(|variant| &mut variant.fields).for_each(|(_, ty)| *ty = self.named(ty));
+        variants
+    }
+
     /// Formats a type's fields or variants in Rust syntax, without the type's name.
     fn body(&self, ty: &DescribedType) -> String {
-        let variants = ty.variants.iter().map(|DescribedVariant { name, fields }| {
-            let is_tuple = fields.iter().all(|(name, _)| name.is_empty());
-            let fields: Vec<String> = fields
-                .iter()
-                .map(|(name, ty)| if is_tuple { self.named(ty) } else { format!("{name}: {}", self.named(ty)) })
-                .collect();
-            match (fields.is_empty(), is_tuple) {
-                (true, _) if !name.is_empty() => name.clone(),
-                (_, true) => format!("{name}({})", fields.join(", ")),
-                (_, false) if name.is_empty() => format!("{{ {} }}", fields.join(", ")),
-                (_, false) => format!("{name} {{ {} }}", fields.join(", ")),
-            }
-        });
+        let variants = ty.variants.iter().filter(|variant| variant.name != PLACEHOLDER).map(
+            |DescribedVariant { name, fields }| {
+                let name = &name.replace(REFUSAL_SUFFIX, "'s error");
+                let is_tuple = fields.iter().all(|(name, _)| name.is_empty());
+                let fields: Vec<String> = fields
+                    .iter()
+                    .map(|(name, ty)| if is_tuple { self.named(ty) } else { format!("{name}: {}", self.named(ty)) })
+                    .collect();
+                match (fields.is_empty(), is_tuple) {
+                    (true, _) if !name.is_empty() => name.clone(),
+                    (_, true) => format!("{name}({})", fields.join(", ")),
+                    (_, false) if name.is_empty() => format!("{{ {} }}", fields.join(", ")),
+                    (_, false) => format!("{name} {{ {} }}", fields.join(", ")),
+                }
+            },
+        );
         let variants: Vec<String> = variants.collect();
         match ty.variants.as_slice() {
             [only] if only.name.is_empty() => variants.concat(),

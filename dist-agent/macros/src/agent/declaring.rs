@@ -1,12 +1,12 @@
 //! Declares the types of an agent's module: adds the derives, and checks that each field can be stored.
 
 use proc_macro2::{Ident, TokenStream};
-use quote::{ToTokens as _, quote, quote_spanned};
+use quote::{ToTokens as _, format_ident, quote, quote_spanned};
 use syn::punctuated::Punctuated;
 use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, DeriveInput, Error, Token, Type, parse_quote};
 
-use super::scope::{Scope, arguments_of, last_name, walk};
+use super::scope::{Scope, collection_arguments, last_name, walk};
 use crate::item::{Item, has_serde_option, serde_options, take};
 use crate::versions::Block;
 
@@ -49,9 +49,17 @@ impl<'a> Declarations<'a> {
     pub fn add_versioned(&mut self, ty: DeriveInput, json: Option<&TokenStream>) -> syn::Result<()> {
         let item = Item::new(ty)?;
         let declared = item.declared(json.is_some());
-        self.output.extend(quote!(::dist_agent::rafted_value::messages! { #json #declared }));
+        let derives = self.derives(item.name(), &["Debug", "Clone", "PartialEq"]);
+        self.output.extend(quote!(#derives #json #declared));
         self.items.push(item);
         Ok(())
+    }
+
+    /// Derives rkyv's traits, and those of `standard` that the user has not implemented.
+    pub fn derives(&self, name: &Ident, standard: &[&str]) -> TokenStream {
+        let missing = standard.iter().filter(|derived| !self.scope.implements(name, derived));
+        let (missing, rkyv) = (missing.map(|name| format_ident!("{name}")), quote!(::dist_agent::rafted_value::rkyv));
+        quote!(#[derive(#(#missing,)* #rkyv::Archive, #rkyv::Serialize, #rkyv::Deserialize)] #[rkyv(crate = #rkyv)])
     }
 
     /// Checks the fields, and marks the foreign ones.
@@ -70,7 +78,12 @@ impl<'a> Declarations<'a> {
                     format!("`{name}` contains itself: write `#[foreign]` before this field"),
                 ));
             }
-            field.ty = self.scope.expanded(&field.ty);
+            // In enums, rkyv's derives declare a type `Tag`, which would hide the user's.
+            field.ty = walk(&self.scope.expanded(&field.ty), |ty| {
+                if matches!(ty, Type::Path(name) if name.path.is_ident("Tag")) {
+                    *ty = parse_quote!(self::#ty);
+                }
+            });
         }
         Ok(())
     }
@@ -79,7 +92,7 @@ impl<'a> Declarations<'a> {
     pub fn check(&mut self, ty: &Type, is_foreign: bool) -> syn::Result<()> {
         let mut result = Ok(());
         walk(&self.scope.expanded(ty), |ty| {
-            let is_collection = arguments_of(ty, "List").or(arguments_of(ty, "Map")).is_some();
+            let is_collection = collection_arguments(ty).is_some();
             let message = match ty {
                 Type::Reference(_) => {
                     "this value is stored or sent, so it cannot be borrowed: use an owned type, such as `String` or `Vec`"
@@ -122,7 +135,15 @@ impl<'a> Declarations<'a> {
             let own = remove_derives(&mut ty.attrs, &[&name.to_string()]).ok().and_then(|mut own| own.pop());
             own.unwrap_or_else(|| parse_quote!(::dist_agent::serde::#name))
         });
-        let options = serde_options(ty);
+        // An older program must be able to read a foreign value that has new fields.
+        let is_stored_by_name = self.scope.is_inside_foreign(&ty.ident);
+        let mut unrenamed = ty.clone();
+        remove_attributes(&mut unrenamed, &["was"]);
+        if is_stored_by_name && unrenamed.to_token_stream().to_string() != ty.to_token_stream().to_string() {
+            let message = "this type is stored with serde, inside a foreign type: replace `#[was]` with `#[serde(rename = \"old\")]`";
+            return Err(Error::new(ty.ident.span(), message));
+        }
+        let options = serde_options(ty, !is_stored_by_name);
         if !is_input {
             return Ok(Some(quote!(#[derive(#serialize)] #options)));
         }

@@ -76,6 +76,13 @@ impl Agent {
                     __generated::read_former_state(version, bytes).map(#upgrade::state)
                 }
 
+                fn read_converted(
+                    inputs: &__generated::Inputs<'_>,
+                    state: __generated::StoredState<'_>,
+                ) -> Option<::core::result::Result<Self, __generated::HandlerError>> {
+                    (state.version < #first).then(|| inputs.read(state).map(#upgrade::state))
+                }
+
                 fn upgrade_command(version: u32, bytes: &[u8]) -> ::core::result::Result<Self::Command, #error> {
                     __generated::read_command::<#upgrade::Former>(version, bytes).map(#upgrade::command)
                 }

@@ -24,6 +24,10 @@ pub struct Scope {
     foreign: BTreeSet<String>,
     /// Each type that is the first argument of a generic type, with the name of that generic type.
     first_arguments: Vec<(String, Type)>,
+    /// The fields of all structs and enums.
+    fields: Vec<syn::Field>,
+    /// The name of the type and of the trait of each `impl`.
+    impls: Vec<(Ident, Ident)>,
 }
 
 /// Calls a function on a type and on all types inside it, the outer ones first.
@@ -59,6 +63,15 @@ pub fn arguments_of(ty: &Type, name: &str) -> Option<Vec<Type>> {
     )
 }
 
+/// Returns the arguments of a `List` or `Map`. A type such as `serde_json::Map` is no collection.
+pub fn collection_arguments(ty: &Type) -> Option<Vec<Type>> {
+    let first = ty.to_token_stream().to_string();
+    let is_ours = ["List", "Map", "dist_agent", "crate"]
+        .iter()
+        .any(|start| first.trim_start_matches([':', ' ']).starts_with(start));
+    arguments_of(ty, "List").or_else(|| arguments_of(ty, "Map")).filter(|_| is_ours)
+}
+
 fn last_segment(ty: &Type) -> Option<&syn::PathSegment> {
     match ty {
         Type::Path(path) => path.path.segments.last(),
@@ -83,6 +96,12 @@ impl Scope {
                     scope.declare(&item.ident, item.variants.iter().flat_map(|variant| &variant.fields))
                 }
                 Item::Use(item) => take(&mut item.attrs, "foreign").iter().for_each(|_| scope.mark_foreign(&item.tree)),
+                Item::Impl(item) => {
+                    let implemented = item.trait_.as_ref().and_then(|(path, _)| path.segments.last());
+                    scope
+                        .impls
+                        .extend(last_name(&item.self_ty).cloned().zip(implemented.map(|last| last.ident.clone())));
+                }
                 Item::Type(item) => {
                     if !take(&mut item.attrs, "foreign").is_empty() {
                         scope.foreign.insert(item.ident.to_string());
@@ -138,6 +157,19 @@ impl Scope {
         found.contains(&name.to_string())
     }
 
+    pub fn implements(&self, name: &Ident, implemented: &str) -> bool {
+        self.impls.iter().any(|found| found.0 == *name && found.1 == implemented)
+    }
+
+    /// Whether a foreign field or row can contain the declared type `name`.
+    pub fn is_inside_foreign(&self, name: &Ident) -> bool {
+        self.fields.iter().any(|field| {
+            let stored =
+                collection_arguments(&field.ty).and_then(|mut all| all.pop()).unwrap_or_else(|| field.ty.clone());
+            self.is_foreign(&stored, &field.attrs) && self.contains(&stored, name)
+        })
+    }
+
     /// Whether the declared type `name` is, or is a part of, the key of one of these containers.
     pub fn is_key_of(&self, name: &Ident, containers: &[&str]) -> bool {
         self.first_arguments.iter().any(|(outer, key)| containers.contains(&outer.as_str()) && self.contains(key, name))
@@ -146,7 +178,9 @@ impl Scope {
     /// Returns a type that has the JSON schema of `ty`. Unknown parts become "any value".
     pub fn for_schema(&self, ty: &Type) -> Type {
         walk(&self.expanded(ty), |ty| match last_name(ty).map(Ident::to_string).as_deref() {
-            _ if self.declared.contains_key(&ty.to_token_stream().to_string()) => {}
+            _ if self
+                .declared
+                .contains_key(ty.to_token_stream().to_string().replace(' ', "").trim_start_matches("self::")) => {}
             Some("Uuid" | "AgentId") => *ty = parse_quote!(::std::string::String),
             Some("LogTime") => *ty = parse_quote!(u64),
             Some(name) if !STANDARD.split(' ').any(|known| known == name) => {
@@ -157,7 +191,10 @@ impl Scope {
     }
 
     fn declare<'a>(&mut self, name: &Ident, fields: impl Iterator<Item = &'a syn::Field>) {
-        let types = fields.filter(|field| !has(&field.attrs, "foreign")).map(|field| field.ty.clone());
+        let types = fields
+            .inspect(|field| self.fields.push((*field).clone()))
+            .filter(|field| !has(&field.attrs, "foreign"))
+            .map(|field| field.ty.clone());
         self.declared.insert(name.to_string(), types.collect());
     }
 

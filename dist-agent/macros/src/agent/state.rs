@@ -7,7 +7,7 @@ use syn::spanned::Spanned as _;
 use syn::{Data, DeriveInput, Error, ItemStruct, PathArguments, Type, parse_quote};
 
 use super::declaring::{Declarations, IS_JSON, fields, remove_attributes, remove_derives};
-use super::scope::{Scope, arguments_of};
+use super::scope::{Scope, collection_arguments};
 use crate::item::{FIRST, take, take_former_names, take_since};
 
 pub struct State {
@@ -28,12 +28,11 @@ pub struct Collection {
 
 impl Collection {
     fn new(field: &syn::Field, scope: &Scope) -> syn::Result<Option<Self>> {
-        let (is_list, key, value) =
-            match (arguments_of(&field.ty, "List").as_deref(), arguments_of(&field.ty, "Map").as_deref()) {
-                (Some([value]), _) => (true, parse_quote!(u64), scope.expanded(value)),
-                (_, Some([key, value])) => (false, key.clone(), scope.expanded(value)),
-                _ => return Ok(None),
-            };
+        let (is_list, key, value) = match collection_arguments(&field.ty).as_deref() {
+            Some([value]) => (true, parse_quote!(u64), scope.expanded(value)),
+            Some([key, value]) => (false, key.clone(), scope.expanded(value)),
+            _ => return Ok(None),
+        };
         let unnamed = || Error::new_spanned(field, "a collection needs a name: write `struct Name { field: .. }`");
         let (mut attributes, name) = (field.attrs.clone(), field.ident.clone().ok_or_else(unnamed)?);
         let since = take_since(&mut attributes)?;
@@ -130,7 +129,7 @@ impl State {
         remove_attributes(&mut twin, &["serde"]);
         remove_attributes(&mut state, &["since", "was", "foreign"]);
         remove_derives(&mut state.attrs, &["Debug"])?;
-        let (json, rkyv) = (declarations.json_derives(&mut state, false)?, quote!(::dist_agent::rafted_value::rkyv));
+        let (json, derives) = (declarations.json_derives(&mut state, false)?, declarations.derives(name, &["Debug"]));
         let Data::Struct(data) = &state.data else { return Ok(()) };
         let plain = Vec::from_iter(
             data.fields.iter().filter(|field| self.collection(field).is_none()).map(|field| &field.ident),
@@ -138,8 +137,7 @@ impl State {
         let empty = self.collections.iter().map(|collection| &collection.field);
         let empty = quote!(#(#empty: ::core::default::Default::default()),*);
         declarations.output.extend(quote! {
-            #[derive(Debug, #rkyv::Archive, #rkyv::Serialize, #rkyv::Deserialize)]
-            #[rkyv(crate = #rkyv)]
+            #derives
             #json
             #state
 

@@ -62,3 +62,28 @@ impl PlannedRows {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rafted_value::{Context, LogTime};
+
+    use super::*;
+
+    #[test]
+    fn only_the_pending_writes_are_kept() {
+        let (mut predicted, mut planned, mut table) = (Rows::default(), None, Table::default());
+        let mut previous = Rows::default();
+        for round in 1..20_u64 {
+            let context = Context::new(LogTime::default(), round, None);
+            let mut lines = predicted.open(&context, "k", "lines");
+            lines.put(&round.to_be_bytes(), b"line").unwrap();
+            predicted.store(&context, "lines", lines).unwrap();
+            let mut applied = std::mem::replace(&mut previous, predicted.clone());
+            applied.write_to(&mut table, "k");
+            let mut rows = PlannedRows::followed_by(planned, "k", Some(&mut predicted)).unwrap();
+            rows.refresh(round, "k", applied.identity(), &table);
+            assert_eq!((rows.pending.len(), rows.table.range(&[], &[1]).count()), (1, round as usize));
+            planned = Some(rows);
+        }
+    }
+}

@@ -2,26 +2,20 @@
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
-use std::time::Duration;
 
 use raft_kv::Rows;
 use rafted_value::{LogTime, encode_to_vec};
 
-use super::{HandlerOutcome, Registry, catch_panic};
+use super::{HandlerOutcome, catch_panic};
 use crate::agent::timers::OnTick;
 use crate::agent::{Agent, Moment, Outcome, StateChange};
 use crate::caller::Caller;
 use crate::collections::Field;
-use crate::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, check_size};
 use crate::id::AgentId;
 use crate::methods::context::{Actions, Context};
 use crate::methods::named_timers::{NamedTimers, TIMERS};
 use crate::versions::conversions::{read, read_command, state_format_id, write_reply, write_state};
 use crate::versions::stored_state::{HandlerError, StoredState, failed, unable};
-
-/// The due timers of an agent share one outcome, up to this size and this time. The others fire at the next tick.
-const MAX_SHARED_BYTES: usize = MAX_EFFECT_BYTES / 2;
-const MAX_SHARED_TIME: Duration = Duration::from_millis(200);
 
 /// The inputs of a handler, apart from the state and the request.
 #[derive(Clone, Copy)]
@@ -39,14 +33,12 @@ impl<'a> Inputs<'a> {
     }
 
     /// Decodes a state, and binds its collections.
-    pub(crate) fn read<A: Agent>(&self, state: StoredState<'_>) -> Result<A, HandlerError> {
+    pub fn read<A: Agent>(&self, state: StoredState<'_>) -> Result<A, HandlerError> {
+        if let Some(converted) = A::read_converted(self, state) {
+            return converted;
+        }
         let mut state = read::<A>(state)?;
-        state.visit_collections(&mut |Field { name, collection, .. }| {
-            // `Upgrade::state` may have filled the collection.
-            if collection.rows.written_bytes() == 0 {
-                collection.rows = self.open(name);
-            }
-        });
+        state.visit_collections(&mut |Field { name, collection, .. }| collection.rows = self.open(name));
         Ok(state)
     }
 
@@ -54,7 +46,7 @@ impl<'a> Inputs<'a> {
         self.rows.map(|rows| rows.open(self.context, self.id.as_stored(), name)).unwrap_or_default()
     }
 
-    fn timers(&self) -> NamedTimers {
+    pub(super) fn timers(&self) -> NamedTimers {
         NamedTimers(self.open(TIMERS))
     }
 
@@ -65,7 +57,7 @@ impl<'a> Inputs<'a> {
         (result, actions.into_inner())
     }
 
-    fn timeout_at(&self, due: Option<LogTime>) -> OnTick {
+    pub(super) fn timeout_at(&self, due: Option<LogTime>) -> OnTick {
         due.map_or(OnTick::None, |due| OnTick::Timeout { ticks: self.moment.ticks_until(due) })
     }
 }
@@ -80,7 +72,7 @@ pub(super) fn query<A: Agent>(
 }
 
 /// The outcome of a command, and the agent's rows afterwards.
-type Ran = Result<(HandlerOutcome, Rows), HandlerError>;
+pub(super) type Ran = Result<(HandlerOutcome, Rows), HandlerError>;
 
 pub(super) fn command<A: Agent>(
     inputs: Inputs<'_>,
@@ -107,6 +99,9 @@ pub(super) fn command<A: Agent>(
         if let (true, StateChange::Set(state)) = (is_committed, &mut outcome.next) {
             outcome.on_tick = next_timeout(inputs, &actions.timers, is_converted);
             needed = store_rows(inputs, state, actions, &mut rows)?.max(written);
+            if is_converted {
+                clear_former_collections(inputs, state, &mut rows)?;
+            }
         }
         let mut handled = encode_outcome(outcome, needed, |reply| write_reply::<A>(version, reply))?;
         handled.is_newer |= needed > written;
@@ -156,100 +151,15 @@ fn store_rows<A: Agent>(
     Ok(version)
 }
 
-pub(super) fn timeout<A: Agent>(inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError> {
-    if let Some(rows) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) {
-        return fire_timers(inputs, (state, rows), command::<A>);
-    }
-    let (written, state) = (state.version, read::<A>(state)?);
-    catch_panic(inputs.id, || {
-        encode_outcome(state.handle_timeout_at(inputs.moment, inputs.id), written, |()| {
-            encode_to_vec(&()).map_err(failed)
-        })
-    })?
-}
-
-type RunCommand = fn(Inputs<'_>, Option<StoredState<'_>>, (u32, &[u8]), &Caller) -> Ran;
-
-/// Runs the commands of the due timers one after the other, and combines their outcomes. A timer that fails stays due,
-/// and does not block the others. If all of them fail, so does the timeout, which is then retried and reported.
-fn fire_timers(
-    inputs: Inputs<'_>,
-    (state, before): (StoredState<'_>, &Rows),
-    run: RunCommand,
-) -> Result<HandlerOutcome, HandlerError> {
-    let clock = || inputs.context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default();
-    let (now, began, caller) = (inputs.moment.log_time(), clock(), Caller::Agent(inputs.id.clone()));
-    // `rows` has its writes in `table`, for the next timer. `logged` collects the same writes for the log.
-    let (mut rows, mut logged) = (before.clone(), before.clone());
-    let (mut table, seed) = (inputs.context.table().cloned().unwrap_or_default(), inputs.context.table_seed());
-    let (mut all, mut bytes, mut failure) = (HandlerOutcome::unchanged(state), 0, None);
-    for (name, _) in inputs.timers().after(None).take_while(|(_, due)| *due <= now) {
-        let context = &inputs.context.with_table(&table, seed);
-        let Some((call, timers)) = Inputs { context, rows: Some(&rows), ..inputs }.timers().fire(&name, now) else {
-            continue;
-        };
-        let mut fired = rows.clone();
-        fired.store(context, TIMERS, timers.0).map_err(failed)?;
-        let state = all.next_state().unwrap_or(state);
-        let ran =
-            run(Inputs { context, rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller);
-        let (one, after) = match ran.and_then(|ran| ran.0.check_sizes(context, state).map(|()| ran)) {
-            Ok(ran) => ran,
-            Err(error) => {
-                failure.get_or_insert(error);
-                continue;
-            }
-        };
-        let Some(changes) = after.changes_since(&rows) else { continue };
-        let size = changes.bytes() + one.outgoing_bytes();
-        if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
-            break;
-        }
-        (logged, rows, bytes) = (logged.with(changes.clone()), rows.with(changes), bytes + size);
-        rows.write_to(&mut table, inputs.id.as_stored());
-        all.append(one);
-        if all.next == StateChange::Remove || clock().saturating_sub(began) > MAX_SHARED_TIME {
-            break;
-        }
-    }
-    if let Some(error) = failure.filter(|_| bytes == 0) {
-        return Err(error);
-    }
-    let timers = Inputs { context: &inputs.context.with_table(&table, seed), rows: Some(&rows), ..inputs }.timers();
-    let rows = logged.changes_since(before).map(Box::new);
-    Ok(HandlerOutcome { on_tick: inputs.timeout_at(timers.earliest()), rows, ..all })
-}
-
-impl HandlerOutcome {
-    fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
-        let (reply, on_tick, effects, told, rows) = Default::default();
-        Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows }
-    }
-
-    fn next_state(&self) -> Option<StoredState<'_>> {
-        let StateChange::Set(bytes) = &self.next else { return None };
-        Some(StoredState { version: self.version, form: self.form, bytes })
-    }
-
-    fn check_sizes(&self, context: &rafted_value::Context<'_>, before: StoredState<'_>) -> Result<(), HandlerError> {
-        self.too_large(context, Some(before)).map_or_else(|| check_size(context, &self.effects), Err).map_err(failed)
-    }
-
-    fn append(&mut self, later: Self) {
-        if !matches!(later.next, StateChange::Keep | StateChange::Refuse) {
-            (self.next, self.version, self.form) = (later.next, later.version, later.form);
-            self.is_newer |= later.is_newer;
-        }
-        self.effects.extend(later.effects);
-        if let Some(told) = later.told {
-            self.told = Some(self.told.take().into_iter().flatten().chain(told).collect());
-        }
-    }
+fn clear_former_collections<A: Agent>(inputs: Inputs<'_>, state: &mut A, rows: &mut Rows) -> Result<(), HandlerError> {
+    let mut names = Vec::from_iter(rows.collections().map(|(name, ..)| name.to_owned()).filter(|name| name != TIMERS));
+    state.visit_collections(&mut |field| names.retain(|name| name != field.name));
+    names.iter().try_for_each(|name| rows.store(inputs.context, name, Default::default())).map_err(failed)
 }
 
 /// Encodes the outcome of a handler. The next state is written in the format of `version`. If that would lose data, the
 /// state is written in a newer format instead.
-fn encode_outcome<A: Agent, R>(
+pub(super) fn encode_outcome<A: Agent, R>(
     outcome: Outcome<A, R>,
     mut version: u32,
     write_reply: impl FnOnce(&R) -> Result<Vec<u8>, HandlerError>,

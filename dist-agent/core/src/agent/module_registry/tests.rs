@@ -189,7 +189,8 @@ fn a_state_is_written_in_the_command_version_but_never_downgraded() {
 fn a_state_of_another_version_asks_for_an_upgrade() {
     let stored = StoredState { version: 9, form: 0, bytes: &[] };
     let registry = registry();
-    let result = registry.module("sum").unwrap().timeout(Inputs::without_rows(&id(), moment(), &context()), stored);
+    let result =
+        registry.module("sum").unwrap().timeout(Inputs::without_rows(&id(), moment(), &context()), stored, None);
     let Err(HandlerError::Unable(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("version 9"), "{reason}");
 }

@@ -122,7 +122,7 @@ pub(super) async fn run_turns(
     };
     let (ended, mut unsettled) = mpsc::unbounded_channel();
     let mut by_target = BTreeMap::<String, Vec<PendingEffect>>::new();
-    waiting.into_iter().for_each(|effect| by_target.entry(effect.kind.target()).or_default().push(effect));
+    waiting.into_iter().for_each(|effect| by_target.entry(effect.kind.lane()).or_default().push(effect));
     let turn = |lane: LaneId| {
         let effects = by_target.remove(&*lane.target).unwrap_or_default();
         sender.run_turn(lane, effects)
@@ -303,7 +303,7 @@ impl<'a> Sender<'a> {
             })?;
         let sending = CommandExecution::new(inner, (&id, module), command, None, COMMAND_TIMEOUT);
         let (origin, follow_ups) = (Origin { hops, use_by: self.use_by }, kind.follow_ups());
-        let end = sending.run_as_effect((&self.id, effect), version, origin, follow_ups.then.clone()).await;
+        let end = sending.run_as_effect((&self.id, effect), version, origin, &kind).await;
         let rejection = match end.map_err(not_delivered)? {
             EffectEnd::Ran => return Ok(None),
             EffectEnd::Forgotten => return Err(NotDelivered::Never(FORGOTTEN.to_owned())),

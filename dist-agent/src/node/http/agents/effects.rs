@@ -56,7 +56,7 @@ pub(in crate::node::http) async fn list(
     let Some(outbox) = outbox? else { return Answer::json(&Effects::default()) };
     let mut reasons = BTreeMap::from_iter(failures);
     let waiting = |PendingEffect { serial, kind, .. }: &PendingEffect| {
-        let first = reasons.insert(kind.target(), "an earlier effect to this target goes first".to_owned());
+        let first = reasons.insert(kind.lane(), "an earlier effect to this target goes first".to_owned());
         let reason = match outbox.held_since() {
             Some(_) => "the restore of a backup has not ended",
             None => first.as_deref().unwrap_or("it is being sent, or waits for its turn or for a paused sink"),

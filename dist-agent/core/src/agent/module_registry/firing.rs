@@ -1,0 +1,153 @@
+//! Runs an agent's timeout. If the agent has named timers, the commands of the due ones run one after the other, and
+//! their outcomes are combined. A timer that fails is postponed and reported, so it does not block the others.
+
+use std::time::Duration;
+
+use raft_kv::Rows;
+use rafted_value::{Context, encode_to_vec};
+
+use super::calling::{Inputs, Ran, command, encode_outcome};
+use super::{HandlerOutcome, Registry, catch_panic};
+use crate::agent::failed_timeouts::TIMEOUT_RETRY_AFTER;
+use crate::agent::{Agent, StateChange};
+use crate::caller::Caller;
+use crate::effects::EffectKind;
+use crate::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
+use crate::methods::named_timers::{NamedTimers, TIMERS};
+use crate::versions::conversions::read;
+use crate::versions::stored_state::{HandlerError, StoredState, failed};
+
+/// The due timers of an agent share one outcome, up to this size and this time. The others fire at the next tick.
+const MAX_SHARED_BYTES: usize = 512 << 10;
+const MAX_SHARED_TIME: Duration = Duration::from_millis(200);
+
+/// The maximum size of one timer's outcome. It leaves room in the log entry for other timers and agents.
+const MAX_TIMER_BYTES: usize = 7 << 20;
+
+pub(super) fn timeout<A: Agent>(
+    inputs: Inputs<'_>,
+    state: StoredState<'_>,
+    outbox: Option<&Outbox>,
+) -> Result<HandlerOutcome, HandlerError> {
+    if let Some(rows) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) {
+        return fire_timers(inputs, (state, rows), outbox, command::<A>);
+    }
+    let (written, state) = (state.version, read::<A>(state)?);
+    catch_panic(inputs.id, || {
+        encode_outcome(state.handle_timeout_at(inputs.moment, inputs.id), written, |()| {
+            encode_to_vec(&()).map_err(failed)
+        })
+    })?
+}
+
+type RunCommand = fn(Inputs<'_>, Option<StoredState<'_>>, (u32, &[u8]), &Caller) -> Ran;
+
+fn fire_timers(
+    inputs: Inputs<'_>,
+    (state, before): (StoredState<'_>, &Rows),
+    outbox: Option<&Outbox>,
+    run: RunCommand,
+) -> Result<HandlerOutcome, HandlerError> {
+    let clock = || inputs.context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default();
+    let (now, began) = (inputs.moment.log_time(), clock());
+    // `rows` has its writes in `table`, for the next timer. `logged` collects the same writes for the log.
+    let (mut rows, mut logged) = (before.clone(), before.clone());
+    let (mut table, seed) = (inputs.context.table().cloned().unwrap_or_default(), inputs.context.table_seed());
+    let (mut all, mut bytes, mut room) =
+        (HandlerOutcome::unchanged(state), 0, outbox.map_or(MAX_EFFECT_BYTES, Outbox::room));
+    for (name, _) in inputs.timers().after(None).take_while(|(_, due)| *due <= now) {
+        let current = Inputs { context: &inputs.context.with_table(&table, seed), ..inputs };
+        let mut one = fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), run)?;
+        let Some(changes) = one.rows.take() else { continue };
+        let size = changes.bytes() + one.outgoing_bytes();
+        if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
+            break;
+        }
+        (logged, rows) = (logged.with((*changes).clone()), rows.with(*changes));
+        (bytes, room) = (bytes + size, room - one.effect_bytes());
+        rows.write_to(&mut table, inputs.id.as_stored());
+        all.append(one);
+        if all.next == StateChange::Remove || clock().saturating_sub(began) > MAX_SHARED_TIME {
+            break;
+        }
+    }
+    let timers = Inputs { context: &inputs.context.with_table(&table, seed), rows: Some(&rows), ..inputs }.timers();
+    let rows = logged.changes_since(before).map(Box::new);
+    Ok(HandlerOutcome { on_tick: inputs.timeout_at(timers.earliest()), rows, ..all })
+}
+
+/// Fires or postpones one timer. Changes nothing if an earlier timer has cancelled or moved it.
+fn fire(
+    inputs: Inputs<'_>,
+    (state, rows): (StoredState<'_>, &Rows),
+    (name, room): (&str, usize),
+    run: RunCommand,
+) -> Result<HandlerOutcome, HandlerError> {
+    let (inputs, now) = (Inputs { rows: Some(rows), ..inputs }, inputs.moment.log_time());
+    let with_timers = |timers: NamedTimers| {
+        let mut rows = rows.clone();
+        rows.store(inputs.context, TIMERS, timers.0).map(|()| rows).map_err(failed)
+    };
+    let with_rows =
+        |(outcome, after): (_, Rows)| HandlerOutcome { rows: after.changes_since(rows).map(Box::new), ..outcome };
+    let Some((call, timers)) = inputs.timers().fire(name, now) else { return Ok(HandlerOutcome::unchanged(state)) };
+    let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
+    let ran =
+        run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller).map(with_rows);
+    let failures = inputs.context.environment::<Registry>().map(|registry| &registry.failed_timeouts);
+    let timer = format!("{} (timer {name:?})", inputs.id.as_stored());
+    match ran.and_then(|one| one.check_sizes(inputs.context, state, room).map(|()| one)) {
+        Err(
+            error @ (HandlerError::Failed(_)
+            | HandlerError::Malformed(_)
+            | HandlerError::OutboxFull
+            | HandlerError::Exists),
+        ) => {
+            failures.inspect(|failures| failures.failed(&timer, now, error.to_string()));
+            let postponed = with_timers(inputs.timers().postponed(name, now.saturating_add(TIMEOUT_RETRY_AFTER))?)?;
+            Ok(with_rows((HandlerOutcome::unchanged(state), postponed)))
+        }
+        result => {
+            failures.inspect(|failures| failures.ran(&timer));
+            result
+        }
+    }
+}
+
+impl HandlerOutcome {
+    fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
+        let (reply, on_tick, effects, told, rows) = Default::default();
+        Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows }
+    }
+
+    fn next_state(&self) -> Option<StoredState<'_>> {
+        let StateChange::Set(bytes) = &self.next else { return None };
+        Some(StoredState { version: self.version, form: self.form, bytes })
+    }
+
+    /// Checks everything that could make the whole timeout fail. `room` is the number of bytes that effects may have.
+    fn check_sizes(&self, context: &Context<'_>, before: StoredState<'_>, room: usize) -> Result<(), HandlerError> {
+        self.too_large(context, Some(before))
+            .map_or_else(|| check_size(context, &self.effects), Err)
+            .map_err(failed)?;
+        if self.bytes() > MAX_TIMER_BYTES {
+            return Err(failed(format!("it writes {} bytes, and at most {MAX_TIMER_BYTES} are allowed", self.bytes())));
+        }
+        if self.effect_bytes() > room { Err(HandlerError::OutboxFull) } else { Ok(()) }
+    }
+
+    fn effect_bytes(&self) -> usize {
+        self.effects.iter().map(EffectKind::bytes).sum()
+    }
+
+    fn append(&mut self, later: Self) {
+        if !matches!(later.next, StateChange::Keep | StateChange::Refuse) {
+            (self.next, self.version, self.form) = (later.next, later.version, later.form);
+            self.is_newer |= later.is_newer;
+        }
+        self.effects.extend(later.effects);
+        if let Some(told) = later.told {
+            self.told = Some(self.told.take().into_iter().flatten().chain(told).collect());
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests agents that are written with `#[agent]`.
+
+mod answers;
+mod in_cluster;
+mod mistakes;
+mod timers;
+mod types;
+mod versions;

@@ -1,0 +1,86 @@
+//! Compiles agents with usual mistakes. The first error must be at the user's line, and must say what to do. The test
+//! runs rustc on the library that cargo has just built, because a project of its own would take minutes to build.
+
+use std::process::Command;
+
+const AGENT: &str = r#"#[dist_agent::agent("room")]
+pub mod room {
+    use dist_agent::{Context, List, Map};
+    ITEM
+    #[derive(Default)]
+    pub struct Room {
+        lines: List<String>,
+        FIELD
+    }
+    impl Room {
+        pub fn say(&mut self, text: String) -> u64 { self.lines.push(text) }
+        pub fn total(&self) -> u64 { self.lines.len() }
+        METHOD
+    }
+}
+pub struct Outside;
+pub type Checked<T> = Result<T, String>;
+dist_agent::messages! { #[derive(Default)] pub struct Changed { #[since(2)] new: u8 } }
+"#;
+
+/// The text to replace, the mistake, and the advice.
+const MISTAKES: &[(&str, &str, &str)] = &[
+    ("METHOD", "pub async fn load(&mut self) {}", "remove `async`"),
+    ("METHOD", "pub fn shout(&mut self, text: &str) {}", "use an owned type"),
+    ("METHOD", "pub fn name(&self) -> Option<&str> { None }", "use an owned type"),
+    ("METHOD", "pub fn shout(&mut self, text: impl Into<String>) {}", "use a concrete type"),
+    ("METHOD", "pub fn close(self) {}", "write `&mut self`"),
+    ("METHOD", "pub fn look(&self, cx: &mut Context<Self>) {}", "write `&mut self`"),
+    ("METHOD", "pub fn late(&mut self, n: u8, cx: &mut Context<Self>) {}", "move the context to the front"),
+    ("METHOD", "pub fn save(&mut self) -> std::io::Result<()> { Ok(()) }", "write `Result<T, E>`"),
+    ("METHOD", "pub fn save(&mut self) -> crate::Checked<()> { Ok(()) }", "write `Result<T, E>`"),
+    ("METHOD", "pub fn all(&self) -> List<String> { todo!() }", "use a `Vec`"),
+    ("METHOD", "pub fn path(&self) -> std::path::PathBuf { todo!() }", "mark it as `#[foreign]`"),
+    ("METHOD", "pub fn ask(&mut self, cx: &mut Context<Self>) { cx.to::<Room>(\"b\").total(); }", "`.then(..)`"),
+    ("METHOD", "pub fn news(&mut self, cx: &mut Context<Self>) { cx.tell(1); }", "tells = TYPE"),
+    ("FIELD", "path: Option<std::path::PathBuf>,", "mark it as `#[foreign]`"),
+    ("FIELD", "paths: List<std::path::PathBuf>,", "mark it as `#[foreign]`"),
+    ("FIELD", "#[foreign] other: Option<crate::Outside>,", "derive them"),
+    ("FIELD", "changed: crate::Changed,", "declare a copy"),
+    ("FIELD", "threads: Map<u64, List<String>>,", "one `Map` with a tuple as its key"),
+    ("FIELD", "scores: Map<f64, String>,", "use an integer"),
+    ("ITEM", "pub struct Thread { posts: List<String> }", "must be a direct field"),
+    ("ITEM", "pub struct Post { replies: Vec<Post> }", "write `#[foreign]`"),
+    ("#[derive(Default)]", "#[derive(Default, Clone)]", "remove this derive"),
+    ("#[derive(Default)]\n    pub struct", "pub struct", "add `#[derive(Default)]`"),
+    ("#[dist_agent::agent(\"room\")]", "#[dist_agent::agent]", "name the agent"),
+];
+
+fn first_error(source: &str) -> Option<String> {
+    let dependencies = std::env::current_exe().unwrap().with_file_name("");
+    let is_library = |name: &str| name.starts_with("libdist_agent-") && name.ends_with(".rlib");
+    let libraries =
+        dependencies.read_dir().unwrap().flatten().filter(|file| is_library(&file.file_name().to_string_lossy()));
+    let library = libraries.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap().path();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("room.rs");
+    std::fs::write(&file, source.replace("ITEM", "").replace("FIELD", "").replace("METHOD", "")).unwrap();
+    let output = Command::new(std::env::var_os("RUSTC").unwrap_or("rustc".into()))
+        .args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "--error-format=short", "-Awarnings"])
+        .args([
+            format!("-Ldependency={}", dependencies.display()),
+            format!("--extern=dist_agent={}", library.display()),
+        ])
+        .arg("--out-dir")
+        .args([directory.path(), &file])
+        .output();
+    String::from_utf8(output.unwrap().stderr).unwrap().lines().next().map(str::to_owned)
+}
+
+#[test]
+fn the_first_error_is_at_the_mistake_and_says_what_to_do() {
+    assert_eq!(first_error(AGENT), None);
+    let unhelpful = MISTAKES.iter().filter_map(|(place, mistake, advice)| {
+        let line = AGENT[..AGENT.find(place).unwrap()].matches('\n').count() + 1;
+        let error = first_error(&AGENT.replacen(place, mistake, 1)).unwrap_or_default();
+        (!error.contains(&format!("room.rs:{line}:")) || !error.contains(advice))
+            .then(|| format!("{mistake}\n  {error}\n"))
+    });
+    let unhelpful: String = unhelpful.collect();
+    assert!(unhelpful.is_empty(), "{unhelpful}");
+}

@@ -1,0 +1,68 @@
+//! The workload for agents with methods. A timer sends each transfer, whose target credits or refuses it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use testkit::Random;
+use testkit::fleet::WAIT;
+
+pub use self::agent::Ledger;
+use super::Run;
+
+#[dist_agent::agent("ledger")]
+mod agent {
+    use dist_agent::{Context, List};
+
+    #[derive(Default)]
+    pub struct Ledger {
+        /// The id of a transfer, and what has happened to it here.
+        statement: List<(u64, String)>,
+    }
+
+    impl Ledger {
+        pub fn transfer(&mut self, cx: &mut Context<Self>, id: u64, to: String) {
+            self.note(id, "begun".into());
+            cx.timer(id.to_string()).after(std::time::Duration::from_millis(300)).send(id, to);
+        }
+
+        pub fn send(&mut self, cx: &mut Context<Self>, id: u64, to: String) {
+            cx.to::<Self>(&to).credit(id).then(|me| me.note(id)).or_else(|me| me.note(id, "refunded".into()));
+        }
+
+        pub fn credit(&mut self, id: u64) -> Result<String, ()> {
+            self.note(id, "credited".into());
+            // The outcome depends on the moment, so a call that runs twice may be both credited and refunded.
+            if (id + self.statement.len()).is_multiple_of(3) { Err(()) } else { Ok("confirmed".into()) }
+        }
+
+        pub fn note(&mut self, id: u64, #[reply] event: String) {
+            self.statement.push((id, event));
+        }
+
+        pub fn statement(&self) -> Vec<(u64, String)> {
+            self.statement.iter().collect()
+        }
+    }
+}
+
+/// Checks that each transfer is either credited and confirmed once, or refunded once.
+pub(super) async fn answered_transfers(run: &Run, mut random: Random) {
+    let (keys, mut acknowledged) = (["ann", "bob", "cy"], Vec::new());
+    let ledger = |key| run.clients[0].get::<Ledger>("default", key).unwrap();
+    while run.continues(&mut random).await {
+        let ([from, to], id) = ([(); 2].map(|()| keys[random.below(keys.len())]), random.number() / 2);
+        acknowledged.extend(ledger(from).transfer(id, to.into()).timeout(Duration::from_secs(3)).await.map(|()| id));
+    }
+    assert!(!acknowledged.is_empty());
+    let check = async || {
+        let mut events = BTreeMap::from_iter(acknowledged.iter().map(|id| (*id, Vec::new())));
+        for key in keys {
+            let statement = ledger(key).statement().await.unwrap_or_default();
+            statement.into_iter().for_each(|(id, event)| events.entry(id).or_default().push(event));
+        }
+        events.values_mut().for_each(|events| events.sort());
+        events.retain(|_, events| *events != ["begun", "confirmed", "credited"] && *events != ["begun", "refunded"]);
+        if events.is_empty() { Ok(()) } else { Err(format!("{events:?}")) }
+    };
+    WAIT.until("all transfers are answered", check).await;
+}
