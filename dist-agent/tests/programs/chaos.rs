@@ -1,5 +1,5 @@
-//! The node that `cargo xtask chaos` runs. It has the built-in modules, the examples `bank` and `raffle`, and live
-//! workers that count requests.
+//! The node that `cargo xtask chaos` runs. It has the built-in modules, the modules `account`, `ledger` and
+//! `raffle`, and live workers that count requests.
 //!
 //! `POST /count/{mode}/{name}/{start}` adds 1 to the count of the worker `name`, in the registry with this `mode`
 //! (`consistent` or `available`). If the name is free, the request first starts a worker whose count is `start`. The
@@ -8,6 +8,7 @@
 #[allow(dead_code, reason = "nothing calls its `main`")]
 #[path = "trait_bank.rs"]
 mod bank;
+mod ledger;
 mod raffle;
 
 use std::{
@@ -29,7 +30,7 @@ use dist_agent::{
 };
 use serde_json::{Value, json};
 
-use self::raffle::Raffle;
+use self::{ledger::Ledger, raffle::Raffle};
 
 /// A worker that saves its count before each reply.
 struct Counter {
@@ -114,6 +115,7 @@ fn main() -> ExitCode {
     let registries = Arc::new(OnceLock::new());
     let routes = Router::new().route("/count/{mode}/{name}/{start}", post(count)).with_state(registries.clone());
     let node = Node::builder().built_in_modules().agent::<Raffle>().show_state::<Raffle>().router(|_| routes);
+    let node = node.agent::<Ledger>().show_state::<Ledger>();
     let node = node.agent::<bank::Account>().workers(|node| async move {
         let (fleet, store) = (node.fleet(), node.state_store("counters")?);
         let workers = Workers::builder().fleet(fleet).kind::<Counter>().start().await?;

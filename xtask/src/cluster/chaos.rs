@@ -20,6 +20,7 @@ pub mod upgrade;
 mod replicas;
 mod workloads;
 
+mod backup;
 mod health;
 mod statistics;
 mod usage;
@@ -37,7 +38,7 @@ use anyhow::{Result, bail, ensure};
 use testkit::relay::Relays;
 
 pub use self::workloads::Sink;
-use self::{fault_injector::FaultInjector, statistics::Statistics, usage::Usage, workloads::Run};
+use self::{backup::Backup, fault_injector::FaultInjector, statistics::Statistics, usage::Usage, workloads::Run};
 use super::{
     client::Client,
     command::{NodeSelection, Plant},
@@ -110,7 +111,12 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
     // baseline were measured with empty buffers, their growth would look like a leak.
     let warm = Instant::now() + MAX_WARM_UP.min(plan.time / WARM_UP_SHARE);
     let clients = counting::run_all(clients, |client| client.rounds(warm))?;
-    let run = Run::new(client, &tally, plan.sink, plan.seed, plan.upgrade_to.is_some());
+    let backup = Backup {
+        program: plan.upgrade_to.unwrap_or(plan.nodes.program()).to_owned(),
+        http: plan.nodes.http(),
+        directory: plan.directory.join("restored"),
+    };
+    let run = Run::new(client, &tally, plan.sink, backup, plan.seed, plan.upgrade_to.is_some());
     workloads::warm_up(&run)?;
     // Wait again until every group is on its assigned nodes. The groups that store the agents did not exist before the
     // warm-up, because the first command to an agent creates them.

@@ -39,7 +39,7 @@ enum Needs {
     ChaosProgram,
 }
 
-const WORKLOADS: [Workload; 11] = [
+const WORKLOADS: [Workload; 12] = [
     Workload { name: "large values", run: large_values::run, needs: Needs::AnyVersion },
     Workload { name: "budgets", run: budgets::run, needs: Needs::NewVersion },
     Workload { name: "expiring keys", run: expiry::run, needs: Needs::NewVersion },
@@ -49,6 +49,7 @@ const WORKLOADS: [Workload; 11] = [
     Workload { name: "sinks", run: sinks::run, needs: Needs::NewVersion },
     Workload { name: "raffles", run: raffles::run, needs: Needs::ChaosProgram },
     Workload { name: "transfers", run: transfers::run, needs: Needs::ChaosProgram },
+    Workload { name: "statements", run: transfers::statements::run, needs: Needs::ChaosProgram },
     Workload { name: "consistent workers", run: workers::consistent, needs: Needs::ChaosProgram },
     Workload { name: "available workers", run: workers::available, needs: Needs::ChaosProgram },
 ];
@@ -80,7 +81,7 @@ fn run_one(run: &Run<'_>, workload: &Workload) -> Result<String> {
         }
         run.pause()?;
     }
-    if workload.needs == Needs::ChaosProgram && !raffles::is_available(run.client)? {
+    if workload.needs == Needs::ChaosProgram && !run.has_module(raffles::MODULE)? {
         return Ok("skipped, because the nodes do not run the example `chaos`".to_owned());
     }
     (workload.run)(run)

@@ -18,7 +18,7 @@ use crate::cluster::{
     random::Random,
 };
 
-const MODULE: &str = "raffle";
+pub const MODULE: &str = "raffle";
 const RAFFLES: u64 = 8;
 const BUYERS: usize = 4;
 /// All buyers use the same raffle for this many seconds, and then move on to the next raffle. The previous raffle is
@@ -66,11 +66,6 @@ struct Times {
     /// The earliest time at which a buyer received a ticket whose place is greater than `n`. The period cannot have
     /// ended later.
     first_answered: Vec<Option<Instant>>,
-}
-
-/// Whether the nodes have the agent type `raffle`.
-pub fn is_available(client: &Client) -> Result<bool> {
-    Ok(client.list("/v1/modules", "modules")?.iter().any(|module| module["name"] == MODULE))
 }
 
 pub fn run(run: &Run<'_>) -> Result<String> {

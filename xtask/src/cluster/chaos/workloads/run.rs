@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::cluster::{
-    chaos::{ANSWER_TIMEOUT, Sink, health},
+    chaos::{ANSWER_TIMEOUT, Sink, backup::Backup, health},
     client::{Client, Request, Response},
     counting::{QUOTA, Tally},
     signals,
@@ -25,6 +25,7 @@ pub struct Run<'a> {
     pub client: &'a Client,
     pub tally: &'a Tally,
     pub sink: &'a Sink,
+    pub backup: Backup,
     pub seed: u64,
     /// Set when the faults have ended.
     pub stop: AtomicBool,
@@ -43,11 +44,19 @@ pub struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub fn new(client: &'a Client, tally: &'a Tally, sink: &'a Sink, seed: u64, is_upgrading: bool) -> Run<'a> {
+    pub fn new(
+        client: &'a Client,
+        tally: &'a Tally,
+        sink: &'a Sink,
+        backup: Backup,
+        seed: u64,
+        is_upgrading: bool,
+    ) -> Run<'a> {
         Run {
             client,
             tally,
             sink,
+            backup,
             seed,
             stop: AtomicBool::new(false),
             is_upgrading: AtomicBool::new(is_upgrading),
@@ -66,6 +75,11 @@ impl<'a> Run<'a> {
     /// Returns the number of answered operations of all clients.
     pub fn answered(&self) -> u64 {
         self.tally.answered() + self.recorded.load(Ordering::Relaxed)
+    }
+
+    /// Whether the nodes have this agent type.
+    pub fn has_module(&self, name: &str) -> Result<bool> {
+        Ok(self.client.list("/v1/modules", "modules")?.iter().any(|module| module["name"] == name))
     }
 
     pub fn pause(&self) -> Result<()> {

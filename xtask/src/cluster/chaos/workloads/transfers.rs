@@ -1,6 +1,12 @@
-//! Clients that transfer money between the accounts of the example `bank`. Half of the transfers go to one account.
+//! Clients that transfer money between the accounts of the module `account`. Half of the transfers go to one account.
 //! Some receivers are closed, and refuse the money. One receiver closes and reopens, and dead letters are sent again.
 //! At the end, each receiver's money must be on its account, in a waiting effect, or in a dead letter.
+//!
+//! These accounts are written on the trait. [`statements`] tests accounts with methods, which get refunds instead.
+
+pub mod statements;
+
+mod books;
 
 use std::{collections::BTreeMap, thread};
 
