@@ -10,6 +10,7 @@
 //!      '---> rafted_value (rows) --> cluster, one per side --> child, as `peer PROTOCOL ...`, or etcd
 //!      |---> dist_agent (rows) --> agent_nodes, as `peer agents ...`; cluster, as `node ...`, a group or a database
 //!      |---> commands (rows) --> agent_nodes or cluster, of this program and of an earlier one
+//!      |---> methods (rows) --> agent_nodes, one set per side
 //!      |---> zones (rows) --> cluster, whose nodes are connected through relay or tcp_relay
 //!      |---> growth (rows) --> agent_nodes, each limited by cpu_shares
 //!      |---> tenfold (rows) --> cluster, which gets its requests from this process; agent_nodes; zones
@@ -27,6 +28,7 @@
 mod tenfold;
 mod zones;
 mod growth;
+mod methods;
 mod commands;
 mod dist_agent;
 mod quota;
@@ -160,6 +162,9 @@ fn measure(options: &Options) -> Result<ExitCode> {
     }
     if options.measures(Layer::Commands) {
         rows.extend(commands::measure(options)?);
+    }
+    if options.measures(Layer::Methods) {
+        rows.extend(methods::measure(options)?);
     }
     if options.measures(Layer::Zones) {
         rows.extend(zones::measure(options)?);

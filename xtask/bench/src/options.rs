@@ -46,7 +46,7 @@ pub struct Options {
     #[arg(long, default_value_t = 1_000_000)]
     pub entries: usize,
     /// The number of agents in the rows `ticks-million`, `idle-agent-bytes` and `query-all`, of keys in `watches-p99`,
-    /// of orders in `orders`, and of worker names in `names-memory`
+    /// of orders in `orders`, of worker names in `names-memory`, and of items in the large list of the layer `methods`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..=100_000_000))]
     pub agents: u64,
     /// The maximum percentage of the machine's CPU that processes outside the benchmark may use during a round. If they
@@ -144,6 +144,7 @@ pub enum Layer {
     Quota,
     DistAgent,
     Commands,
+    Methods,
     Zones,
     Growth,
     Tenfold,

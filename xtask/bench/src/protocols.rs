@@ -34,6 +34,7 @@ mod tcp;
 mod tls;
 
 pub use self::http::requests;
+pub use agents::methods::{FILL_ROWS, ROW_BYTES};
 pub use agents::{AGENTS, QUOTA, TICK, key};
 pub use shard::{KEYS as SHARD_KEYS, VALUE_BYTES as SHARD_VALUE_BYTES};
 use std::net::SocketAddr;

@@ -21,6 +21,11 @@ impl Rounds {
         median(&self.values)
     }
 
+    /// Returns a single round with the mean of the values.
+    pub fn mean(&self) -> Rounds {
+        Rounds { values: vec![self.values.iter().sum::<f64>() / self.values.len() as f64], cpu_us: Vec::new() }
+    }
+
     /// The median CPU time per operation, in microseconds; NaN if no round has recorded a CPU time.
     pub fn cpu_us(&self) -> f64 {
         median(&self.cpu_us)

@@ -12,11 +12,14 @@
 //!   "among COUNT work KIND ..." --> "begin", {"operations", ...}: commands to random agents among the first COUNT
 //!   "new work KIND ..."         --> "begin", {"operations", ...}: each command activates a new agent
 //!   "budgets ...", "orders ..." --> see the modules with these names
+//!   "methods ..."               --> see the module `methods`
 //!   "listeners ..."             --> see the module `protocols::listeners`
 //! ```
 
 mod budgets;
+pub mod methods;
 mod orders;
+mod snapshot_bytes;
 mod topics;
 
 use std::ops::Range;
@@ -71,12 +74,15 @@ pub fn key(number: u64) -> String {
 
 /// Runs a node.
 pub async fn serve(options: &PeerOptions) -> Result<()> {
+    let snapshot_bytes = snapshot_bytes::count()?;
     let mut registry = Registry::new();
     registry.register::<Counter>()?;
     registry.register::<Timer>()?;
     registry.register::<Budget>()?;
     registry.register::<Topic>()?;
     registry.register::<Watched>()?;
+    registry.register::<methods::Room>()?;
+    registry.register::<methods::MethodCounter>()?;
     let registry = Arc::new(registry);
     let members = &options.members;
     let builder = Fleet::builder(&options.name).listen(options.address);
@@ -99,7 +105,14 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     kv.ready().await;
     let agents = Agents::start(kv.clone(), registry, config).await;
     let mut listeners = Listeners::new(LibraryTopics(agents.clone()));
-    let node = Node { name: options.name.as_str().into(), kv, agents, next: Arc::default(), tally: Tally::default() };
+    let node = Node {
+        name: options.name.as_str().into(),
+        kv,
+        agents,
+        next: Arc::default(),
+        tally: Tally::default(),
+        snapshot_bytes,
+    };
     let mut input = input();
     while let Some(line) = input.recv().await {
         let done = match line.strip_prefix("listeners ") {
@@ -118,6 +131,7 @@ struct Node {
     agents: Agents,
     next: Arc<AtomicU64>,
     tally: Tally,
+    snapshot_bytes: Arc<AtomicU64>,
 }
 
 impl Node {
@@ -157,6 +171,7 @@ impl Node {
                 json!({ "fired": fired.buffer_unordered(CONCURRENCY).try_fold(0, add).await? })
             }
             ["budgets", ref command @ ..] => budgets::answer(&self.agents, &self.tally, command).await?,
+            ["methods", ref command @ ..] => methods::answer(&self.agents, &self.tally, command).await?,
             ["orders", ref command @ ..] => orders::answer(&self.agents, command).await?,
             _ => bail!("unknown command for a node with agents"),
         };
@@ -172,6 +187,8 @@ impl Node {
             "cpu_us": own_cpu_time().as_secs_f64() * 1e6,
             "commands": self.tally.operations(),
             "entries": log.entries,
+            "log_bytes": log.bytes - log.copied_bytes,
+            "snapshot_bytes": self.snapshot_bytes.load(Ordering::Relaxed),
             "syncs": log.syncs,
             "messages": sent(|traffic| traffic.messages_sent),
             "batches": sent(|traffic| traffic.batches_sent),
