@@ -89,7 +89,7 @@ pub(crate) mod account {
 
         /// Returns up to 100 bookings with their numbers, the newest first. For the next page, pass the last number.
         pub fn statement(&self, before: Option<u64>) -> Vec<(u64, Booking)> {
-            self.bookings.range(..before.unwrap_or(u64::MAX)).rev().take(PAGE).collect()
+            self.bookings.newest(before, PAGE)
         }
 
         fn check_open(&self) -> Result<(), Refusal> {

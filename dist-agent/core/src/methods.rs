@@ -22,7 +22,7 @@ pub trait Methods: Agent {
     /// The handle that passes calls to the destination `D`.
     type Handle<D>;
 
-    /// The methods with a `#[reply]` argument, without that argument.
+    /// The commands, without their `#[reply]` arguments.
     type Continuations: Default;
 
     /// Wraps a destination.

@@ -121,13 +121,19 @@ impl TestAgents {
         let is_known = self.shard.borrow().has_module(A::MODULE);
         assert!(is_known, "the module {:?} is not in this test: add .with::<{name}>() to TestAgents::new()", A::MODULE);
         let id = AgentId::of(quota, A::MODULE, key).unwrap_or_else(|error| panic!("{error}"));
-        TestAgent { agents: self, id, agent: PhantomData }
+        TestAgent { agents: self, id, caller: Caller::Program, agent: PhantomData }
     }
 
     /// Like [`TestAgents::agent`], but the handle also has the agent's methods.
     #[track_caller]
     pub fn get<A: Methods>(&self, quota: &str, key: &str) -> A::Handle<TestAgent<'_, A>> {
         A::handle(self.agent(quota, key))
+    }
+
+    /// Like [`TestAgents::get`], but the commands come from this caller.
+    #[track_caller]
+    pub fn get_as<A: Methods>(&self, caller: Caller, quota: &str, key: &str) -> A::Handle<TestAgent<'_, A>> {
+        A::handle(TestAgent { caller, ..self.agent(quota, key) })
     }
 
     /// Advances the simulated clock. Timeouts run one after another as they become due. An agent that has set
@@ -170,14 +176,15 @@ impl Default for TestAgents {
 pub struct TestAgent<'a, A> {
     agents: &'a TestAgents,
     id: AgentId,
+    caller: Caller,
     agent: PhantomData<fn() -> A>,
 }
 
 impl<A: Agent> TestAgent<'_, A> {
-    /// Runs a command from [`Caller::Program`], and then the effects that it has caused.
+    /// Runs a command, and then the effects that it has caused. The caller is [`Caller::Program`] by default.
     #[track_caller]
     pub fn command(&self, command: A::Command) -> Result<A::Reply, AgentError> {
-        self.command_from(Caller::Program, command)
+        self.command_from(self.caller.clone(), command)
     }
 
     /// Like [`TestAgent::command`], but for any caller. To test a sink's answer, pass [`Caller::Sink`].

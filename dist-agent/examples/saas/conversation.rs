@@ -39,7 +39,7 @@ pub mod agent {
 
         /// Returns the number of turns, and a page of them, the newest first.
         pub fn turns(&self, before: Option<u64>, limit: u8) -> (u64, Vec<(u64, Turn)>) {
-            (self.turns.len(), self.turns.range(..before.unwrap_or(u64::MAX)).rev().take(limit.into()).collect())
+            (self.turns.len(), self.turns.newest(before, limit.into()))
         }
 
         #[internal]

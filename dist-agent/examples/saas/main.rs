@@ -24,7 +24,7 @@ use dist_agent::axum::response::sse::{Event, KeepAlive, Sse};
 use dist_agent::axum::{Router, http::HeaderMap, response::IntoResponse, routing::get};
 use dist_agent::{AgentError, Agents, Delivery, Node, NotDelivered, Received, SinkAnswer};
 
-use self::{conversation::agent::Conversation, email::agent::Email, user::agent::User};
+use self::{conversation::Conversation, email::Email, user::User};
 
 /// Streams a user's news to a browser. A real product takes the user from a session cookie.
 async fn news(

@@ -72,9 +72,8 @@ pub mod agent {
         /// Deletes the chats, and then the user. One command can make only a limited number of calls, so a timer
         /// repeats this method until no chat is left.
         pub fn delete(&mut self, cx: &mut Context<Self>) {
-            for (number, chat) in self.chats.range(..).take(500).collect::<Vec<_>>() {
+            for chat in std::iter::from_fn(|| self.chats.pop_first()).take(500) {
                 cx.to::<Conversation>(&chat.key).delete();
-                self.chats.remove(number);
             }
             cx.timer("delete").after(Duration::from_secs(1)).delete();
             if self.chats.is_empty() {
@@ -90,12 +89,12 @@ pub mod agent {
 
         /// Returns 20 bookings, the newest first. For the next page, pass the last number.
         pub fn statement(&self, before: Option<u64>) -> Vec<(u64, Booking)> {
-            self.bookings.range(..before.unwrap_or(u64::MAX)).rev().take(20).collect()
+            self.bookings.newest(before, 20)
         }
 
         /// Returns 20 chats, the most recently used first. For the next page, pass the last number.
         pub fn chats(&self, before: Option<u64>) -> Vec<(u64, Chat)> {
-            self.chats.range(..before.unwrap_or(u64::MAX)).rev().take(20).collect()
+            self.chats.newest(before, 20)
         }
 
         /// Takes a credit if the user has one, and moves the chat to the top.

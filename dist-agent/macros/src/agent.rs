@@ -107,10 +107,21 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
     let (declarations, handle, dispatch) = (declarations.finish()?, agent.handle(), agent.dispatch());
     let (outer, inner): (Vec<_>, Vec<_>) =
         attrs.iter().partition(|attribute| matches!(attribute.style, syn::AttrStyle::Outer));
+    let name = agent.name();
+    let export = matches!(agent.state.written.vis, Visibility::Public(_))
+        .then(|| quote!(#[allow(unused_imports)] pub use super::#name;));
     Ok(quote! {
         #(#outer)*
         #[allow(elided_lifetimes_in_paths)]
-        #vis mod #ident { #(#inner)* #declarations #(#rest)* #handle #dispatch }
+        #vis mod #ident {
+            #(#inner)* #declarations #(#rest)* #handle #dispatch
+            #[doc(hidden)]
+            pub mod __exported { #export }
+        }
+
+        // A glob import never conflicts with the user's own names, or with a former agent of the same name.
+        #[allow(unused_imports, ambiguous_glob_reexports, unreachable_pub)]
+        #vis use #ident::__exported::*;
     })
 }
 

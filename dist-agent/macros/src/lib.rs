@@ -26,7 +26,8 @@ use crate::versions::Block;
 /// | `#[since(2)]`, `#[was("name")]` | an addition, and a rename |
 ///
 /// The option `tells = TYPE` sets the type of the messages for listeners. The option `version = N` belongs to the trait
-/// `Upgrade`. For a struct `Room`, the macro adds `RoomHandle`, `RoomCommand` and `RoomQuery`. See
+/// `Upgrade`. For a struct `Room`, the macro adds `RoomHandle`, `RoomCommand` and `RoomQuery` to the module, and
+/// imports `Room` next to it. See
 /// [Writing agents](https://github.com/dist-agent/dist-agent/blob/main/docs/agents.md).
 #[proc_macro_attribute]
 pub fn agent(options: proc_macro::TokenStream, module: proc_macro::TokenStream) -> proc_macro::TokenStream {

@@ -50,6 +50,19 @@ impl<T, F: RowFormat<T>> List<T, F> {
         self.rows.range::<u64, T, F>(numbers.start_bound(), numbers.end_bound())
     }
 
+    /// Returns a page of up to `count` items with their numbers, the newest first. For the next page, pass the last
+    /// number as `before`.
+    pub fn newest(&self, before: Option<u64>, count: usize) -> Vec<(u64, T)> {
+        self.range(..before.unwrap_or(u64::MAX)).rev().take(count).collect()
+    }
+
+    /// Removes the oldest item, and returns it. With [`List::push`], this makes a queue.
+    pub fn pop_first(&mut self) -> Option<T> {
+        let (number, item) = self.range(..).next()?;
+        self.trim_before(number + 1);
+        Some(item)
+    }
+
     /// Changes an item, and returns the result of `change`. Returns `None` if no item has this number.
     pub fn update<R>(&mut self, number: u64, change: impl FnOnce(&mut T) -> R) -> Option<R> {
         self.rows.update::<T, F, R>(&number.to_be_bytes(), change)

@@ -94,3 +94,18 @@ pub(crate) fn add(letters: &mut Vec<DeadLetter>, new: DeadLetter) -> Option<u64>
     }
     Some(dropped)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::effects::VersionedCommand;
+
+    #[test]
+    fn a_letter_that_may_have_run_is_sent_again_without_its_or_else() {
+        let command = VersionedCommand { version: 1, bytes: Vec::new() };
+        let mut kind = EffectKind::to(&crate::id::AgentId::of("q", "m", "k").unwrap(), command.clone());
+        kind.follow_ups_mut().unwrap().or_else = Some(command);
+        let is_kept = |reason: &str| DeadLetter { kind: kind.clone(), reason: reason.into() }.into_effect() == kind;
+        assert_eq!([GIVEN_UP, FORGOTTEN, SAVED_WHILE_WAITING, "no quota"].map(is_kept), [false, false, false, true]);
+    }
+}

@@ -213,8 +213,8 @@ impl<'a, A, T> Sent<'a, A, T> {
 }
 
 impl<A: Methods, T> Sent<'_, A, T> {
-    /// If the call succeeds, runs a method of this agent once: `.then(|me| me.paid(order))`. That method gets the
-    /// target's reply in its argument with `#[reply]`, which you leave out here.
+    /// If the call succeeds, runs a method of this agent once: `.then(|me| me.paid(order))`. If that method has an
+    /// argument with `#[reply]`, leave it out here. It gets the target's reply.
     pub fn then(self, call: impl FnOnce(A::Continuations) -> Continuation<A, T>) -> Self {
         let command = encoded::<A>(&call(A::Continuations::default()).0);
         self.link(|follow_ups| follow_ups.then = Some(command))

@@ -185,7 +185,7 @@ impl Agent {
                 match reply { #(#reply::#successes(value) => ::std::boxed::Box::new(value),)* other => ::std::boxed::Box::new(other) }
             }
 
-            fn insert_reply(command: &mut #command, reply: #any) -> Option<()> { match command { #(#insertions)* _ => None } }
+            fn insert_reply(command: &mut #command, reply: #any) -> Option<()> { match command { #(#insertions)* _ => Some(()) } }
         }
     }
 

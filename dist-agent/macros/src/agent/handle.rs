@@ -10,9 +10,9 @@ impl Agent {
     pub(super) fn handle(&self) -> TokenStream {
         let (name, visibility, handle) = (self.name(), &self.state.written.vis, self.generated("Handle"));
         let (about, continuations) =
-            (format!("Calls the methods of a [`{name}`]."), format_ident!("__{name}MethodsWithReply"));
+            (format!("Calls the methods of a [`{name}`]."), format_ident!("__{name}Continuations"));
         let calls = self.methods.iter().map(|method| self.call(method));
-        let with_reply = self.methods.iter().filter_map(|method| self.continuation(method));
+        let with_reply = self.commands().map(|method| self.continuation(method));
         quote! {
             #[doc = #about]
             #[derive(Debug, Clone)]
@@ -68,16 +68,19 @@ impl Agent {
         }
     }
 
-    fn continuation(&self, method: &Method) -> Option<TokenStream> {
-        let Argument { ident: reply, ty, .. } = method.arguments.iter().find(|argument| argument.is_reply)?;
+    fn continuation(&self, method: &Method) -> TokenStream {
+        let (generic, reply, ty) = match method.arguments.iter().find(|argument| argument.is_reply) {
+            Some(Argument { ident, ty, .. }) => (None, quote!(#ident: None,), quote!(#ty)),
+            None => (Some(quote!(<__Ignored>)), quote!(), quote!(__Ignored)),
+        };
         let others = method.arguments.iter().filter(|argument| !argument.is_reply);
         let (names, types): (Vec<_>, Vec<_>) = others.map(|argument| (&argument.ident, &argument.ty)).unzip();
         let (name, command, ident, variant) = (self.name(), self.generated("Command"), &method.ident, method.variant());
-        Some(quote! {
-            pub fn #ident(&self, #(#names: #types),*) -> ::dist_agent::generated::Continuation<#name, #ty> {
-                ::dist_agent::generated::Continuation(#command::#variant { #reply: None, #(#names),* }, ::core::marker::PhantomData)
+        quote! {
+            pub fn #ident #generic(&self, #(#names: #types),*) -> ::dist_agent::generated::Continuation<#name, #ty> {
+                ::dist_agent::generated::Continuation(#command::#variant { #reply #(#names),* }, ::core::marker::PhantomData)
             }
-        })
+        }
     }
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use dist_agent::errors::ErrorCode;
 use dist_agent::testing::TestAgents;
+use dist_agent::{Caller, Role};
 
-use self::peer::Peer;
 use crate::in_process::{cluster, eventually, stop_all};
 
 #[dist_agent::agent("peer")]
@@ -29,7 +29,7 @@ mod peer {
         }
 
         pub fn send(&mut self, cx: &mut Context<Self>, key: String) {
-            cx.to::<Self>(&key).serve(0);
+            cx.to::<Self>(&key).serve(0).then(|me| me.note("sent".into(), 0));
         }
 
         pub fn serve(&mut self, cx: &mut Context<Self>, bytes: usize) -> Result<String, String> {
@@ -80,6 +80,10 @@ fn each_call_gets_one_answer_in_a_test() {
     assert_eq!(me.create().unwrap_err().code(), ErrorCode::AlreadyExists);
     CALLS.into_iter().for_each(|(key, bytes, times)| me.ask("q".into(), key.into(), bytes, times).unwrap());
     assert_eq!(me.ends().unwrap(), ENDS);
+    let as_client = agents.get_as::<Peer>(Caller::Client { name: None, role: Role::Admin }, "q", "me");
+    assert!(as_client.served("forged".into(), String::new()).unwrap_err().is_forbidden());
+    as_client.send("serves".into()).unwrap();
+    assert!(me.ends().unwrap().contains("sent [0]"));
 }
 
 #[tokio::test(start_paused = true)]
