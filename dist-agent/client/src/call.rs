@@ -108,8 +108,6 @@ pub struct Problem {
     pub code: String,
     /// Distinguishes errors that have the same code.
     pub detail: Option<Detail>,
-    /// With the code `refused`, the error that the agent's method has returned, as JSON text.
-    pub refusal: Option<Box<str>>,
     /// The explanation for a person.
     pub message: String,
     /// The HTTP status, if there was an answer.
@@ -377,17 +375,18 @@ fn read_error(node: &str, answer: &Response) -> Problem {
         let message = format!("got status {status}, {what}; give the address of a node");
         ErrorBody { error: format!("http_{status}"), message, ..ErrorBody::default() }
     });
+    // The node's message quotes only the start of a long refusal.
+    let message = body.refusal.map_or(body.message, |json| json.to_string());
     let (retry_after, detail) = (body.retry_after_ms.map(Duration::from_millis), body.detail);
-    Problem {
-        status: Some(status),
-        retry_after,
-        detail,
-        refusal: body.refusal.map(Into::into),
-        ..Problem::new(Kind::Refused, node, &body.error, body.message)
-    }
+    Problem { status: Some(status), retry_after, detail, ..Problem::new(Kind::Refused, node, &body.error, message) }
 }
 
 impl Problem {
+    /// With the code `refused`, the error that the agent's method has returned, as JSON text.
+    pub fn refusal(&self) -> Option<&str> {
+        (self.code == dist_agent_api::Code::Refused.name()).then_some(&self.message)
+    }
+
     /// Makes a problem without an HTTP status.
     pub fn new(kind: Kind, node: &str, code: &str, message: String) -> Problem {
         let (node, code, by_node) = (node.to_owned(), code.to_owned(), Vec::new());
@@ -397,7 +396,6 @@ impl Problem {
             code,
             message,
             detail: None,
-            refusal: None,
             status: None,
             retry_after: None,
             is_overtaken: false,
@@ -428,8 +426,7 @@ impl fmt::Display for Problem {
                 let each: Vec<String> = by_node.iter().map(|one| format!("{}: {}", one.node, one.message)).collect();
                 f.write_str(&each.join("; "))
             }
-            // The message quotes only the start of a long refusal.
-            _ if self.is_of_a_node() => write!(f, "{code}: {}", self.refusal.as_deref().unwrap_or(message)),
+            _ if self.is_of_a_node() => write!(f, "{code}: {message}"),
             _ => write!(f, "{node}: {message}"),
         }
     }

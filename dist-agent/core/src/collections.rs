@@ -75,6 +75,16 @@ impl Untyped {
         Some(self.decode::<T, F>(&row))
     }
 
+    /// Fails unless the new types can read all rows. Each pair has the name of the key, and the formats of the value.
+    fn retyped(self, old: (String, &[u32]), new: (String, &[u32])) -> Self {
+        if old.0 != new.0 || old.1.iter().any(|format| !new.1.contains(format)) {
+            abort(failed(
+                "`retyped` converts no rows: copy the former types unchanged, with their `#[since]` attributes",
+            ));
+        }
+        self
+    }
+
     fn clear(&mut self) {
         let counter = std::mem::take(&mut self.rows).counter();
         self.rows.set_counter(counter);

@@ -38,6 +38,7 @@ use crate::agent::Agent;
     label = "the format and the earlier versions of this type are not known",
     note = "in an `#[agent]` module, a type with serde's traits works with `#[foreign]` before its `use` line, or before \
             the field, argument or method",
+    note = "a generic type always needs `#[foreign]`",
     note = "with `versions!`, wrap the type in one that is declared in the `messages!` of the agent"
 )]
 pub trait Versioned: Wire + Clone {

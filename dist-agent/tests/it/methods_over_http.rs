@@ -157,7 +157,7 @@ fn the_rust_client_and_ctl_report_the_whole_refusal() {
     let request = Request::post("/v1/agents/q/shop/s/command", SELL_FIVE.as_bytes()).once_short_lived("a:1".into());
     for _ in 0..2 {
         let problem = rust.send(&request, || false).unwrap_err();
-        assert_eq!((problem.kind, problem.refusal.as_deref()), (Kind::Refused, Some(r#"{"too_few":{"missing":2}}"#)));
+        assert_eq!((problem.kind, problem.refusal()), (Kind::Refused, Some(r#"{"too_few":{"missing":2}}"#)));
         // The node remembers the refusal, although the stock changes.
         reply(client, "shop/s", &json!({"sell": {"item": "tea", "count": 1}}));
     }

@@ -115,9 +115,15 @@ impl<T, F> List<T, F> {
     }
 
     /// Keeps the rows in an [`Upgrade`](crate::Upgrade) whose new module has its own copies of their types. The fields
-    /// of these types must be unchanged, because no row is converted.
-    pub fn retyped<U, G>(self) -> List<U, G> {
-        List { rows: self.rows, types: PhantomData }
+    /// of these types must be unchanged, because no row is converted. Otherwise the call fails.
+    pub fn retyped<U, G: RowFormat<U>>(self) -> List<U, G>
+    where
+        F: RowFormat<T>,
+    {
+        List {
+            rows: self.rows.retyped((String::new(), &F::formats()), (String::new(), &G::formats())),
+            types: PhantomData,
+        }
     }
 
     #[doc(hidden)]
@@ -145,6 +151,15 @@ impl<T, F: RowFormat<T>> FromIterator<T> for List<T, F> {
         let mut list = Self::new();
         list.extend(items);
         list
+    }
+}
+
+impl<'a, T, F: RowFormat<T>> IntoIterator for &'a List<T, F> {
+    type Item = T;
+    type IntoIter = Box<dyn DoubleEndedIterator<Item = T> + 'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Box::new(self.iter())
     }
 }
 

@@ -93,9 +93,13 @@ impl<K, V, F> Map<K, V, F> {
     }
 
     /// Keeps the rows in an [`Upgrade`](crate::Upgrade) whose new module has its own copies of their types. The fields
-    /// of these types must be unchanged, because no row is converted.
-    pub fn retyped<L, W, G>(self) -> Map<L, W, G> {
-        Map { rows: self.rows, types: PhantomData }
+    /// of these types must be unchanged, because no row is converted. Otherwise the call fails.
+    pub fn retyped<L: Key, W, G: RowFormat<W>>(self) -> Map<L, W, G>
+    where
+        K: Key,
+        F: RowFormat<V>,
+    {
+        Map { rows: self.rows.retyped((K::name(), &F::formats()), (L::name(), &G::formats())), types: PhantomData }
     }
 
     #[doc(hidden)]
@@ -121,6 +125,15 @@ impl<K: Key, V, F: RowFormat<V>> FromIterator<(K, V)> for Map<K, V, F> {
         let mut map = Self::new();
         map.extend(entries);
         map
+    }
+}
+
+impl<'a, K: Key, V, F: RowFormat<V>> IntoIterator for &'a Map<K, V, F> {
+    type Item = (K, V);
+    type IntoIter = Box<dyn DoubleEndedIterator<Item = (K, V)> + 'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Box::new(self.iter())
     }
 }
 

@@ -6,6 +6,7 @@
 //! ```
 
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,6 +21,9 @@ pub trait RowFormat<T> {
     /// Returns the oldest version of the module that can read the row, and the row.
     fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError>;
 
+    /// Returns the ids of the formats that [`Self::read`] knows.
+    fn formats() -> Arc<[u32]>;
+
     /// Decodes a row.
     fn read(row: &[u8]) -> Result<T, HandlerError>;
 }
@@ -29,6 +33,10 @@ pub trait RowFormat<T> {
 pub struct Native;
 
 impl<T: Versioned> RowFormat<T> for Native {
+    fn formats() -> Arc<[u32]> {
+        format_ids::<T>()
+    }
+
     fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError> {
         let (version, form, mut row) = encode_oldest(value).ok_or_else(|| failed("a row cannot be encoded"))?;
         row.extend(form.to_le_bytes().into_iter().chain([(version - FIRST_VERSION) as u8]));
@@ -54,6 +62,10 @@ impl<T: Versioned> RowFormat<T> for Native {
 }
 
 impl<T: Serialize + DeserializeOwned> RowFormat<T> for Foreign {
+    fn formats() -> Arc<[u32]> {
+        format_ids::<Self>()
+    }
+
     fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError> {
         Ok((FIRST_VERSION, foreign::encode(value).map_err(failed)?))
     }

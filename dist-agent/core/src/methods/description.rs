@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::collections::key::{self, Key};
 use crate::collections::row::RowFormat;
-use crate::versions::stored_state::{HandlerError, failed};
+use crate::versions::stored_state::HandlerError;
 
 /// Generates the JSON schema of a type.
 pub type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
@@ -56,6 +56,10 @@ pub fn show_row<K: Key + Serialize, V: Serialize, F: RowFormat<V>>(
     key: &[u8],
     row: &[u8],
 ) -> Result<(Value, Value), HandlerError> {
-    let key = serde_json::to_value(key::decode::<K>(key)?).map_err(failed)?;
-    Ok((key, serde_json::to_value(F::read(row)?).map_err(failed)?))
+    Ok((shown(key::decode::<K>(key)?), shown(F::read(row)?)))
+}
+
+/// A value that JSON cannot express, such as a map with tuples as keys, must not hide the other rows.
+fn shown(value: impl Serialize) -> Value {
+    serde_json::to_value(value).unwrap_or_else(|error| format!("(JSON cannot show this: {error})").into())
 }

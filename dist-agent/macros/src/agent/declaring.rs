@@ -143,6 +143,14 @@ impl<'a> Declarations<'a> {
             let message = "this type is stored with serde, inside a foreign type: replace `#[was]` with `#[serde(rename = \"old\")]`";
             return Err(Error::new(ty.ident.span(), message));
         }
+        let is_skipped = |field: &&mut syn::Field| {
+            ["skip", "skip_serializing", "skip_deserializing"].iter().any(|name| has_serde_option(&field.attrs, name))
+        };
+        if let Some(field) = fields(ty).into_iter().find(is_skipped).filter(|_| is_stored_by_name) {
+            let message =
+                "this type is stored with serde, inside a foreign type, so this field would be lost: remove `skip`";
+            return Err(Error::new_spanned(field, message));
+        }
         let options = serde_options(ty, !is_stored_by_name);
         if !is_input {
             return Ok(Some(quote!(#[derive(#serialize)] #options)));

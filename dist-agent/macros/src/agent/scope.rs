@@ -141,7 +141,11 @@ impl Scope {
     }
 
     pub fn is_foreign(&self, ty: &Type, attributes: &[Attribute]) -> bool {
-        has(attributes, "foreign")
+        // rkyv would cut these numbers to 32 bits.
+        let plain = self.expanded(ty);
+        let plain = arguments_of(&plain, "Option").and_then(|mut inner| inner.pop()).unwrap_or(plain);
+        last_name(&plain).is_some_and(|name| name == "usize" || name == "isize")
+            || has(attributes, "foreign")
             || mentions(self.expanded(ty).to_token_stream(), &|name| self.foreign.contains(&name.to_string()))
     }
 

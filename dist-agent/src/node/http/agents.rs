@@ -62,7 +62,7 @@ pub(super) async fn run_command(
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
-    let reply = codec.reply(&reply).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
+    let reply = codec.reply(&reply).map_err(reply_without_json)??;
     Answer::json(&Reply { reply })
 }
 
@@ -180,6 +180,10 @@ fn codec(shared: &Shared, module: &str) -> Result<Arc<dyn Codec>, ApiError> {
         let known = shared.codecs.names().join(", ");
         ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known; known modules: {known}"))
     })
+}
+
+fn reply_without_json(error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Code::AlreadyDone, format!("the command has run, but its reply is not valid JSON: {error}"))
 }
 
 fn malformed(what: &str, id: &AgentId, error: &impl std::fmt::Display) -> ApiError {

@@ -45,6 +45,7 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ("FIELD", "threads: Map<u64, List<String>>,", "one `Map` with a tuple as its key"),
     ("FIELD", "scores: Map<f64, String>,", "use an integer"),
     ("ITEM", "pub struct Thread { posts: List<String> }", "must be a direct field"),
+    ("ITEM", "pub struct Key { #[serde(skip)] bits: u8, #[foreign] old: Vec<Key> }", "remove `skip`"),
     ("ITEM", "pub struct Post { replies: Vec<Post> }", "write `#[foreign]`"),
     ("#[derive(Default)]", "#[derive(Default, Clone)]", "remove this derive"),
     ("#[derive(Default)]\n    pub struct", "pub struct", "add `#[derive(Default)]`"),

@@ -29,6 +29,7 @@ mod vault {
         times: BTreeMap<LogTime, u8>,
         seen_at: Option<SystemTime>,
         tags: HashMap<Tag, u8>,
+        size: usize,
         free: Value,
         #[foreign]
         address: std::net::IpAddr,
@@ -51,7 +52,7 @@ mod vault {
         }
 
         pub fn copies(&self) -> Vec<Everything> {
-            self.all.iter().map(|(_, value)| value).chain(self.last.clone()).collect()
+            (&self.all).into_iter().map(|(_, value)| value).chain(self.last.clone()).collect()
         }
 
         pub fn fill(&mut self, count: usize, bytes: usize) -> u64 {
@@ -65,6 +66,10 @@ mod vault {
 
         pub fn swap(&mut self) {
             std::mem::swap(&mut self.texts, &mut self.spare);
+        }
+
+        pub fn retype(&mut self) {
+            let _: List<u64> = List::<u32>::new().retyped();
         }
 
         pub fn reset(&mut self) {
@@ -82,7 +87,7 @@ fn ordinary_types_are_stored_and_keep_their_json() {
     let mut json = json!({
         "userId": "67e55044-10b1-426f-9247-bb680e5fe0c8", "type": "q/m/a/b", "readers": ["a/m/k", "a-b/m/k"],
         "times": {"5": 1}, "seenAt": {"secs_since_epoch": 7, "nanos_since_epoch": 8}, "tags": {"red": 2},
-        "free": [null, 1.5, -1, u64::MAX, {"a": "b"}], "address": "::1", "parts": [],
+        "free": [null, 1.5, -1, u64::MAX, {"a": "b"}], "size": usize::MAX, "address": "::1", "parts": [],
     });
     json["parts"] = json!([json]);
     let agents = TestAgents::new().with::<Vault>();
@@ -102,6 +107,7 @@ fn a_call_beyond_a_limit_fails_with_advice_and_changes_nothing() {
         (vault.read(10_001).unwrap_err(), "read a page"),
         (vault.fill(1, 1 << 20).unwrap_err(), "divide it into several rows"),
         (vault.fill(4, 1_000_000).unwrap_err(), "remove old rows"),
+        (vault.retype().unwrap_err(), "converts no rows"),
         (vault.swap().unwrap_err(), "copy its rows"),
     ];
     failures.iter().for_each(|(error, advice)| assert!(error.to_string().contains(advice), "{error}"));

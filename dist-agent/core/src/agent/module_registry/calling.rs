@@ -34,7 +34,7 @@ impl<'a> Inputs<'a> {
 
     /// Decodes a state, and binds its collections.
     pub fn read<A: Agent>(&self, state: StoredState<'_>) -> Result<A, HandlerError> {
-        if let Some(converted) = A::read_converted(self, state) {
+        if let Some(converted) = catch_panic(self.id, || A::read_converted(self, state))? {
             return converted;
         }
         let mut state = read::<A>(state)?;

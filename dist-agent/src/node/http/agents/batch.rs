@@ -173,9 +173,7 @@ impl Batch<'_> {
         })?;
         agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await?;
-        let reply = codec.reply(&reply).map_err(|error| {
-            ApiError::new(Code::AlreadyDone, format!("the command has run, but its reply is not valid JSON: {error}"))
-        })?;
+        let reply = codec.reply(&reply).map_err(super::reply_without_json)?;
         let bytes = reply
             .as_ref()
             .map_or_else(|error| error.refusal.as_ref().map_or(0, String::len), |reply| reply.get().len());
