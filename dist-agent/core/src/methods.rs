@@ -66,10 +66,6 @@ pub trait TakesCommands<A: Agent> {
 }
 
 /// A destination for queries.
-#[diagnostic::on_unimplemented(
-    message = "an agent cannot wait for a query: call a method with `&mut self`, and get its reply with `.then(..)`",
-    label = "this method has `&self`"
-)]
 pub trait TakesQueries<A: Agent> {
     /// The result of a call whose method returns `R`.
     type Output<R: 'static>;
@@ -77,6 +73,14 @@ pub trait TakesQueries<A: Agent> {
     /// Takes a query. `read` extracts the method's result from the answer.
     fn take<R: 'static>(&self, query: A::Query, read: fn(A::Answer) -> Option<R>) -> Self::Output<R>;
 }
+
+/// A destination that can really answer a query. Others implement only [`TakesQueries`], because the compiler would
+/// otherwise not print this message.
+#[diagnostic::on_unimplemented(
+    message = "an agent cannot wait for a query: call a method with `&mut self`, and get its reply with `.then(..)`",
+    label = "this method has `&self`"
+)]
+pub trait Answers {}
 
 /// The destination that returns the command.
 #[derive(Debug)]
@@ -107,7 +111,7 @@ pub mod generated {
     #[cfg(feature = "node")]
     pub use {super::description::*, schemars, serde_json::Value as AnyJson};
 
-    pub use super::{Continuation, Methods, TakesCommands, TakesQueries};
+    pub use super::{Answers, Continuation, Methods, TakesCommands, TakesQueries};
     pub use crate::agent::module_registry::{Inputs, Successor};
     pub use crate::collections::Field;
     pub use crate::collections::key::Key;

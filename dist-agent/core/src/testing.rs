@@ -73,7 +73,7 @@ use crate::effects::{Effect, EffectKind};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::listeners::{self, Tells};
-use crate::methods::{Methods, TakesCommands, TakesQueries};
+use crate::methods::{Answers, Methods, TakesCommands, TakesQueries};
 use crate::versions::conversions::read_command;
 
 /// A test environment that runs agents in memory.
@@ -227,6 +227,8 @@ impl<A: Agent> TakesCommands<A> for TestAgent<'_, A> {
         read(self.command(command)?).ok_or_else(|| self.malformed("the reply is that of another method"))
     }
 }
+
+impl<A> Answers for TestAgent<'_, A> {}
 
 impl<A: Agent> TakesQueries<A> for TestAgent<'_, A> {
     type Output<R: 'static> = Result<R, AgentError>;

@@ -23,7 +23,7 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::forms::QUERY_ALL_FORMS;
 use crate::id::AgentId;
-use crate::methods::{Methods, TakesQueries};
+use crate::methods::{Answers, Methods, TakesQueries};
 
 /// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
 /// that is shorter, the request returns an empty page.
@@ -198,6 +198,8 @@ pub struct AllAgents {
     agents: Agents,
     quota: String,
 }
+
+impl Answers for AllAgents {}
 
 impl<A: Agent> TakesQueries<A> for AllAgents {
     type Output<R: 'static> = Result<QueryAll<A, OfMethod<A, R>>, AgentError>;

@@ -22,7 +22,7 @@ use crate::id::AgentId;
 use crate::listeners::Tells;
 use crate::listeners::feed::Position;
 use crate::listeners::listening::ListenRequest;
-use crate::methods::{TakesCommands, TakesQueries};
+use crate::methods::{Answers, TakesCommands, TakesQueries};
 
 /// A handle to one agent of type `A`. The agent does not have to exist. Clones are cheap.
 pub struct AgentHandle<A> {
@@ -84,6 +84,8 @@ impl<A: Agent> TakesCommands<A> for AgentHandle<A> {
         AgentCommandRequest { handle, command, read, caller, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
     }
 }
+
+impl<A> Answers for AgentHandle<A> {}
 
 impl<A: Agent> TakesQueries<A> for AgentHandle<A> {
     type Output<R: 'static> = AgentQueryRequest<A, R>;

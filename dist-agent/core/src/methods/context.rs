@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rafted_value::LogTime;
 
 use super::named_timers::{NamedTimers, StoredTimer};
-use super::{Continuation, Methods, TakesCommands, Unsent};
+use super::{Continuation, Methods, TakesCommands, TakesQueries, Unsent};
 use crate::agent::{Agent, Moment, Outcome};
 use crate::caller::Caller;
 use crate::effects::{Effect, EffectKind, FollowUps, VersionedCommand};
@@ -195,6 +195,12 @@ impl<'a, A, B: Agent> TakesCommands<B> for ToAgent<'a, A> {
     fn take<R: 'static, T>(&self, command: B::Command, _: fn(B::Reply) -> Option<R>) -> Sent<'a, A, T> {
         Sent::new(self.actions, Effect(Ok(EffectKind::to(&self.target, encoded::<B>(&command)))))
     }
+}
+
+impl<A, B: Agent> TakesQueries<B> for ToAgent<'_, A> {
+    type Output<R: 'static> = ();
+
+    fn take<R: 'static>(&self, _: B::Query, _: fn(B::Answer) -> Option<R>) {}
 }
 
 /// A call from the agent `A` to another agent, whose method returns `T` or `Result<T, _>`.

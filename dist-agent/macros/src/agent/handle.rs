@@ -57,10 +57,11 @@ impl Agent {
         };
         let parameters = method.arguments.iter().map(|Argument { ident, ty, .. }| quote!(#ident: #ty));
         let fields = method.fields();
+        let answers = (method.kind == Kind::Query).then(|| quote!(+ ::dist_agent::generated::Answers));
         quote! {
             #(#docs)*
             #[track_caller]
-            pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #success> where __D: #takes {
+            pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #success> where __D: #takes #answers {
                 <__D as #takes>::take::<#output, #success>(&self.0, #request::#variant #fields, |response| {
                     match response { #arms, _ => None }
                 })
