@@ -244,13 +244,13 @@ pub trait Agent: Wire {
 
     /// If the state is one of the former agent, reads it with its collections, and converts it.
     #[doc(hidden)]
-    fn read_converted(_: &module_registry::Inputs<'_>, _: StoredState<'_>) -> Option<Result<Self, HandlerError>> {
+    fn read_converted(
+        _: &module_registry::Inputs<'_>,
+        _: StoredState<'_>,
+        _: Option<&mut Context<'_, Self>>,
+    ) -> Option<Result<Self, HandlerError>> {
         None
     }
-
-    /// Calls [`Upgrade::converted`](crate::Upgrade::converted).
-    #[doc(hidden)]
-    fn handle_conversion(&mut self, _: &mut Context<'_, Self>) {}
 
     /// If `reply` means that the command was invalid, returns the reason. The command then changes nothing, and its
     /// caller gets [`AgentError::Malformed`](crate::AgentError::Malformed) instead of the reply.

@@ -43,8 +43,8 @@ pub trait Upgrade: Agent {
 
     /// Converts a state. Queries call this, too, until a command has stored the result.
     ///
-    /// To keep a collection, move it to the field of the same name, with [`List::retyped`](crate::List::retyped) if
-    /// needed. All other collections of the former agent are deleted.
+    /// To keep a collection, move it to the field with the same name and the same `#[was]`, if needed with
+    /// [`List::retyped`](crate::List::retyped). All other collections of the former agent are deleted.
     fn state(former: Self::Former) -> Self;
 
     /// Converts a command for an agent that is already converted, such as an effect that was still waiting.

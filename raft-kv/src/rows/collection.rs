@@ -55,7 +55,7 @@ pub enum RowError {
     #[error("the row is in the trimmed part of its collection: use a higher key")]
     Trimmed,
     /// The collection belongs to another name or value, or the name was stored since the collection was opened.
-    #[error("another collection was moved into the collection {name:?}: copy its rows instead")]
+    #[error("another collection was moved into the collection {name:?}: keep its first name, or copy its rows instead")]
     OpenedElsewhere {
         /// The name under which the collection should be stored.
         name: String,

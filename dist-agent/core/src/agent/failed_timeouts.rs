@@ -33,6 +33,11 @@ pub struct FailedTimeout {
     pub reason: String,
 }
 
+/// Returns the key under which the failure of a named timer is recorded.
+pub(crate) fn key_of_timer(agent: &str, timer: &str) -> String {
+    format!("#{:016x} {agent}", raft_kv::fingerprint(timer.as_bytes()))
+}
+
 impl FailedTimeouts {
     pub(crate) fn failed(&self, key: &str, now: LogTime, reason: String) {
         let mut agents = self.agents.lock();
@@ -52,7 +57,10 @@ impl FailedTimeouts {
     pub(crate) fn recent(&self, now: LogTime, expiry: Duration) -> BTreeMap<String, FailedTimeout> {
         let mut agents = self.agents.lock();
         agents.retain(|_, failed| failed.last.saturating_add(expiry) >= now);
-        agents.clone()
+        let agent = |key: &str| {
+            key.strip_prefix('#').and_then(|key| key.split_once(' ')).map_or(key, |(_, agent)| agent).to_owned()
+        };
+        agents.iter().map(|(key, failed)| (agent(key), failed.clone())).collect()
     }
 }
 

@@ -438,6 +438,11 @@ fn former<A: Agent>(version: u32) -> Option<&'static dyn Module> {
     A::former().map(|former| former.0).filter(|former| version <= former.version())
 }
 
+/// Whether a state of this version can be converted only together with its collections.
+pub fn needs_rows_to_convert<A: Agent>(version: u32) -> bool {
+    former::<A>(version).is_some_and(|former| former.forms() >= crate::forms::ROWS_FORMS)
+}
+
 fn former_for_query<A: Agent>(version: u32, state: u32) -> Option<&'static dyn Module> {
     former::<A>(state).filter(|former| former.answers(version, state))
 }
@@ -501,6 +506,10 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 
     fn check(&self, id: &AgentId, state: StoredState<'_>) -> Result<(), HandlerError> {
+        // A conversion may need the rows, which are not available here.
+        if let Some(former) = former::<A>(state.version) {
+            return former.check(id, state);
+        }
         catch_panic(id, || read::<A>(state).map(drop))?
     }
 

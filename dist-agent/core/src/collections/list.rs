@@ -115,15 +115,19 @@ impl<T, F> List<T, F> {
     }
 
     /// Keeps the rows in an [`Upgrade`](crate::Upgrade) whose new module has its own copies of their types. The fields
-    /// of these types must be unchanged, because no row is converted. Otherwise the call fails.
+    /// of these types must be unchanged, because no row is converted. Otherwise the call fails. For foreign types, only
+    /// the first row is checked.
     pub fn retyped<U, G: RowFormat<U>>(self) -> List<U, G>
     where
         F: RowFormat<T>,
     {
-        List {
+        let retyped = List {
             rows: self.rows.retyped((String::new(), &F::formats()), (String::new(), &G::formats())),
             types: PhantomData,
-        }
+        };
+        // The formats of foreign types are not known, so try a row.
+        drop(retyped.iter().next());
+        retyped
     }
 
     #[doc(hidden)]

@@ -93,13 +93,18 @@ impl<K, V, F> Map<K, V, F> {
     }
 
     /// Keeps the rows in an [`Upgrade`](crate::Upgrade) whose new module has its own copies of their types. The fields
-    /// of these types must be unchanged, because no row is converted. Otherwise the call fails.
+    /// of these types must be unchanged, because no row is converted. Otherwise the call fails. For foreign types, only
+    /// the first row is checked.
     pub fn retyped<L: Key, W, G: RowFormat<W>>(self) -> Map<L, W, G>
     where
         K: Key,
         F: RowFormat<V>,
     {
-        Map { rows: self.rows.retyped((K::name(), &F::formats()), (L::name(), &G::formats())), types: PhantomData }
+        let retyped =
+            Map { rows: self.rows.retyped((K::name(), &F::formats()), (L::name(), &G::formats())), types: PhantomData };
+        // The formats of foreign types are not known, so try a row.
+        drop(retyped.iter().next());
+        retyped
     }
 
     #[doc(hidden)]

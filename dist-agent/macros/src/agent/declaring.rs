@@ -137,10 +137,12 @@ impl<'a> Declarations<'a> {
         });
         // An older program must be able to read a foreign value that has new fields.
         let is_stored_by_name = self.scope.is_inside_foreign(&ty.ident);
-        let mut unrenamed = ty.clone();
-        remove_attributes(&mut unrenamed, &["was"]);
-        if is_stored_by_name && unrenamed.to_token_stream().to_string() != ty.to_token_stream().to_string() {
-            let message = "this type is stored with serde, inside a foreign type: replace `#[was]` with `#[serde(rename = \"old\")]`";
+        let mut unversioned = ty.clone();
+        remove_attributes(&mut unversioned, &["was", "since"]);
+        if is_stored_by_name && unversioned.to_token_stream().to_string() != ty.to_token_stream().to_string() {
+            let message = "this type is inside a foreign type, so it has no versions: use `#[serde(rename)]` for `#[was]`, \
+                           and `#[serde(default)]` for `#[since]`. Set a new field only after the upgrade, because \
+                           older programs drop it";
             return Err(Error::new(ty.ident.span(), message));
         }
         let is_skipped = |field: &&mut syn::Field| {

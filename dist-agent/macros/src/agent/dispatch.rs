@@ -79,15 +79,14 @@ impl Agent {
                 fn read_converted(
                     inputs: &__generated::Inputs<'_>,
                     state: __generated::StoredState<'_>,
+                    cx: Option<&mut ::dist_agent::Context<'_, Self>>,
                 ) -> Option<::core::result::Result<Self, __generated::HandlerError>> {
-                    (state.version < #first).then(|| inputs.read(state).map(#upgrade::state))
+                    (state.version < #first).then(|| inputs.convert(state, cx))
                 }
 
                 fn upgrade_command(version: u32, bytes: &[u8]) -> ::core::result::Result<Self::Command, #error> {
                     __generated::read_command::<#upgrade::Former>(version, bytes).map(#upgrade::command)
                 }
-
-                fn handle_conversion(&mut self, cx: &mut ::dist_agent::Context<'_, Self>) { #upgrade::converted(self, cx) }
             }
         });
         quote! {

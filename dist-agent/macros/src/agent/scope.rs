@@ -24,8 +24,8 @@ pub struct Scope {
     foreign: BTreeSet<String>,
     /// Each type that is the first argument of a generic type, with the name of that generic type.
     first_arguments: Vec<(String, Type)>,
-    /// The fields of all structs and enums.
-    fields: Vec<syn::Field>,
+    /// The type and the attributes of each field, and of each argument of a public method.
+    fields: Vec<(Type, Vec<Attribute>)>,
     /// The name of the type and of the trait of each `impl`.
     impls: Vec<(Ident, Ident)>,
 }
@@ -80,6 +80,15 @@ fn last_segment(ty: &Type) -> Option<&syn::PathSegment> {
     }
 }
 
+fn arguments_of_method(item: &syn::ImplItem) -> Vec<(Type, Vec<Attribute>)> {
+    let syn::ImplItem::Fn(syn::ImplItemFn { vis: syn::Visibility::Public(_), sig, .. }) = item else {
+        return Vec::new();
+    };
+    let typed =
+        sig.inputs.iter().filter_map(|input| if let syn::FnArg::Typed(typed) = input { Some(typed) } else { None });
+    typed.map(|typed| ((*typed.ty).clone(), typed.attrs.clone())).collect()
+}
+
 pub fn has(attributes: &[Attribute], name: &str) -> bool {
     attributes.iter().any(|attribute| attribute.path().is_ident(name))
 }
@@ -97,6 +106,7 @@ impl Scope {
                 }
                 Item::Use(item) => take(&mut item.attrs, "foreign").iter().for_each(|_| scope.mark_foreign(&item.tree)),
                 Item::Impl(item) => {
+                    scope.fields.extend(item.items.iter().flat_map(arguments_of_method));
                     let implemented = item.trait_.as_ref().and_then(|(path, _)| path.segments.last());
                     scope
                         .impls
@@ -165,12 +175,11 @@ impl Scope {
         self.impls.iter().any(|found| found.0 == *name && found.1 == implemented)
     }
 
-    /// Whether a foreign field or row can contain the declared type `name`.
+    /// Whether a foreign field, argument or row can contain the declared type `name`.
     pub fn is_inside_foreign(&self, name: &Ident) -> bool {
-        self.fields.iter().any(|field| {
-            let stored =
-                collection_arguments(&field.ty).and_then(|mut all| all.pop()).unwrap_or_else(|| field.ty.clone());
-            self.is_foreign(&stored, &field.attrs) && self.contains(&stored, name)
+        self.fields.iter().any(|(ty, attributes)| {
+            let stored = collection_arguments(ty).and_then(|mut all| all.pop()).unwrap_or_else(|| ty.clone());
+            self.is_foreign(&stored, attributes) && self.contains(&stored, name)
         })
     }
 
@@ -196,7 +205,7 @@ impl Scope {
 
     fn declare<'a>(&mut self, name: &Ident, fields: impl Iterator<Item = &'a syn::Field>) {
         let types = fields
-            .inspect(|field| self.fields.push((*field).clone()))
+            .inspect(|field| self.fields.push((field.ty.clone(), field.attrs.clone())))
             .filter(|field| !has(&field.attrs, "foreign"))
             .map(|field| field.ty.clone());
         self.declared.insert(name.to_string(), types.collect());

@@ -62,7 +62,11 @@ pub(super) async fn run_command(
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
-    let reply = codec.reply(&reply).map_err(reply_without_json)??;
+    let reply = codec.reply(&reply).map_err(|error| match codec.description() {
+        Some(_) => reply_without_json(error),
+        // Agents on the trait keep their released code.
+        None => ApiError::new(Code::Internal, error.to_string()),
+    })??;
     Answer::json(&Reply { reply })
 }
 

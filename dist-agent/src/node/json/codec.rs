@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use dist_agent_api::bodies::RawJson;
 use dist_agent_core::agent::Agent;
+use dist_agent_core::agent::module_registry::needs_rows_to_convert;
 use dist_agent_core::budget::{Budget, WideBudget};
 use dist_agent_core::listeners::feed::Told;
 use dist_agent_core::listeners::{self, Tells};
@@ -94,6 +95,9 @@ impl Codecs {
             return self.show::<WideBudget>();
         }
         self.states.insert(A::MODULE, |stored| {
+            if needs_rows_to_convert::<A>(stored.version) {
+                return Err(error("it belongs to the former code, until the next command converts it"));
+            }
             let state: A = read(stored).map_err(|error| CodecError(error.to_string()))?;
             serde_json::to_value(&state).map_err(error)
         });
@@ -226,8 +230,13 @@ pub(crate) type Returned = Result<RawJson, ApiError>;
 
 fn returned<T: Wire + Serialize>(bytes: &[u8], is_refusal: fn(&T) -> bool) -> Result<Returned, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
-    let json = serde_json::value::to_raw_value(&value).map_err(error)?;
-    Ok(if is_refusal(&value) { Err(ApiError::refused(json.get())) } else { Ok(json) })
+    let json = serde_json::value::to_raw_value(&value).map_err(error);
+    // A refusal that JSON cannot express is still a refusal.
+    if is_refusal(&value) {
+        Ok(Err(ApiError::refused(json.as_ref().map_or("null", |json| json.get()))))
+    } else {
+        json.map(Ok)
+    }
 }
 
 fn error(error: impl std::fmt::Display) -> CodecError {

@@ -94,7 +94,7 @@ async fn a_timer_is_blocked_neither_by_a_panicking_one_nor_by_commands() {
     alarm.set("other".into(), 1_000).await.unwrap();
     let busy = async || alarm.set("idle".into(), 3_600_000).await.and(alarm.show().await);
     eventually("the other timer fires", Ok("other | panic idle".into()), busy).await;
-    assert!(format!("{:?}", nodes[0].agents.failed_timeouts()).contains("default/alarm/a"));
+    assert!(nodes[0].agents.failed_timeouts()["default/alarm/a"].reason.starts_with("the timer \"panic\""));
     alarm.repair().await.unwrap();
     eventually("the timer is retried", Ok("other panic | idle".into()), async || alarm.show().await).await;
     stop_all(nodes).await;

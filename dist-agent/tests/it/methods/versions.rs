@@ -259,6 +259,15 @@ async fn an_upgrade_reads_keeps_and_deletes_former_collections() {
     stop_all(nodes).await;
 }
 
+#[test]
+fn an_idle_agent_passes_through_each_upgrade() {
+    let agents = TestAgents::new().with::<on_trait::Diary>();
+    agents.agent::<on_trait::Diary>("q", "d").command(vec!["old".into()]).unwrap();
+    agents.upgrade::<counted::Diary>();
+    assert_eq!(agents.get::<counted::Diary>("q", "d").show(), Ok((vec!["old".into()], 0)));
+    assert_eq!(agents.take_effects(), [Effect::deliver("log", "converted")]);
+}
+
 /// The state is at its limit, and its rows need more bytes than a command may have.
 #[test]
 fn a_full_vec_becomes_a_list() {

@@ -12,6 +12,7 @@ use crate::agent::{Agent, Moment, Outcome, StateChange};
 use crate::caller::Caller;
 use crate::collections::Field;
 use crate::id::AgentId;
+use crate::methods::Upgrade;
 use crate::methods::context::{Actions, Context};
 use crate::methods::named_timers::{NamedTimers, TIMERS};
 use crate::versions::conversions::{read, read_command, state_format_id, write_reply, write_state};
@@ -33,8 +34,30 @@ impl<'a> Inputs<'a> {
     }
 
     /// Decodes a state, and binds its collections.
-    pub fn read<A: Agent>(&self, state: StoredState<'_>) -> Result<A, HandlerError> {
-        if let Some(converted) = catch_panic(self.id, || A::read_converted(self, state))? {
+    pub(crate) fn read<A: Agent>(&self, state: StoredState<'_>) -> Result<A, HandlerError> {
+        self.read_in(state, None)
+    }
+
+    /// Converts a state of the former agent, which may itself have to be converted first. Only a command has a context.
+    pub fn convert<A: Upgrade>(
+        &self,
+        state: StoredState<'_>,
+        cx: Option<&mut Context<'_, A>>,
+    ) -> Result<A, HandlerError> {
+        let mut former = cx.as_deref().map(|&Context { id, caller, moment, actions, .. }| Context {
+            id,
+            caller,
+            moment,
+            actions,
+            agent: PhantomData,
+        });
+        let mut state = A::state(self.read_in(state, former.as_mut())?);
+        cx.into_iter().for_each(|cx| state.converted(cx));
+        Ok(state)
+    }
+
+    fn read_in<A: Agent>(&self, state: StoredState<'_>, cx: Option<&mut Context<'_, A>>) -> Result<A, HandlerError> {
+        if let Some(converted) = catch_panic(self.id, || A::read_converted(self, state, cx))? {
             return converted;
         }
         let mut state = read::<A>(state)?;
@@ -85,10 +108,9 @@ pub(super) fn command<A: Agent>(
     // versions that all nodes support. If the current state has a newer version, use the state's version instead.
     let written = stored.map_or(version, |state| state.version.max(version));
     let is_converted = stored.zip(A::former()).is_some_and(|(state, former)| state.version <= former.0.version());
-    let mut state = stored.map(|state| inputs.read::<A>(state)).transpose()?;
     catch_panic(inputs.id, || {
         let (outcome, actions) = inputs.with_context(caller, |cx| {
-            state.iter_mut().filter(|_| is_converted).for_each(|state| state.handle_conversion(cx));
+            let state = stored.map(|state| inputs.read_in::<A>(state, Some(cx))).transpose()?;
             A::handle_command_in(cx, state, command)
         });
         let (mut outcome, is_committed) = (outcome?, actions.is_committed);

@@ -8,7 +8,7 @@ use rafted_value::{Context, encode_to_vec};
 
 use super::calling::{Inputs, Ran, command, encode_outcome};
 use super::{HandlerOutcome, Registry, catch_panic};
-use crate::agent::failed_timeouts::TIMEOUT_RETRY_AFTER;
+use crate::agent::failed_timeouts::{TIMEOUT_RETRY_AFTER, key_of_timer};
 use crate::agent::{Agent, StateChange};
 use crate::caller::Caller;
 use crate::effects::EffectKind;
@@ -95,15 +95,26 @@ fn fire(
     let ran =
         run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller).map(with_rows);
     let failures = inputs.context.environment::<Registry>().map(|registry| &registry.failed_timeouts);
-    let timer = format!("{} (timer {name:?})", inputs.id.as_stored());
-    match ran.and_then(|one| one.check_sizes(inputs.context, state, room).map(|()| one)) {
+    let timer = key_of_timer(inputs.id.as_stored(), name);
+    match ran.and_then(|one| {
+        one.check_sizes(inputs.context, state, room).and_then(|()| one.check_hold(inputs)).map(|()| one)
+    }) {
         Err(
             error @ (HandlerError::Failed(_)
             | HandlerError::Malformed(_)
             | HandlerError::OutboxFull
             | HandlerError::Exists),
         ) => {
-            failures.inspect(|failures| failures.failed(&timer, now, error.to_string()));
+            // A sink that is down may hold up many timers, and is logged already.
+            if error != HandlerError::OutboxFull {
+                tracing::warn!(
+                    id = inputs.id.as_stored(),
+                    name,
+                    reason = error.to_string(),
+                    "timer could not run; will retry"
+                );
+            }
+            failures.inspect(|failures| failures.failed(&timer, now, format!("the timer {name:?}: {error}")));
             let postponed = with_timers(inputs.timers().postponed(name, now.saturating_add(TIMEOUT_RETRY_AFTER))?)?;
             Ok(with_rows((HandlerOutcome::unchanged(state), postponed)))
         }
@@ -125,7 +136,7 @@ impl HandlerOutcome {
         Some(StoredState { version: self.version, form: self.form, bytes })
     }
 
-    /// Checks everything that could make the whole timeout fail. `room` is the number of bytes that effects may have.
+    /// Checks the sizes that could make the whole timeout fail. `room` is the number of bytes that effects may have.
     fn check_sizes(&self, context: &Context<'_>, before: StoredState<'_>, room: usize) -> Result<(), HandlerError> {
         self.too_large(context, Some(before))
             .map_or_else(|| check_size(context, &self.effects), Err)
@@ -134,6 +145,17 @@ impl HandlerOutcome {
             return Err(failed(format!("it writes {} bytes, and at most {MAX_TIMER_BYTES} are allowed", self.bytes())));
         }
         if self.effect_bytes() > room { Err(HandlerError::OutboxFull) } else { Ok(()) }
+    }
+
+    fn check_hold(&self, inputs: Inputs<'_>) -> Result<(), HandlerError> {
+        let registry = inputs.context.environment::<Registry>().filter(|_| self.is_newer);
+        match registry.and_then(|registry| registry.in_use(inputs.id.module())) {
+            Some(in_use) if in_use.is_held && in_use.version < self.version => Err(failed(format!(
+                "it needs version {}, and upgrades are on hold: run `ctl upgrade hold --end`",
+                self.version
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn effect_bytes(&self) -> usize {
