@@ -31,7 +31,7 @@ pub(crate) const MAX_EFFECTS_FOR_FOLLOW_UPS: usize = MAX_EFFECTS + MAX_NEW_EFFEC
 pub const FORMER_MAX_EFFECTS: usize = 256;
 /// The maximum total size of an agent's waiting effects.
 pub const MAX_EFFECT_BYTES: usize = 1 << 20;
-/// Replaces [`MAX_EFFECT_BYTES`] for the same commands as [`MAX_EFFECTS_FOR_FOLLOW_UPS`].
+/// Replaces [`MAX_EFFECT_BYTES`] for a command from an agent, whose room may be waiting for that command.
 const MAX_BYTES_FOR_FOLLOW_UPS: usize = 2 * MAX_EFFECT_BYTES;
 
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
@@ -187,7 +187,7 @@ impl Outbox {
         let follow_ups = outbox.waiting.iter().filter(|effect| effect.kind.is_follow_up());
         let reserved: usize = follow_ups.map(|effect| effect.kind.bytes()).sum();
         let max_bytes =
-            if is_new_work || !outbox.is_lossless(context) { MAX_EFFECT_BYTES } else { MAX_BYTES_FOR_FOLLOW_UPS };
+            if hops <= 1 || !outbox.is_lossless(context) { MAX_EFFECT_BYTES } else { MAX_BYTES_FOR_FOLLOW_UPS };
         let is_full = (adds_ordinary && (!has_room || outbox.waiting_bytes() - reserved > max_bytes))
             || ((adds_follow_up || is_new_work) && reserved > MAX_EFFECT_BYTES);
         if is_full { Err(OutboxFull) } else { Ok(Some(Box::new(outbox))) }
