@@ -435,6 +435,11 @@ impl Store {
         async move {
             let store = self.clone();
             let close = move || {
+                // A detected rollback is reported before it is written, so a quick stop could overtake that write.
+                let is_rolled_back = *store.inner.rolled_back.borrow();
+                if let Err(error) = store.update_node(|node| node.rolled_back |= is_rolled_back) {
+                    tracing::error!(%error, "the directory could not be marked as an old copy: wipe it");
+                }
                 // A write of the node file may be in progress, so lock `node` to wait for it. Closing the log unlocks
                 // the directory. Without this wait, another process could open the directory while the write is still
                 // running.

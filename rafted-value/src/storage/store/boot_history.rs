@@ -126,6 +126,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_rollback_is_recorded_even_if_the_store_closes_before_its_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), "n1").await.unwrap();
+        store.inner.rolled_back.send_replace(true);
+        store.close().await;
+        assert!(matches!(Store::open(dir.path(), "n1").await, Err(StoreError::RolledBack { .. })));
+    }
+
+    #[tokio::test]
     async fn only_replicas_created_since_this_start_are_new() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), "n1").await.unwrap();
