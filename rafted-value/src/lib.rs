@@ -157,11 +157,12 @@ pub use crate::{
         send_in_forms, send_query, send_readable,
     },
     storage::store::{NodeIdentity, StoredReplica},
+    storage::tables::TableStats,
     storage::wal::WalStats,
     transport::{Body, BoxFuture, Handler, Transport, TransportError},
     value::encoded_value::EncodedValue,
     value::erased_value::ValueFactory,
-    value::table::Table,
+    value::table::{Table, Tidied},
     value::wire::{WireError, decode, encode, encode_to_vec, encoded_size},
     value::{MalformedRecords, SessionRecords},
 };

@@ -23,6 +23,7 @@ mod sleep_wake;
 mod status_watch;
 pub(crate) mod version_gate;
 pub(crate) mod proposer;
+mod table_keeper;
 mod delivery;
 mod turns;
 pub(crate) mod decisions;
@@ -214,7 +215,9 @@ impl UntypedReplica {
     /// Reads this replica's own value, which may lag behind; `None` if the value is not a `V`. `read` runs on the
     /// caller's thread and blocks commands while it runs, so keep it short.
     pub fn read_local<V: Value, T>(&self, read: impl FnOnce(&V, &Context<'_>) -> T) -> Option<T> {
-        self.inner.shared.with_value(|value, context| value.as_any().downcast_ref().map(|value| read(value, context)))
+        self.inner
+            .shared
+            .with_value(|value, context| value.as_any().downcast_ref().map(|value| read(value, context)))?
     }
 
     /// Adds a replica that does not vote yet. Fails unless the current membership has the log position `expected`.

@@ -14,7 +14,7 @@ use std::any::Any;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use self::table::Table;
+use self::table::{Table, Tidied};
 use crate::value::decider::Decider;
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceWriter};
 use crate::value::wire::{Wire, WireError, decode};
@@ -145,6 +145,25 @@ pub trait Value: Wire + Clone + Default {
     /// commands as their callers sent them.
     fn decider() -> Option<Box<dyn Decider<Self>>> {
         None
+    }
+
+    /// Whether [`Value::stored_table`] returns a table.
+    #[doc(hidden)]
+    const HAS_TABLE: bool = false;
+
+    /// Returns the table that the replica stores for this value, in files if the node can. The replica takes the table
+    /// out of its copy of the value before it calls [`Value::write_pieces`].
+    #[doc(hidden)]
+    fn stored_table(&mut self) -> Option<&mut Table> {
+        None
+    }
+
+    /// Moves about `bytes` of data from memory to the table, and does a little other housekeeping. Each replica calls
+    /// this at other times, so the data that commands and queries see must stay the same.
+    #[doc(hidden)]
+    fn tidy_table(&mut self, context: &Context<'_>, bytes: u64) -> Tidied {
+        let _ = (context, bytes);
+        Tidied::default()
     }
 
     /// Whether this reply means that the command ran. Return `false` if the value refused the command. The group

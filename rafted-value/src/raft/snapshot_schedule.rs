@@ -30,6 +30,7 @@
 //! The distance is needed because the number of entries alone is a poor measure. If only that number were limited,
 //! snapshots of a large state would be written too often, and the log of a small state could grow too large.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The overhead in bytes that is added to the size of each entry's command. It accounts for the entry's header in the
@@ -56,6 +57,11 @@ const KEPT_ENTRIES_SHARE: u64 = 5;
 /// replicas take their snapshots at different times.
 const MIN_JITTER: u64 = 192;
 const JITTER_SCALE: u64 = 256;
+
+/// For a member that lags, the log reaches back over at most this many snapshots and this many entries. Each entry needs
+/// memory in the log's index.
+const MAX_HELD_SNAPSHOTS: usize = 512;
+const MAX_HELD_ENTRIES: u64 = 500_000;
 
 /// A number of applied entries, and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -106,6 +112,8 @@ pub(crate) struct Backlog {
     /// The monotonic time at which this replica has taken its last snapshot.
     snapshot_at: Option<Duration>,
     min_distance_bytes: u64,
+    /// The index of each recent snapshot, and the weight of all entries up to it.
+    history: VecDeque<(u64, u64)>,
 }
 
 impl Backlog {
@@ -121,6 +129,7 @@ impl Backlog {
             snapshot_index: 0,
             snapshot_at: None,
             min_distance_bytes: MIN_DISTANCE_BYTES,
+            history: VecDeque::new(),
         }
     }
 
@@ -192,7 +201,19 @@ impl Backlog {
         self.reset_after_snapshot(index, bytes);
     }
 
+    /// Returns the index of the oldest snapshot that is followed by at most `max_bytes` of entries.
+    pub(crate) fn oldest_within(&self, max_bytes: u64) -> u64 {
+        let is_within = |(index, weight): &&(u64, u64)| {
+            self.applied.weight() - weight <= max_bytes && index + MAX_HELD_ENTRIES >= self.snapshot_index
+        };
+        self.history.iter().find(is_within).map_or(self.snapshot_index, |(index, _)| *index)
+    }
+
     fn reset_after_snapshot(&mut self, index: u64, bytes: u64) {
+        if self.history.len() == MAX_HELD_SNAPSHOTS {
+            self.history.pop_front();
+        }
+        self.history.push_back((index, self.covered.weight()));
         self.copied_bytes = 0;
         (self.snapshot_index, self.snapshot_bytes) = (index, bytes);
         // `kept_bytes` is how many bytes of entries must stay in the log after a snapshot. If `kept_bytes` is at least

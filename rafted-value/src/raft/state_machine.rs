@@ -17,6 +17,7 @@
 
 mod answering;
 mod applying;
+mod tidying;
 mod effective_config;
 mod builder;
 mod processor_time;
@@ -33,11 +34,8 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use tokio::sync::Notify;
 
-pub(crate) use self::answering::Answer;
-pub(crate) use self::builder::Builder;
 use self::effective_config::EffectiveConfig;
 use self::snapshot_permit::BuildRequests;
-pub(crate) use self::snapshot_permit::Built;
 use crate::clock::{Clock, next_stamp};
 use crate::config::GroupConfig;
 use crate::disk::is_transient;
@@ -50,10 +48,15 @@ use crate::sessions::session_table::Sessions;
 use crate::sessions::shared_entry;
 use crate::stats;
 use crate::storage::snapshot::{Content, FILE_RETRY, SnapshotBody, SnapshotError, SnapshotStore};
+use crate::storage::tables::ReplicaTable;
 use crate::sync::{AtomicBool, AtomicU64, Mutex, RwLock};
 use crate::value::erased_value::{AnyValue, ValueFactory, discard};
 use crate::value::hook::{HookQueue, ReadValue};
 use crate::value::{Context, LogTime};
+
+pub(crate) use self::answering::Answer;
+pub(crate) use self::builder::Builder;
+pub(crate) use self::snapshot_permit::Built;
 
 /// openraft's handle to a running replica. This alias is not in `raft_types.rs` with the other aliases, because that
 /// file would then depend on [`Machine`], which depends on that file.
@@ -105,6 +108,8 @@ pub(crate) struct Shared {
     /// The queue that passes applied commands to the *hook*, if there is one. The hook is user code that the leader
     /// calls after each command.
     hooks: OnceLock<Arc<HookQueue>>,
+    /// Set at the start if the value has a table that may use files.
+    table: OnceLock<Arc<ReplicaTable>>,
     /// The id of this replica.
     pub(crate) replica: u64,
     /// Whether this replica has been a member at any time since it started. Memberships from applied entries and from
@@ -149,6 +154,7 @@ impl Shared {
             applied: watch::Sender::new(0),
             needs_other_leader: Notify::new(),
             hooks: OnceLock::new(),
+            table: OnceLock::new(),
             replica,
             was_member: AtomicBool::new(false),
             processor_nanos: AtomicU64::new(0),
@@ -250,16 +256,26 @@ impl Shared {
         ids.map(|id| id.is_some_and(|id| state.sessions.has_outcome(id))).collect()
     }
 
-    /// Reads the value in place. Call this only on a thread that may run user code.
-    pub(crate) fn with_value<T>(&self, read: impl FnOnce(&dyn AnyValue, &Context<'_>) -> T) -> T {
+    /// Reads the value in place. Call this only on a thread that may run user code. Returns `None` if the table is
+    /// damaged.
+    pub(crate) fn with_value<T>(&self, read: impl FnOnce(&dyn AnyValue, &Context<'_>) -> T) -> Option<T> {
         let state = self.state.read();
-        read(&*state.value, &self.context(&state))
+        self.check_table().ok()?;
+        let result = read(&*state.value, &self.context(&state));
+        self.check_table().ok().map(|()| result)
     }
 
-    /// Whether enough entries have been applied since the last snapshot that a new snapshot is due.
+    /// Whether enough entries have been applied since the last snapshot that a new snapshot is due, or whether the
+    /// table must be flushed.
     pub(crate) fn is_snapshot_due(&self) -> bool {
         let max_entries = self.config().snapshot_after_entries();
-        self.backlog.lock().is_due(max_entries)
+        let is_due = self.backlog.lock().is_due(max_entries);
+        is_due || self.table().is_some_and(|table| table.is_flush_due())
+    }
+
+    /// See [`Backlog::oldest_within`].
+    pub(crate) fn oldest_snapshot_within(&self, max_bytes: u64) -> u64 {
+        self.backlog.lock().oldest_within(max_bytes)
     }
 
     /// Records that the write-ahead log is about to copy `bytes` bytes of this replica's entries, in order to free its
@@ -334,8 +350,11 @@ impl Shared {
         let old = {
             let mut state = self.state.write();
             self.backlog.lock().restored(applied.saturating_sub(1), bytes);
-            std::mem::replace(&mut *state, next)
+            let old = std::mem::replace(&mut *state, next);
+            self.tidy_locked(&mut state);
+            old
         };
+        self.table().inspect(|table| table.wake().notify_one());
         self.remember_stamp(log_time);
         self.applied.send_replace(applied);
         // Drop the old value only after the lock is released, because dropping a large value takes long.
@@ -381,6 +400,9 @@ pub(crate) struct Machine {
 impl Machine {
     /// Restores the newest snapshot, if there is one.
     pub(crate) fn open(shared: Arc<Shared>, snapshots: SnapshotStore, threads: Threads) -> Result<Self, SnapshotError> {
+        if let Some(table) = snapshots.table() {
+            shared.table.get_or_init(|| table.clone());
+        }
         if let Some((content, bytes)) = snapshots.load(&shared.factory)? {
             shared.restore(content, bytes);
         }
@@ -424,7 +446,7 @@ impl RaftStateMachine<Types> for Machine {
                 && let Some(next) = entries.next().await
             {
                 let next = next?;
-                commands += applying::max_commands(&next.0);
+                commands += applying::weight(&next.0);
                 batch.push(next);
             }
             if batch.is_empty() {
@@ -435,6 +457,7 @@ impl RaftStateMachine<Types> for Machine {
                 .threads
                 .run_short(shared.replica, move || shared.count_processor_time(|| shared.apply_batch(batch)));
             self.watch(applying).await??;
+            self.make_room().await?;
         }
     }
 
@@ -471,12 +494,16 @@ impl RaftStateMachine<Types> for Machine {
         // Copy the value on an apply thread, so that no network thread blocks. Copying may be slow. It is fast only if
         // the value's clones share their data, as in a persistent data structure.
         let version = self.written_version().await.unwrap_or(shared.factory.version());
-        let frozen = self.threads.run(move || shared.freeze(version)).await;
+        let (turn, frozen) = match self.snapshots.turn().await {
+            Ok(turn) => (turn, self.threads.run(move || shared.freeze(version)).await),
+            Err(error) => (None, Err(error)),
+        };
         if let Err(error) = &frozen {
             tracing::error!(group = %self.shared.group, %error, "snapshot failed: the value cannot be cloned");
         }
         Builder {
             frozen: frozen.ok(),
+            turn,
             snapshots: self.snapshots.clone(),
             shared: self.shared.clone(),
             build_permit: None,
@@ -484,7 +511,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, body: SnapshotBody) -> Result<(), io::Error> {
-        let bytes = body.length();
+        let (bytes, _turn) = (body.length(), self.snapshots.turn().await?);
         let content = self.snapshots.install(body, &self.shared.factory).await?;
         // openraft may apply later entries while the snapshot waits in its queue. The snapshot must not undo them.
         let (entries, applied) = (content.meta.last_log_id.map_or(0, |id| id.index + 1), *self.shared.applied.borrow());

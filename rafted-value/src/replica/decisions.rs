@@ -139,6 +139,12 @@ impl Decisions {
                 }
             }
         }
+        if let Err(error) = self.shared.check_table() {
+            batch
+                .drain(..)
+                .for_each(|proposal| proposal.reply.refuse(NotHappened::stopped(self.shared.group(), &error)));
+            return Undecided::default();
+        }
         let mut undecided = Undecided { hands_over: progress.hands_over(), ..Undecided::default() };
         let (mut decisions, mut places) = (progress.take(), places.into_iter().peekable());
         for (place, mut proposal) in std::mem::take(batch).into_iter().enumerate() {

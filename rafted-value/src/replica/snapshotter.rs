@@ -17,6 +17,10 @@
 //! The backoff is especially long in a group that has hibernated (stopped its timers while idle). A purge that is still
 //! blocked after a second is *overdue*. The leader then skips the backoff, retries the unreachable members, and purges
 //! the entries once that attempt has failed. When an unreachable member returns, it gets a snapshot.
+//!
+//! A table in files may be far larger than the log between two snapshots. So its leader *holds* the entries that a
+//! member still needs, until they are as large as the table. Otherwise a short restart would cost a whole transfer, and
+//! a new member would find the entries after its snapshot purged, again and again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,8 +30,9 @@ use tokio::sync::watch;
 
 use crate::raft::state_machine::{Built, Raft, Shared};
 use crate::raft_types::Metrics;
-use crate::storage::snapshot::SnapshotThrottle;
+use crate::storage::snapshot::{SnapshotStore, SnapshotThrottle};
 use crate::storage::wal::Pinned;
+use crate::sync::Mutex;
 
 /// How long to wait before asking openraft again to build a snapshot. openraft ignores such a request until it has
 /// processed the end of the previous build.
@@ -44,11 +49,21 @@ const PURGE_PAUSE: Duration = Duration::from_millis(5);
 /// A purge that is still blocked after this time is overdue, and the leader then retries unreachable members.
 const PURGE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
+/// A leader may hold this much of its log even for a smaller table.
+const MIN_HELD_BYTES: u64 = 256 << 20;
+/// The held entries take at most `1 / HELD_ROOM_SHARE` of the free disk.
+const HELD_ROOM_SHARE: u64 = 4;
+/// How often the leader checks whether the held entries are still needed.
+const HELD_CHECK: Duration = Duration::from_secs(5);
+
 /// Takes the snapshots of one replica.
 pub(crate) struct Snapshotter {
     raft: Raft,
     shared: Arc<Shared>,
+    snapshots: SnapshotStore,
     throttle: Arc<SnapshotThrottle>,
+    /// The end of a purge that waits for a member.
+    postponed: Mutex<Option<u64>>,
     /// The last entry that should be purged.
     purge: watch::Sender<Option<u64>>,
 }
@@ -57,8 +72,13 @@ pub(crate) struct Snapshotter {
 struct ReplicaEnded;
 
 impl Snapshotter {
-    pub(crate) fn new(raft: Raft, shared: Arc<Shared>, throttle: Arc<SnapshotThrottle>) -> Self {
-        Self { raft, shared, throttle, purge: watch::Sender::default() }
+    pub(crate) fn new(
+        raft: Raft,
+        shared: Arc<Shared>,
+        snapshots: SnapshotStore,
+        throttle: Arc<SnapshotThrottle>,
+    ) -> Self {
+        Self { raft, shared, snapshots, throttle, postponed: Mutex::default(), purge: watch::Sender::default() }
     }
 
     /// Runs until the log is closed or the replica stops.
@@ -91,8 +111,10 @@ impl Snapshotter {
     }
 
     async fn step(&self, pinned: &mut watch::Receiver<Option<Pinned>>) -> Result<(), ReplicaEnded> {
+        let postponed = *self.postponed.lock();
         tokio::select! {
             biased;
+            () = tokio::time::sleep(HELD_CHECK), if postponed.is_some() => self.purge(0).await?,
             changed = pinned.changed() => {
                 changed.map_err(|_| ReplicaEnded)?;
                 let pin = *pinned.borrow_and_update();
@@ -191,7 +213,22 @@ impl Snapshotter {
         self.shared.build_requests().wake();
     }
 
-    async fn purge(&self, up_to: u64) -> Result<(), ReplicaEnded> {
+    /// Returns the index after which the leader holds its entries.
+    async fn held_after(&self) -> Option<u64> {
+        let table_bytes = self.shared.table()?.tree()?.bytes();
+        let matched = self.metrics(|metrics| metrics.replication.clone())?;
+        let (_, room) = self.snapshots.log_size().await;
+        let oldest = self.shared.oldest_snapshot_within(table_bytes.max(MIN_HELD_BYTES).min(room / HELD_ROOM_SHARE));
+        let oldest = oldest.max(self.purged().unwrap_or(0));
+        let exported = self.snapshots.oldest_export_since(oldest);
+        matched.values().filter_map(|id| id.map(|id| id.index).filter(|index| *index >= oldest).or(exported)).min()
+    }
+
+    /// Purges the entries up to `wanted`, and those of a postponed purge, as far as they are not held.
+    async fn purge(&self, wanted: u64) -> Result<(), ReplicaEnded> {
+        let wanted = wanted.max(self.postponed.lock().unwrap_or(0));
+        let up_to = self.held_after().await.map_or(wanted, |held| held.min(wanted));
+        *self.postponed.lock() = (up_to < wanted).then_some(wanted);
         for step in steps(self.purged().map_or(0, |last| last + 1), up_to) {
             self.raft.trigger().purge_log(step).await.map_err(|_| ReplicaEnded)?;
             tokio::time::sleep(PURGE_PAUSE).await;

@@ -23,7 +23,7 @@ use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::proposer::{self, Proposer};
 use crate::replica::snapshot_receiver::{SnapshotReceiver, UnreadableSnapshots};
 use crate::replica::snapshotter::Snapshotter;
-use crate::replica::{hook_runner, log_compatibility, peer_info, version_gate};
+use crate::replica::{hook_runner, log_compatibility, peer_info, table_keeper, version_gate};
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::runtime;
 use crate::storage::snapshot::{SnapshotError, SnapshotStore};
@@ -51,7 +51,12 @@ impl UntypedReplica {
         };
         let shared = Shared::new(spec.group.clone(), replica.get(), factory, clock.clone(), spec.config.clone());
         let hook = hook_runner::prepare(&shared);
-        let snapshots = store.snapshots_of(replica);
+        let mut snapshots = store.snapshots_of(replica);
+        if shared.factory().has_table()
+            && let Some(table) = store.start_table(replica).await
+        {
+            snapshots = snapshots.with_table(table);
+        }
         let (machine, logged) = read_stored(store, &spec, shared.clone(), snapshots.clone()).await?;
         store.time().advance_to(shared.log_time());
         // The last settings in the log may not be committed yet. They are safe to use anyway, because openraft reads
@@ -79,7 +84,14 @@ impl UntypedReplica {
             runtime::spawn_on(&mut tasks, hook_runner::observe(raft.clone(), shared.clone()));
             runtime::spawn_on(&mut tasks, hook_runner::run(hook, shared.clone(), store.threads().clone(), calls));
         }
-        let snapshotter = Snapshotter::new(raft.clone(), shared.clone(), store.throttle().clone());
+        if let Some(table) = shared.table().cloned() {
+            runtime::spawn_on(&mut tasks, table.clone().keep_compacted(store.threads().clone()));
+            runtime::spawn_on(
+                &mut tasks,
+                table_keeper::run(raft.clone(), shared.clone(), table, store.threads().clone()),
+            );
+        }
+        let snapshotter = Snapshotter::new(raft.clone(), shared.clone(), snapshots.clone(), store.throttle().clone());
         runtime::spawn_on(&mut tasks, snapshotter.run(store.wal().pinned(replica.get())));
         let peers = Peers { raft: raft.clone(), sender: sender.clone(), transport };
         let limits = Limits::new();

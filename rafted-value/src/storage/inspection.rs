@@ -10,10 +10,9 @@ use crate::disk::{Disk, DiskLock, RealDisk};
 use crate::error::StoreError;
 use crate::raft_types::decode_payload;
 use crate::status::{LogPosition, ReplicaId};
-use crate::storage::node_file;
-use crate::storage::snapshot;
 use crate::storage::store::NodeIdentity;
 use crate::storage::wal::{InspectedSegment, LogEnd, LogView, Record, ReplicaLogState, ReplicaRecord, WalError};
+use crate::storage::{engine, node_file, snapshot, tables};
 
 /// The data directory of a stopped node. While this value exists, no node can start in the directory, but other
 /// inspections can run.
@@ -144,7 +143,7 @@ pub struct Verification {
     pub replicas: u64,
     /// The number of snapshots that were read.
     pub snapshots: u64,
-    /// The total size of these snapshots, in bytes.
+    /// The total size of these snapshots and of their tables, in bytes.
     pub snapshot_bytes: u64,
     /// How the log ends, for example with a clean shutdown or a torn write; `None` if the log is damaged.
     pub end: Option<LogEnd>,
@@ -266,6 +265,20 @@ impl std::fmt::Debug for Inspection {
 }
 
 impl Verification {
+    fn check_tree(&mut self, folder: &Path, name: &str, record: &ReplicaRecord) -> Result<(), StoreError> {
+        let no_engine = || io::Error::other("this program cannot read tables; build it with the feature `disk`");
+        let (path, engine) = (folder.join(name), engine::system(folder.to_owned(), tables::Shares::of(0).cache));
+        match engine.ok_or_else(no_engine).and_then(|engine| engine.verify(name)) {
+            Ok(bytes) => self.snapshot_bytes += bytes,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                let what = format!("the table of replica {:016x} of group {}: {error}", record.replica, record.group);
+                self.findings.push(Finding { file: path, offset: 0, what });
+            }
+            Err(error) => return Err(StoreError::Io { path, error }),
+        }
+        Ok(())
+    }
+
     fn check_snapshot(
         &mut self,
         disk: &dyn Disk,
@@ -289,7 +302,10 @@ impl Verification {
         let snapshots = dir.join("snapshots");
         let checked = snapshot::verify(disk, &snapshots, pointer);
         match checked.map_err(|error| StoreError::Io { path: snapshots.join(&pointer.file), error })? {
-            Ok(bytes) => self.snapshot_bytes += bytes,
+            Ok((bytes, tree)) => {
+                self.snapshot_bytes += bytes;
+                tree.iter().try_for_each(|name| self.check_tree(&dir.join(tables::FOLDER), name, record))?;
+            }
             Err(flaw) => {
                 let what =
                     format!("the snapshot of replica {:016x} of group {}: {}", record.replica, record.group, flaw.what);

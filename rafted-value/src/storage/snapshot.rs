@@ -17,12 +17,16 @@
 //! in-memory store, which has no files and keeps whole snapshots in memory.
 
 mod verify;
+mod with_table;
+mod content;
+mod rows;
 mod format;
 mod transfer_limits;
 mod partial_transfers;
 mod file;
 mod rate;
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,31 +35,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rkyv::util::AlignedVec;
-
-pub(crate) use self::verify::verify;
 
 use self::file::{MAX_INLINE_BYTES, Pace, SnapshotDir, SnapshotFile, Source, Spool};
-use self::format::{FrameReader, FrameWriter, Head, Kind};
 use self::partial_transfers::Receiving;
-pub(crate) use self::partial_transfers::Refusal;
-pub use self::transfer_limits::SnapshotLimits;
-pub(crate) use self::transfer_limits::SnapshotThrottle;
+use self::with_table::Unexported;
 use crate::clock::SystemClock;
 use crate::codec::{Coded, Reader, Writer};
-use crate::config::GroupConfig;
 use crate::disk::{Disk, is_transient};
 use crate::raft_types::{SnapshotMeta, position};
 use crate::rpc::{SnapshotForm, SnapshotId};
 use crate::runtime;
 use crate::runtime::threads::Threads;
-use crate::sessions::session_table::Sessions;
+use crate::storage::tables::{ReplicaTable, Tree, TreeBase};
 use crate::storage::wal::{Done, SnapshotPointer, Wal, until_written};
 use crate::sync::Mutex;
 use crate::transport::Body;
-use crate::value::erased_value::{AnyValue, ValueFactory};
-use crate::value::snapshot_pieces::{PieceError, PieceSink, PieceSource};
-use crate::value::{LogTime, UpgradeError};
+use crate::value::UpgradeError;
+use crate::value::erased_value::ValueFactory;
+use crate::value::table::Table;
+
+pub(crate) use self::content::Content;
+pub(crate) use self::partial_transfers::Refusal;
+pub use self::transfer_limits::SnapshotLimits;
+pub(crate) use self::transfer_limits::SnapshotThrottle;
+pub(crate) use self::verify::verify;
 
 /// The size of the chunks in which a snapshot is sent.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -67,16 +70,6 @@ pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before another attempt to write or open a snapshot. An attempt is repeated if the disk was full or the
 /// process had too many open files.
 pub(crate) const FILE_RETRY: Duration = Duration::from_secs(1);
-
-/// The state of a replica after a certain entry.
-pub(crate) struct Content {
-    pub(crate) meta: SnapshotMeta,
-    pub(crate) log_time: LogTime,
-    pub(crate) sessions: Sessions,
-    /// The settings on which the group has agreed, if any.
-    pub(crate) config: Option<GroupConfig>,
-    pub(crate) value: Box<dyn AnyValue>,
-}
 
 /// Why a snapshot cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -151,96 +144,6 @@ impl From<ReceiveError> for io::Error {
     }
 }
 
-impl Content {
-    /// Writes the content piece by piece. This runs user code, and takes long for a large value.
-    fn write(&self, id: u64, spool: Spool) -> io::Result<Spool> {
-        let mut frames = FrameWriter::begin(spool, id)?;
-        let (version, version_in_use) = (self.value.version(), self.sessions.version_in_use());
-        let (log_time, meta, config) = (self.log_time, self.meta.clone(), self.config.clone());
-        let head = Head { version, log_time, version_in_use, config, meta };
-        frames.piece(Kind::Head, &head.encode())?;
-        self.sessions.write_pieces(|piece| frames.piece(Kind::Sessions, piece))?;
-        let mut sink = ValueSink { frames, failed: None };
-        let written = self.value.write_pieces(&mut sink);
-        match (sink.failed, written) {
-            // If a piece could not be written, return that error, even if the user's code has ignored it.
-            (Some(error), _) => Err(error),
-            (None, Err(error)) => Err(io::Error::other(error)),
-            (None, Ok(())) => sink.frames.end(),
-        }
-    }
-
-    /// Reads the whole content and checks every byte.
-    fn read(source: &Source, factory: &ValueFactory) -> Result<Self, SnapshotError> {
-        let mut frames = FrameReader::begin(source.reader())?;
-        let malformed = |error: crate::codec::Malformed| SnapshotError::Damaged(error.to_string());
-        let mut buffer = AlignedVec::new();
-        frames.piece(Kind::Head, &mut buffer)?;
-        let Head { version, log_time, version_in_use, config, meta } = Head::decode(&buffer).map_err(malformed)?;
-        let mut sessions = Sessions::default();
-        if let Some(version) = version_in_use {
-            sessions.use_version(version);
-        }
-        while frames.peek()? == Kind::Sessions {
-            buffer.clear();
-            frames.piece(Kind::Sessions, &mut buffer)?;
-            sessions.read_piece(&buffer).map_err(malformed)?;
-        }
-        drop(buffer);
-        let mut source = ValueSource { frames, failed: None };
-        let value = factory.restore(version, &mut source);
-        if let Some(error) = source.failed {
-            return Err(error.into());
-        }
-        let value = value.map_err(SnapshotError::Unreadable)?;
-        source.frames.end()?;
-        Ok(Self { meta, log_time, sessions, config, value })
-    }
-}
-
-/// Writes the value's pieces into frames.
-struct ValueSink {
-    frames: FrameWriter<Spool>,
-    failed: Option<io::Error>,
-}
-
-impl PieceSink for ValueSink {
-    fn put(&mut self, piece: &[u8]) -> Result<(), PieceError> {
-        let written = match &self.failed {
-            None => self.frames.piece(Kind::Value, piece),
-            Some(_) => return Err(PieceError::Failed("an earlier piece was not written".into())),
-        };
-        written.map_err(|error| {
-            let message = format!("a piece was not written: {error}");
-            self.failed = Some(error);
-            PieceError::Failed(message)
-        })
-    }
-}
-
-/// Reads the value's pieces from frames.
-struct ValueSource {
-    frames: FrameReader<file::SourceReader>,
-    failed: Option<io::Error>,
-}
-
-impl PieceSource for ValueSource {
-    fn take(&mut self, buffer: &mut AlignedVec) -> Result<bool, PieceError> {
-        let mut taken = || {
-            let found = self.frames.peek()? == Kind::Value;
-            if found {
-                self.frames.piece(Kind::Value, buffer)?;
-            }
-            Ok(found)
-        };
-        taken().map_err(|error: io::Error| {
-            let message = format!("a piece was not read: {error}");
-            self.failed.get_or_insert(error);
-            PieceError::Failed(message)
-        })
-    }
-}
-
 /// A snapshot that openraft passes to the code that sends or installs snapshots. The state is boxed, because this type
 /// is part of openraft's enum of internal commands. Each replica has queues with thousands of slots for that enum, and
 /// a large variant would enlarge every slot.
@@ -251,11 +154,12 @@ struct BodyState {
     source: Source,
     /// The content of a received snapshot, after it was checked.
     content: Option<Content>,
+    unexported: Option<Unexported>,
 }
 
 impl SnapshotBody {
     fn new(threads: &Threads, source: Source, content: Option<Content>) -> Self {
-        Self(Box::new(BodyState { threads: threads.clone(), source, content }))
+        Self(Box::new(BodyState { threads: threads.clone(), source, content, unexported: None }))
     }
 
     pub(crate) fn length(&self) -> u64 {
@@ -330,6 +234,10 @@ pub(crate) struct SnapshotStore {
     /// time. The lock is held while the log's pointer is changed. This ensures that there are never two `SnapshotFile`
     /// values for the same file. If there were two, dropping one could delete the file while the other is still in use.
     current: Arc<Mutex<Option<Arc<SnapshotFile>>>>,
+    /// `None` if the value has no table, or if the node keeps tables in memory.
+    table: Option<Arc<ReplicaTable>>,
+    /// The last entries of the recently exported snapshots.
+    exports: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl SnapshotStore {
@@ -338,12 +246,20 @@ impl SnapshotStore {
     pub(crate) fn new(replica: u64, wal: Wal, files: Option<(Arc<dyn Disk>, PathBuf)>, threads: Threads) -> Self {
         let files = files.map(|(disk, dir)| SnapshotDir { disk, dir });
         let throttle = SnapshotThrottle::new(Arc::new(SystemClock::default()));
-        Self { replica, wal, files, threads, throttle, current: Arc::default() }
+        Self { replica, wal, files, threads, throttle, current: Arc::default(), table: None, exports: Arc::default() }
     }
 
     /// Makes this store use `throttle`, the concurrency and rate limits that all replicas of the node share.
     pub(crate) fn sharing(self, throttle: Arc<SnapshotThrottle>) -> Self {
         Self { throttle, ..self }
+    }
+
+    pub(crate) fn threads(&self) -> &Threads {
+        &self.threads
+    }
+
+    fn check_table(&self) -> io::Result<()> {
+        self.table.as_ref().map_or(Ok(()), |table| table.check())
     }
 
     /// Whether the disk has no room for another snapshot.
@@ -385,8 +301,13 @@ impl SnapshotStore {
     pub(crate) fn load(&self, factory: &ValueFactory) -> Result<Option<(Content, u64)>, SnapshotError> {
         let location = self.location();
         let read = || -> Result<_, SnapshotError> {
-            let Some((_, source)) = self.newest()? else { return Ok(None) };
-            Ok(Some((Content::read(&source, factory)?, source.length())))
+            self.check_table()?;
+            let newest = self.newest(&mut self.current.lock())?;
+            let read = |source| Content::read(source, factory, |frames| self.load_table(frames));
+            let loaded = newest.as_ref().map(|(_, source)| read(source).map(|content| (content, source.length())));
+            let loaded = loaded.transpose()?;
+            self.table.iter().try_for_each(|table| table.remove_other_trees())?;
+            Ok(loaded)
         };
         read().map_err(|error| match error {
             SnapshotError::Damaged(reason) => SnapshotError::Damaged(format!("{}: {reason}", location.display())),
@@ -399,19 +320,24 @@ impl SnapshotStore {
 
     /// Returns the newest snapshot in a form that can be sent to another replica.
     pub(crate) fn current(&self) -> io::Result<Option<(SnapshotMeta, SnapshotBody)>> {
-        let body = |source| SnapshotBody::new(&self.threads, source, None);
+        // While this lock is held, the tree cannot get ahead of the snapshot.
+        let mut current = self.current.lock();
         // An error here stops openraft's main task for this replica. The node must not keep running with a dead
         // replica. So mark the node's whole log as failed, unless the error is temporary.
-        let newest = self.newest().inspect_err(|error| {
+        let newest = self.newest(&mut current).inspect_err(|error| {
             if !is_transient(error) {
                 self.wal.fail(&format!("a snapshot cannot be read: {}: {error}", self.location().display()));
             }
         })?;
-        Ok(newest.map(|(meta, source)| (meta, body(source))))
+        let Some((meta, source)) = newest else { return Ok(None) };
+        let (mut body, index) =
+            (SnapshotBody::new(&self.threads, source, None), meta.last_log_id.map_or(0, |id| id.index));
+        let tree = self.table.as_ref().and_then(|table| table.tree());
+        body.0.unexported = tree.map(|tree| Unexported { store: self.clone(), base: tree.latest(), index });
+        Ok(Some((meta, body)))
     }
 
-    fn newest(&self) -> io::Result<Option<(SnapshotMeta, Source)>> {
-        let mut current = self.current.lock();
+    fn newest(&self, current: &mut Option<Arc<SnapshotFile>>) -> io::Result<Option<(SnapshotMeta, Source)>> {
         let Some(pointer) = self.pointer() else { return Ok(None) };
         let mut reader = Reader::new(pointer.meta.clone(), "snapshot pointer");
         let meta = SnapshotMeta::read(&mut reader).map_err(io::Error::other)?;
@@ -444,14 +370,20 @@ impl SnapshotStore {
     /// has too many open files. openraft cannot handle such an error, so this function retries until the write
     /// succeeds. During the retries, openraft starts no other build.
     pub(crate) async fn save(&self, content: Content) -> io::Result<SnapshotBody> {
-        let meta = content.meta.clone();
-        let content = Arc::new(content);
+        Ok(self.save_and_flush(content, None).await?.0)
+    }
+
+    /// Saves the snapshot `id`. `table` was taken out of `content`.
+    async fn write(&self, content: Content, table: Table, id: u64) -> io::Result<SnapshotBody> {
+        // A command that has met damage may have changed the value wrongly.
+        self.check_table()?;
+        let (meta, tree) = (content.meta.clone(), tree_of(&table));
+        let content = Arc::new((content, table));
         let throttle = self.throttle.clone();
         let pace: Pace = Arc::new(move |bytes| throttle.after_writing(bytes));
         let written = loop {
-            let id = runtime::random();
-            let (content, spool) = (content.clone(), self.spool(id).paced(pace.clone()));
-            match self.run_build(move || content.write(id, spool)?.finish()).await? {
+            let (content, spool) = (content.clone(), self.spool(runtime::random()).paced(pace.clone()));
+            match self.run_build(move || rows::write(content.0.write(id, spool)?, id, &content.1)).await? {
                 Err(error) if is_transient(&error) => {
                     tracing::error!(%error, "snapshot not written; trying again");
                     tokio::time::sleep(FILE_RETRY).await;
@@ -466,17 +398,17 @@ impl SnapshotStore {
             tracing::debug!(%error, "failed to drop the snapshot's copy of the value");
         }
         let source = written?;
-        self.point_to(&meta, &source).await?;
+        self.point_to(&meta, &source, tree).await?;
         Ok(SnapshotBody::new(&self.threads, source, None))
     }
 
     /// Runs a step of a snapshot build, which takes long if the value is large. If the previous snapshot was large,
     /// `work` runs at a lower priority than commands. Otherwise it runs at normal priority, so that small builds finish
     /// quickly. That matters because a node builds only two snapshots at a time, and may have thousands of small
-    /// groups.
+    /// groups. It also runs at normal priority if the table has files, because commands may wait for its flush.
     async fn run_build<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let was_large = |last: SnapshotPointer| !last.file.is_empty() || last.inline.len() > MAX_INLINE_BYTES;
-        if self.pointer().is_some_and(was_large) {
+        if self.pointer().is_some_and(was_large) && self.table.as_ref().and_then(|table| table.tree()).is_none() {
             self.threads.run_in_background(work).await
         } else {
             self.threads.run(work).await
@@ -526,7 +458,7 @@ impl SnapshotStore {
         let mut receiving = self.store(receiving, id.length, chunks).await?;
         let spool = receiving.take().ok_or_else(|| io::Error::other("nothing was received"))?;
         let source = self.threads.run(move || spool.finish()).await??;
-        let content = self.read_checked(source.clone(), Some(announced.clone()), factory.clone()).await?;
+        let (content, source) = self.read_checked(source, Some(announced.clone()), factory.clone()).await?;
         Ok(SnapshotBody::new(&self.threads, source, Some(content)))
     }
 
@@ -544,28 +476,30 @@ impl SnapshotStore {
 
     /// Installs a received snapshot as this replica's snapshot, and returns its content.
     pub(crate) async fn install(&self, mut body: SnapshotBody, factory: &ValueFactory) -> io::Result<Content> {
-        let content = match body.0.content.take() {
-            Some(content) => content,
+        let (mut content, source) = match body.0.content.take() {
+            Some(content) => (content, body.0.source.clone()),
             None => self.read_checked(body.0.source.clone(), None, factory.clone()).await?,
         };
-        self.point_to(&content.meta, &body.0.source).await?;
+        let tree = content.value.table().and_then(|table| tree_of(table));
+        self.point_to(&content.meta, &source, tree).await?;
         Ok(content)
     }
 
     /// Reads a snapshot. Checks that it is complete, that its metadata equals `announced` (if given), and that this
-    /// program can read it.
+    /// program can read it. Also returns the snapshot in the form in which this node stores it.
     async fn read_checked(
         &self,
-        source: Source,
+        mut source: Source,
         announced: Option<SnapshotMeta>,
         factory: ValueFactory,
-    ) -> Result<Content, ReceiveError> {
+    ) -> Result<(Content, Source), ReceiveError> {
+        let store = self.clone();
         let read = move || {
-            let content = Content::read(&source, &factory)?;
+            let content = Content::read(&source.clone(), &factory, |frames| store.receive_table(frames, &mut source))?;
             if announced.is_some_and(|announced| announced != content.meta) {
                 return Err(SnapshotError::Damaged("its metadata differs from the announced metadata".into()));
             }
-            Ok(content)
+            Ok((content, source))
         };
         Ok(self.threads.run(read).await??)
     }
@@ -578,7 +512,7 @@ impl SnapshotStore {
     }
 
     /// Makes the log point to this snapshot, unless the log's current snapshot is at least as new.
-    async fn point_to(&self, meta: &SnapshotMeta, source: &Source) -> io::Result<()> {
+    async fn point_to(&self, meta: &SnapshotMeta, source: &Source, tree: Option<Arc<Tree>>) -> io::Result<()> {
         let mut writer = Writer::default();
         meta.write(&mut writer);
         let (file, inline) = match source {
@@ -595,15 +529,21 @@ impl SnapshotStore {
             file: file.map(|file| file.name()).unwrap_or_default(),
             inline,
         };
-        match until_written(|done| self.replace(pointer, file, done)).await {
-            Ok(old) => {
-                if let Some(old) = old {
-                    old.keep(false);
-                }
+        let replace = |done| {
+            let mut current = self.current.lock();
+            let old = self.replace(&mut current, pointer.clone(), file, done);
+            let table = self.table.as_ref().filter(|_| self.pointer() == Some(pointer));
+            (old, table.and_then(|table| table.set_tree(tree.inspect(|tree| tree.keep(true)))))
+        };
+        match until_written(replace).await {
+            Ok((old_file, old_tree)) => {
+                old_file.inspect(|old| old.keep(false));
+                old_tree.inspect(|old| old.keep(false));
                 Ok(())
             }
-            // The log's current snapshot is at least as new, and `replace` has marked this file for removal.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            // The log's current snapshot is at least as new, and `replace` has marked this file for removal. With
+            // a table, this stays an error, because the tree must follow the log's snapshot.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && self.table.is_none() => Ok(()),
             // The log has failed. Keep both files, because the log may point to either of them after a restart.
             Err(error) => Err(error),
         }
@@ -613,14 +553,18 @@ impl SnapshotStore {
     /// previous snapshot had no file, or if the log refused the new pointer.
     fn replace(
         &self,
+        current: &mut Option<Arc<SnapshotFile>>,
         pointer: SnapshotPointer,
         new: Option<&Arc<SnapshotFile>>,
         done: Done,
     ) -> Option<Arc<SnapshotFile>> {
-        let mut current = self.current.lock();
         let file_now = || self.pointer().map(|pointer| pointer.file).unwrap_or_default();
         let (old_name, new_name) = (file_now(), pointer.file.clone());
-        self.wal.save_snapshot(self.replica, pointer, done);
+        match self.table {
+            // A table changes even without new entries, when the value moves data to it.
+            Some(_) => self.wal.rewrite_snapshot(self.replica, pointer, done),
+            None => self.wal.save_snapshot(self.replica, pointer, done),
+        }
         if file_now() != new_name {
             // The log has refused the snapshot, and will never point to this file.
             if let Some(new) = new {
@@ -628,7 +572,7 @@ impl SnapshotStore {
             }
             return None;
         }
-        let old = std::mem::replace(&mut *current, new.cloned());
+        let old = std::mem::replace(current, new.cloned());
         let files = self.files.as_ref().filter(|_| !old_name.is_empty())?;
         Some(
             old.filter(|old| old.name() == old_name)
@@ -656,6 +600,10 @@ pub(crate) fn sweep(disk: &dyn Disk, dir: &Path, in_use: impl Fn(&str) -> bool) 
         }
     }
     Ok(())
+}
+
+fn tree_of(table: &Table) -> Option<Arc<Tree>> {
+    table.base::<TreeBase>().map(|base| base.tree.clone())
 }
 
 fn damaged(what: &str) -> io::Error {

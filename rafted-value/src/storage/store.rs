@@ -4,7 +4,7 @@
 //! ```text
 //! DIR/node       the node's identity (node_file.rs)       DIR/wal/        the log's segments, nothing else
 //! DIR/lock       held while a process uses DIR            DIR/snapshots/  one file per large snapshot
-//! DIR/reserve    room for the node file on a full disk
+//! DIR/reserve    room for the node file on a full disk    DIR/tables/     one folder per large table
 //! ```
 
 mod config;
@@ -12,6 +12,7 @@ mod initial_value;
 mod unsafe_recovery;
 mod founder_promises;
 mod boot_history;
+mod apply_threads;
 #[cfg(any(test, feature = "test-store"))]
 mod simulated;
 
@@ -25,9 +26,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-pub use self::config::{StoreConfig, StoreConfigBuilder};
+use self::apply_threads::ApplyThreads;
 use self::founder_promises::PendingPromise;
-pub use self::unsafe_recovery::{Recovered, RecoveryError};
 use crate::clock::{Clock, SteadyClock, SystemClock};
 use crate::disk::guarded::GuardedDisk;
 use crate::disk::{self, Disk, RealDisk};
@@ -38,12 +38,17 @@ use crate::runtime::round_window::RoundWindow;
 use crate::runtime::threads::Threads;
 use crate::stats::TimeCounts;
 use crate::status::ReplicaId;
+use crate::storage::engine::{self, Engine};
 use crate::storage::node_file::{self, NodeFile};
 use crate::storage::snapshot::{self, SnapshotLimits, SnapshotStore, SnapshotThrottle};
+use crate::storage::tables::{self, ReplicaTable, Shares, TableStats, Tables};
 #[cfg(test)]
 use crate::storage::wal::WalConfig;
 use crate::storage::wal::{Done, ReplicaLogState, ReplicaRecord, Wal, WalError, WalStats, until_written};
 use crate::sync::Mutex;
+
+pub use self::config::{StoreConfig, StoreConfigBuilder};
+pub use self::unsafe_recovery::{Recovered, RecoveryError};
 
 /// The storage of a node: one log for all of its groups. Clones refer to the same store. The store is closed by
 /// [`Store::close`], or when the last clone is dropped.
@@ -98,13 +103,15 @@ impl Drop for ReplicaClaim {
     }
 }
 
-/// The clocks and threads that a store uses.
+/// The clocks, threads and engine that a store uses.
 struct StoreEnvironment {
     clock: Arc<dyn Clock>,
     threads: Threads,
     /// Keeps the threads for user code alive.
     #[allow(dead_code, reason = "held for its drop")]
     apply_threads: Option<ApplyThreads>,
+    /// `None` if tables stay in memory.
+    engine: Option<(Arc<dyn Engine>, Shares)>,
 }
 
 impl StoreEnvironment {
@@ -114,13 +121,14 @@ impl StoreEnvironment {
         disk::allow_open_files();
         let apply_threads = ApplyThreads::start();
         let threads = Threads::dedicated(apply_threads.handle.clone());
-        Self { clock: Arc::new(SystemClock::default()), threads, apply_threads: Some(apply_threads) }
+        Self { clock: Arc::new(SystemClock::default()), threads, apply_threads: Some(apply_threads), engine: None }
     }
 }
 
 struct NodeDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    tables: Option<Arc<Tables>>,
 }
 
 /// The identity of a node, as stored in its data directory.
@@ -180,7 +188,9 @@ impl Store {
 
     fn open_at(dir: PathBuf, name: String, config: StoreConfig) -> BoxFuture<'static, Result<Self, StoreError>> {
         async move {
-            let environment = StoreEnvironment::system();
+            let shares = config.shares();
+            let engine = engine::system(dir.join(tables::FOLDER), shares.cache).map(|engine| (engine, shares));
+            let environment = StoreEnvironment { engine, ..StoreEnvironment::system() };
             let threads = environment.threads.clone();
             let open = move || {
                 let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -227,7 +237,7 @@ impl Store {
         let seed = crate::sync::pauses::random(u64::MAX);
         disk.during_sync(move || crate::sync::pauses::seed_this_thread(seed));
         let threads = Threads::of(tokio::runtime::Handle::current());
-        let environment = StoreEnvironment { clock, threads, apply_threads: None };
+        let environment = StoreEnvironment { clock, threads, apply_threads: None, engine: None };
         let open_log = |disk, dir: &Path| Wal::open(disk, dir, config);
         Self::open_in(environment, Arc::new(disk.clone()), dir.to_owned(), name.to_owned(), open_log)
     }
@@ -270,10 +280,15 @@ impl Store {
             .collect();
         snapshot::sweep(&*disk, &snapshot_dir, |file| in_use.iter().any(|used| used == file))
             .map_err(at(&snapshot_dir))?;
+        let tables = environment.engine.clone().map(|engine| {
+            let runtime = (environment.threads.clone(), environment.clock.clone());
+            Tables::open(engine, (disk.clone(), dir.clone()), runtime, |replica| wal.record(replica).is_some())
+        });
+        let tables = tables.transpose().map_err(at(&dir.join(tables::FOLDER)))?;
         wal.hold_directory_lock(lock);
         let failing = wal.clone();
         let disk = Arc::new(GuardedDisk::new(disk, Arc::new(move |reason| failing.fail(reason))));
-        Ok(Self::assemble(environment, name, node, wal, Some(NodeDir { disk, dir })))
+        Ok(Self::assemble(environment, name, node, wal, Some(NodeDir { disk, dir, tables })))
     }
 
     fn assemble(
@@ -374,11 +389,15 @@ impl Store {
         .boxed()
     }
 
-    /// Deletes a replica with its log and snapshots. Stop the replica first.
+    /// Deletes a replica with its log, snapshots and table. Stop the replica first.
     pub fn remove_replica(&self, replica: ReplicaId) -> impl Future<Output = Result<(), StoreError>> + Send {
         async move {
             let snapshot = self.inner.wal.state(replica.get()).and_then(|state| state.snapshot);
             self.write_log(|done| self.inner.wal.remove(replica.get(), done)).await?;
+            if let Some(tables) = self.tables().cloned() {
+                let removed = self.threads().run(move || tables.remove(replica.get())).await.and_then(|done| done);
+                removed.map_err(|error| StoreError::Io { path: self.dir().join(tables::FOLDER), error })?;
+            }
             if let (Some(files), Some(pointer)) = (&self.inner.files, snapshot)
                 && !pointer.file.is_empty()
             {
@@ -403,6 +422,12 @@ impl Store {
     /// Sets how fast snapshots are sent and written from now on, for all groups together.
     pub fn set_snapshot_limits(&self, limits: &SnapshotLimits) {
         self.inner.throttle.set_limits(limits);
+    }
+
+    /// Statistics of the tables; `None` if this store keeps them in memory. This never waits for the disk.
+    #[doc(hidden)]
+    pub fn table_stats(&self) -> Option<TableStats> {
+        self.tables().map(|tables| tables.stats())
     }
 
     /// Statistics of the log.
@@ -440,6 +465,7 @@ impl Store {
                 if let Err(error) = store.update_node(|node| node.rolled_back |= is_rolled_back) {
                     tracing::error!(%error, "the directory could not be marked as an old copy: wipe it");
                 }
+                store.tables().inspect(|tables| tables.close());
                 // A write of the node file may be in progress, so lock `node` to wait for it. Closing the log unlocks
                 // the directory. Without this wait, another process could open the directory while the write is still
                 // running.
@@ -539,6 +565,15 @@ impl Store {
         snapshots.sharing(self.inner.throttle.clone())
     }
 
+    fn tables(&self) -> Option<&Arc<Tables>> {
+        self.inner.files.as_ref()?.tables.as_ref()
+    }
+
+    /// Takes over the table of a replica that is starting; `None` if this store keeps tables in memory.
+    pub(crate) async fn start_table(&self, replica: ReplicaId) -> Option<Arc<ReplicaTable>> {
+        Some(ReplicaTable::start(self.tables()?.clone(), self.wal().clone(), replica.get()).await)
+    }
+
     pub(crate) fn round_window(&self) -> &Arc<RoundWindow> {
         &self.inner.round_window
     }
@@ -594,43 +629,6 @@ fn from_wal(dir: &Path, error: WalError) -> StoreError {
     StoreError::Log { path: dir.to_owned(), reason: error.to_string() }
 }
 
-/// The threads on which entries are applied and queries run. They are separate from the threads that run Raft and the
-/// network.
-struct ApplyThreads {
-    handle: tokio::runtime::Handle,
-    runtime: Option<tokio::runtime::Runtime>,
-}
-
-/// The maximum number of groups that can run user code at the same time. While a group runs user code, it has its own
-/// thread, so a slow command of one group does not delay another group. Threads are started when they are needed, and
-/// end when they are idle.
-const MAX_APPLY_THREADS: usize = 128;
-
-impl ApplyThreads {
-    fn start() -> Self {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let built = builder.worker_threads(1).max_blocking_threads(MAX_APPLY_THREADS).thread_name("apply").build();
-        match built {
-            Ok(runtime) => Self { handle: runtime.handle().clone(), runtime: Some(runtime) },
-            // The system could not start a thread. Use the caller's runtime instead. Long commands then slow down the
-            // caller's other tasks, but everything works.
-            Err(error) => {
-                tracing::warn!(%error, "failed to start threads for user code; using the caller's runtime instead");
-                Self { handle: tokio::runtime::Handle::current(), runtime: None }
-            }
-        }
-    }
-}
-
-impl Drop for ApplyThreads {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            // Shut down in the background, because `drop` may run on a thread of an async runtime, which must not
-            // block.
-            runtime.shutdown_background();
-        }
-    }
-}
 fn stored(record: ReplicaRecord) -> Option<StoredReplica> {
     let ReplicaRecord { replica, group, incarnation, detail } = record;
     Some(StoredReplica { replica: ReplicaId::new(replica)?, group, incarnation, detail: detail.to_vec() })

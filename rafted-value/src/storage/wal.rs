@@ -287,9 +287,19 @@ impl Wal {
     /// than the current one, the call fails with `AlreadyExists`. This way, a snapshot that takes long to build cannot
     /// replace a newer one that was installed during the build.
     pub(crate) fn save_snapshot(&self, replica: u64, pointer: SnapshotPointer, done: Done) {
+        self.point_to(replica, pointer, false, done);
+    }
+
+    /// Like [`Wal::save_snapshot`], but also accepts another snapshot of the same position.
+    pub(crate) fn rewrite_snapshot(&self, replica: u64, pointer: SnapshotPointer, done: Done) {
+        self.point_to(replica, pointer, true, done);
+    }
+
+    fn point_to(&self, replica: u64, pointer: SnapshotPointer, may_repeat: bool, done: Done) {
         self.submit(Some(done), |state| {
             let current = state.index.state(replica).and_then(|state| state.snapshot);
-            if current.is_some_and(|current| pointer.position <= current.position) {
+            let order = current.map(|current| pointer.position.cmp(&current.position));
+            if order.is_some_and(|order| order.is_lt() || order.is_eq() && !may_repeat) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the current snapshot is at least as new"));
             }
             push_known(state, replica, &Record::Snapshot(pointer))

@@ -19,6 +19,7 @@ use crate::forms::Forms;
 use crate::value::decider::{AnyDecider, TypedDecider};
 use crate::value::hook::{self, AnyHook, LeaderHook};
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceSink, PieceSource, PieceWriter};
+use crate::value::table::{Table, Tidied};
 use crate::value::version_parts::VersionParts;
 use crate::value::wire::{Wire, check, decode, encode_to_vec, with_encoded};
 use crate::value::{Context, LongQuery, UpgradeError, Value, kept_outcome, read_command};
@@ -74,6 +75,8 @@ pub(crate) trait AnyValue: Send + Sync {
     /// The version in which the value is written.
     fn version(&self) -> u32;
     fn as_any(&self) -> &dyn Any;
+    fn table(&mut self) -> Option<&mut Table>;
+    fn tidy(&mut self, context: &Context<'_>, bytes: u64) -> Result<Tidied, String>;
 }
 
 type Restore = fn(u32, &mut dyn PieceSource) -> Result<Box<dyn AnyValue>, UpgradeError>;
@@ -95,6 +98,7 @@ pub struct ValueFactory {
     hook: Option<Arc<dyn AnyHook>>,
     decider: fn() -> Option<Box<dyn AnyDecider>>,
     decides: bool,
+    has_table: bool,
     may_be_large: fn(u32, &[u8]) -> bool,
     shares_entries: fn(u32) -> bool,
 }
@@ -125,6 +129,7 @@ impl ValueFactory {
             check: |bytes| Ok(catch_panic(|| check::<V::Command>(bytes)).map_err(UpgradeError::Failed)??),
             environment,
             hook: None,
+            has_table: V::HAS_TABLE,
             decides: V::decider().is_some(),
             may_be_large: |version, bytes| {
                 catch_panic(|| read_command::<V>(version, bytes).is_ok_and(|command| V::may_be_large(&command)))
@@ -191,6 +196,10 @@ impl ValueFactory {
     /// Whether the type has a decider, which computes a command's result on the leader before the command is logged.
     pub(crate) fn decides(&self) -> bool {
         self.decides
+    }
+
+    pub(crate) fn has_table(&self) -> bool {
+        self.has_table
     }
 
     /// Whether an encoded command may exceed the group's size limit; see [`Value::may_be_large`].
@@ -325,6 +334,14 @@ impl<V: Value> AnyValue for TypedValue<V> {
 
     fn as_any(&self) -> &dyn Any {
         &self.value
+    }
+
+    fn table(&mut self) -> Option<&mut Table> {
+        self.value.stored_table()
+    }
+
+    fn tidy(&mut self, context: &Context<'_>, bytes: u64) -> Result<Tidied, String> {
+        catch_panic(|| self.value.tidy_table(context, bytes))
     }
 }
 

@@ -59,26 +59,23 @@ impl RaftClient {
         &self,
         vote: Vote,
         meta: SnapshotMeta,
-        body: SnapshotBody,
+        mut body: SnapshotBody,
     ) -> Result<Vote, RPCError<Types>> {
-        let (id, form) = match body.identity().await {
-            Ok(identity) => identity,
-            Err(error) => {
-                let (group, node) = (self.network.sender.group(), &self.node);
-                tracing::error!(%group, %node, %error, "snapshot not sent: it cannot be read");
-                tokio::time::sleep(LONG_PAUSE).await;
-                return Err(Unreachable::from_string(format!("the snapshot cannot be read: {error}")).into());
-            }
-        };
-        let mut progress = TransferProgress { offset: 0, at: Instant::now() };
+        let (mut id, form) = self.read_own(body.identity().await).await?;
+        let mut progress = TransferProgress { offset: 0, at: Instant::now(), is_export: body.needs_export() };
         loop {
             // Hold the permit only during an attempt, so that other transfers can use it during the pauses.
             let permit = self.network.throttle.send_permit().await;
             let outcome = self.attempt(vote, &meta, (id, form), &body, &mut progress).await;
+            if let Ok(Attempt::Wanted) = outcome {
+                body = self.read_own(body.export().await).await?;
+                (id, _) = self.read_own(body.identity().await).await?;
+                progress.reached(1);
+            }
             drop(permit);
             match outcome {
                 Ok(Attempt::Installed(vote)) => return Ok(vote),
-                Ok(Attempt::Again) => {}
+                Ok(Attempt::Again | Attempt::Wanted) => {}
                 Ok(Attempt::Unreadable(reason)) => {
                     if !self.warned_unreadable.swap(true, Ordering::Relaxed) {
                         let (group, node) = (self.network.sender.group(), &self.node);
@@ -107,6 +104,16 @@ impl RaftClient {
         }
     }
 
+    /// If this node has failed to read its snapshot, reports that, and pauses.
+    async fn read_own<T>(&self, read: io::Result<T>) -> Result<T, RPCError<Types>> {
+        if let Err(error) = &read {
+            let (group, node) = (self.network.sender.group(), &self.node);
+            tracing::error!(%group, %node, %error, "snapshot not sent: it cannot be read");
+            tokio::time::sleep(LONG_PAUSE).await;
+        }
+        read.map_err(|error| Unreachable::from_string(format!("the snapshot cannot be read: {error}")).into())
+    }
+
     /// Waits while the group hibernates, but at most for [`BACKOFF_ASLEEP`]. It is safe to retry less often during
     /// hibernation, because an idle group does not need the unreachable member.
     async fn until_awake(&self) {
@@ -127,6 +134,7 @@ impl RaftClient {
     ) -> Result<Attempt, RPCError<Types>> {
         let offer = RequestBody::SnapshotOffer { vote, meta: meta.clone(), id, form };
         let offset = match self.call(offer, RPCTypes::InstallSnapshot, OFFER_TIMEOUT).await? {
+            Answer::SnapshotAt { .. } if body.needs_export() => return Ok(Attempt::Wanted),
             Answer::SnapshotAt { offset } if offset <= id.length => offset,
             other => return classify_answer(other, progress),
         };
@@ -134,6 +142,10 @@ impl RaftClient {
         let chunks = Paced { chunks: body.chunks(offset), throttle: self.network.throttle.clone() };
         let request = self.request(RequestBody::Snapshot { vote, meta: meta.clone(), id, offset });
         let sent = self.network.transport.call_with_body(&self.node, request, Box::new(chunks), STEP_TIMEOUT).await;
+        if progress.is_export {
+            // The attempt may have taken minutes. Before an expensive export is abandoned, ask how far it has come.
+            progress.reached(offset + 2);
+        }
         classify_answer(self.decode_answer(sent, RPCTypes::InstallSnapshot, STEP_TIMEOUT)?, progress)
     }
 }
@@ -142,6 +154,8 @@ impl RaftClient {
 enum Attempt {
     /// The receiver has the snapshot.
     Installed(Vote),
+    /// The receiver is ready, so the snapshot is worth exporting with all its rows.
+    Wanted,
     /// The transfer must be tried again.
     Again,
     /// The receiver's program cannot read the snapshot.
@@ -167,12 +181,13 @@ fn classify_answer(answer: Answer, progress: &mut TransferProgress) -> Result<At
 struct TransferProgress {
     offset: u64,
     at: Instant,
+    is_export: bool,
 }
 
 impl TransferProgress {
     fn reached(&mut self, offset: u64) {
         if offset > self.offset {
-            *self = Self { offset, at: Instant::now() };
+            (self.offset, self.at) = (offset, Instant::now());
         }
     }
 }

@@ -35,7 +35,7 @@ impl Shared {
         let requests = QueryRequests::new(&state.sessions);
         let clock = || LogTime::from_millis(self.query_time().as_millis().saturating_sub(age));
         let context = self.context(&state).with_host(&requests).with_clock(&clock);
-        let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
+        let long = match state.value.start_query(&context, query).map_err(|reason| self.failure(reason))? {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
             Started::Long(long) => long,
         };
@@ -48,7 +48,7 @@ impl Shared {
             let requests = QueryRequests::new(&no_sessions);
             let context = Context::new(log_time, index, shared.factory.environment());
             let context = context.with_host(&requests).with_written(version, keeps_log);
-            let answer = shared.count_processor_time(|| long.run(&context)).map_err(QueryError::Failed)?;
+            let answer = shared.count_processor_time(|| long.run(&context)).map_err(|reason| shared.failure(reason))?;
             shared.check_answer(answer, &requests)
         })))
     }
@@ -66,8 +66,16 @@ impl Shared {
         if bytes > max_bytes { Err(NotHappened::TooLarge { bytes, max_bytes }.into()) } else { Ok(answer) }
     }
 
-    /// Fails, and asks for another leader, if the query has called [`Context::cannot_run`].
+    /// Returns the error for a query that has panicked. The cause may be a row that could not be read.
+    fn failure(&self, reason: String) -> QueryError {
+        let stopped = |error| NotHappened::stopped(&self.group, error).into();
+        self.check_table().map_or_else(stopped, |()| QueryError::Failed(reason))
+    }
+
+    /// Fails if the table is damaged. Fails, and asks for another leader, if the query has called
+    /// [`Context::cannot_run`].
     fn check_supported(&self, requests: &QueryRequests<'_>) -> Result<(), QueryError> {
+        self.check_table().map_err(|error| NotHappened::stopped(&self.group, error))?;
         let Some(reason) = requests.take_unsupported_reason() else { return Ok(()) };
         self.needs_other_leader.notify_one();
         Err(NotHappened::stopped(&self.group, reason).into())

@@ -29,10 +29,14 @@ pub(super) const FULL_BATCH: usize = 512;
 /// Replaces [`FULL_BATCH`] while a starting replica replays its log.
 const FULL_REPLAY_BATCH: usize = 64;
 
+/// A large command counts as one command for each of this many bytes, so that a batch needs little memory.
+const BYTES_PER_COMMAND: usize = 8 << 10;
+
 /// Returns an upper bound on the number of commands in an entry, without reading them. The result is at least 1.
-pub(super) fn max_commands(entry: &Entry) -> usize {
+pub(super) fn weight(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(data) if shared_entry::is_shared(&data.0) => data.0.len() / HEADER_BYTES,
+        EntryPayload::Normal(data) => 1 + data.0.len() / BYTES_PER_COMMAND,
         _ => 1,
     }
 }
@@ -67,6 +71,9 @@ impl Shared {
                 }
             }
             self.backlog.lock().add(amount, last);
+            if self.tidy_locked(&mut state) {
+                self.table().inspect(|table| table.wake().notify_one());
+            }
         }
         if self.is_snapshot_due() {
             self.build_requests.wake();
@@ -79,7 +86,7 @@ impl Shared {
     }
 
     /// Replays `entries`, the next part of the log, while the replica starts. Stops after the last entry that is known
-    /// to be committed.
+    /// to be committed, or when the table must be flushed. openraft applies the rest.
     ///
     /// The entries are applied in small batches, so that the next snapshot does not purge too much of the log.
     /// `snapshot_schedule.rs` chooses the index up to which the log is purged, and it can choose only the end of a
@@ -90,13 +97,13 @@ impl Shared {
         let read = |found: LogEntry| Ok((entry(found.term, found.index, decode_payload(found.payload)?), None));
         let known = entries.into_iter().filter(|found| Some(found.index) <= committed);
         let mut known = known.map(read).peekable();
-        while known.peek().is_some() {
+        while known.peek().is_some() && !self.must_flush() {
             let (mut batch, mut commands) = (Vec::new(), 0);
             while commands < FULL_REPLAY_BATCH
                 && let Some(next) = known.next()
             {
                 let next = next.map_err(|error: Malformed| io::Error::other(error))?;
-                commands += max_commands(&next.0);
+                commands += weight(&next.0);
                 batch.push(next);
             }
             let started = self.clock.monotonic();
@@ -206,6 +213,7 @@ impl Shared {
         let context = Context::new(now, index, self.factory.environment()).with_term(term);
         let context = context.with_host(&group_requests).with_version(command.schema);
         let result = state.value.command(&context, command.schema, &command.payload);
+        self.check_table()?;
         let asked = group_requests.take();
         if let Some(reason) = asked.unsupported_reason {
             return Err(self.unsupported(at.index, "run a command", &reason));

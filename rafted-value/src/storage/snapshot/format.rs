@@ -3,7 +3,7 @@
 //! ```text
 //! snapshot:  "rvsnap" 0 format | id u64 | frame ..
 //! frame:     kind u8 | more u8 | length u32 | body | checksum u32
-//! order:     head, sessions .., value .., end; nothing after it
+//! order:     head, sessions .., value .., at most one tree, rows .. (`rows.rs`), end; nothing after it
 //! head:      value's version u32 | log time u64 | version in use | settings | meta
 //! settings:  0, or 1 | their version u32 | length u32 | bytes
 //! end:       pieces u64
@@ -45,11 +45,15 @@ pub(super) enum Kind {
     Sessions = 2,
     Value = 3,
     End = 4,
+    Tree = 5,
+    Rows = 6,
 }
 
 impl Kind {
     fn of(byte: u8) -> Option<Self> {
-        [Self::Head, Self::Sessions, Self::Value, Self::End].into_iter().find(|kind| *kind as u8 == byte)
+        [Self::Head, Self::Sessions, Self::Value, Self::End, Self::Tree, Self::Rows]
+            .into_iter()
+            .find(|kind| *kind as u8 == byte)
     }
 }
 

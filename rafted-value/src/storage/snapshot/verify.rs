@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
 use super::format::{FrameReader, Head, Kind};
+use super::rows::NamedTree;
 use crate::codec::{Coded, Reader};
 use crate::disk::{Disk, DiskFile};
 use crate::raft_types::SnapshotMeta;
@@ -26,9 +27,13 @@ pub(crate) struct SnapshotFlaw {
     pub(crate) what: String,
 }
 
-/// Reads and checks the snapshot to which the log points. The inner result is the length of the snapshot or a
-/// description of its damage. The outer error means that the snapshot could not be read.
-pub(crate) fn verify(disk: &dyn Disk, dir: &Path, pointer: &SnapshotPointer) -> io::Result<Result<u64, SnapshotFlaw>> {
+/// Reads and checks the snapshot to which the log points. The inner result is the length of the snapshot and
+/// the name of its tree, or a description of its damage. The outer error means that the snapshot could not be read.
+pub(crate) fn verify(
+    disk: &dyn Disk,
+    dir: &Path,
+    pointer: &SnapshotPointer,
+) -> io::Result<Result<(u64, Option<String>), SnapshotFlaw>> {
     let file = (!pointer.file.is_empty()).then(|| dir.join(&pointer.file));
     let flaw = |offset: u64, what: String| SnapshotFlaw { file: file.clone(), offset, what };
     let (length, checked) = match &file {
@@ -46,16 +51,16 @@ pub(crate) fn verify(disk: &dyn Disk, dir: &Path, pointer: &SnapshotPointer) -> 
         },
     };
     match checked {
-        Ok(()) => Ok(Ok(length)),
+        Ok(tree) => Ok(Ok((length, tree))),
         Err((offset, error)) if error.kind() == io::ErrorKind::InvalidData => Ok(Err(flaw(offset, error.to_string()))),
         Err((_, error)) => Err(error),
     }
 }
 
-fn check_frames(input: impl Read, pointed_to: &Bytes) -> Result<(), (u64, io::Error)> {
+fn check_frames(input: impl Read, pointed_to: &Bytes) -> Result<Option<String>, (u64, io::Error)> {
     let mut frames = FrameReader::begin(input).map_err(|error| (0, error))?;
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let mut buffer = AlignedVec::new();
+    let (mut buffer, mut tree) = (AlignedVec::new(), None);
     loop {
         let kind = frames.peek().map_err(|error| (frames.frame_at(), error))?;
         if kind == Kind::End {
@@ -63,6 +68,9 @@ fn check_frames(input: impl Read, pointed_to: &Bytes) -> Result<(), (u64, io::Er
         }
         buffer.clear();
         frames.piece(kind, &mut buffer).map_err(|error| (frames.frame_at(), error))?;
+        if kind == Kind::Tree {
+            tree = Some(NamedTree::decode(&buffer).map_err(|error| (frames.frame_at(), error))?.name);
+        }
         if kind == Kind::Head {
             let head = Head::decode(&buffer).map_err(|error| (frames.frame_at(), invalid(error.to_string())))?;
             let meta = SnapshotMeta::read(&mut Reader::new(pointed_to.clone(), "snapshot pointer"));
@@ -74,7 +82,7 @@ fn check_frames(input: impl Read, pointed_to: &Bytes) -> Result<(), (u64, io::Er
         }
     }
     let end_at = frames.frame_at();
-    frames.end().map_err(|error| (end_at, error))
+    frames.end().map(|()| tree).map_err(|error| (end_at, error))
 }
 
 /// Reads a file from its beginning to its end, without a buffer.

@@ -3,6 +3,7 @@
 use crate::config::ConfigError;
 #[cfg(any(test, feature = "test-store"))]
 use crate::disk::faulty::FaultyDisk;
+use crate::storage::tables::Shares;
 use crate::storage::wal::{MAX_SEGMENT_BYTES, WalConfig};
 
 /// The size settings of a node's storage, for [`Store::open_with_config`](crate::Store::open_with_config).
@@ -16,6 +17,7 @@ use crate::storage::wal::{MAX_SEGMENT_BYTES, WalConfig};
 #[derive(Debug, Clone, Default)]
 pub struct StoreConfig {
     log: WalConfig,
+    pub(super) memory_bytes: Option<u64>,
     #[cfg(any(test, feature = "test-store"))]
     pub(super) has_free_threads: bool,
     #[cfg(any(test, feature = "test-store"))]
@@ -27,6 +29,8 @@ pub struct StoreConfig {
 const MIN_USEFUL_SEGMENT_BYTES: u64 = 16 << 20;
 /// The maximum size of the entry cache. A larger value probably means that the caller has confused the units.
 const MAX_CACHE_BYTES: usize = 1 << 40;
+
+const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 
 impl StoreConfig {
     /// Creates a builder. [`StoreConfigBuilder::build`] checks all sizes together, and uses the defaults for sizes that
@@ -61,6 +65,21 @@ impl StoreConfig {
     pub fn with_recovery_bytes(mut self, bytes: u64) -> Self {
         self.log = self.log.with_recovery_bytes(bytes);
         self
+    }
+
+    /// Sets the memory of the whole node (default 2 GiB). With the cargo feature `disk`, rows and idle agents move to
+    /// the disk so that the node stays within this size. A node needs about 64 MiB without any data, so with less than
+    /// that, it keeps only the data of running commands in memory.
+    ///
+    /// On a small node, this also lowers the three sizes above. To override them, set them afterwards.
+    pub fn with_memory_bytes(mut self, bytes: u64) -> Self {
+        let cache_bytes = Shares::of(bytes).log_cache;
+        self.log = self.log.limited_to(cache_bytes.max(MIN_USEFUL_SEGMENT_BYTES), cache_bytes, bytes / 3);
+        Self { memory_bytes: Some(bytes), ..self }
+    }
+
+    pub(super) fn shares(&self) -> Shares {
+        Shares::of(self.memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES))
     }
 
     /// Makes blocking work start immediately in tests with virtual time (feature `test-store`). By default, the store

@@ -13,10 +13,11 @@ use crate::storage::node_file::NodeFile;
 #[cfg(test)]
 use crate::storage::wal::Appender;
 use crate::storage::wal::{Wal, WalConfig};
+use crate::storage::{engine, tables};
 
 impl StoreEnvironment {
     fn simulated(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, threads: Threads::Simulated { are_free: false }, apply_threads: None }
+        Self { clock, threads: Threads::Simulated { are_free: false }, apply_threads: None, engine: None }
     }
 }
 
@@ -36,7 +37,7 @@ impl Store {
     }
 
     /// Opens a data directory for tests under tokio's paused clock. The files are real. Each write takes a millisecond
-    /// of virtual time, however slow the disk is.
+    /// of virtual time, however slow the disk is. Tables stay in memory unless `config` sets the node's memory.
     pub async fn open_simulated(dir: impl AsRef<Path>, name: &str, config: StoreConfig) -> Result<Self, StoreError> {
         Self::open_simulated_with_clock(dir, name, config, TokioClock::default()).await
     }
@@ -49,8 +50,10 @@ impl Store {
         clock: TokioClock,
     ) -> Result<Self, StoreError> {
         let threads = Threads::Simulated { are_free: config.has_free_threads };
-        let environment = StoreEnvironment { threads, ..StoreEnvironment::simulated(Arc::new(clock)) };
         let disk = config.disk.clone().map_or::<Arc<dyn Disk>, _>(Arc::new(RealDisk), |disk| Arc::new(disk));
+        let engine = || (engine::simulated(disk.clone(), dir.as_ref().join(tables::FOLDER)), config.shares());
+        let engine = config.memory_bytes.is_some().then(engine);
+        let environment = StoreEnvironment { threads, engine, ..StoreEnvironment::simulated(Arc::new(clock)) };
         Self::open_simulated_in(environment, disk, dir.as_ref(), name, config.into_log())
     }
 

@@ -44,6 +44,14 @@ impl Default for WalConfig {
 }
 
 impl WalConfig {
+    /// Lowers the sizes that are above these limits.
+    pub(crate) fn limited_to(mut self, segment_bytes: u64, cache_bytes: u64, recovery_bytes: u64) -> Self {
+        self.segment_bytes = self.segment_bytes.min(1 << segment_bytes.ilog2());
+        self.cache_bytes = self.cache_bytes.min(usize::try_from(cache_bytes).unwrap_or(usize::MAX));
+        self.recovery_bytes = self.recovery_bytes.min(recovery_bytes);
+        self
+    }
+
     /// Sets the size of a segment's file. An existing log may be opened with another size.
     pub(crate) fn with_segment_bytes(mut self, bytes: u64) -> Self {
         assert!((MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&bytes));

@@ -1,0 +1,92 @@
+//! The interface to the *engine*, the library that keeps rows in sorted files. Only `engine/lsm.rs` names that library.
+//! Its files never cross the network, so each node may use another engine, or none.
+//!
+//! All functions block. An error of the kind `InvalidData` means that a file is damaged or missing. After an error for
+//! which `disk::is_transient` holds, the call has left no files behind, and can be repeated.
+
+#[cfg(feature = "disk")]
+mod lsm;
+#[cfg(any(test, feature = "test-store"))]
+mod simulated;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Returns the engine for the real disk, which keeps each table in a subdirectory of `dir`. This call does no I/O.
+#[cfg(feature = "disk")]
+pub(crate) fn system(dir: PathBuf, cache_bytes: u64) -> Option<Arc<dyn Engine>> {
+    Some(Arc::new(lsm::LsmEngine::new(dir, cache_bytes)))
+}
+
+/// Returns `None`, because the engine needs the feature `disk`.
+#[cfg(not(feature = "disk"))]
+pub(crate) fn system(_dir: PathBuf, _cache_bytes: u64) -> Option<Arc<dyn Engine>> {
+    None
+}
+
+/// Returns an engine for tests, which keeps each table in one file in `dir`.
+#[cfg(any(test, feature = "test-store"))]
+pub(crate) fn simulated(disk: Arc<dyn crate::disk::Disk>, dir: PathBuf) -> Arc<dyn Engine> {
+    Arc::new(simulated::SimulatedEngine { disk, dir })
+}
+
+/// A key and its value.
+pub(crate) type Row = (Arc<[u8]>, Arc<[u8]>);
+/// A key and its new value. `None` deletes the row.
+pub(crate) type Change = (Arc<[u8]>, Option<Arc<[u8]>>);
+
+/// The files of all tables of a node, and their common cache.
+pub(crate) trait Engine: Send + Sync {
+    /// Creates an empty table that survives a crash. Returns `AlreadyExists` if `list` contains the name.
+    fn create(&self, name: &str) -> io::Result<Box<dyn Files>>;
+    /// Opens a table that exists, and is not open.
+    fn open(&self, name: &str) -> io::Result<Box<dyn Files>>;
+    /// Removes a table that is not open. It may be incomplete or missing. Its views keep working, and `list` may
+    /// contain its name until they are dropped.
+    fn remove(&self, name: &str) -> io::Result<()>;
+    /// Returns the names of all tables, including incomplete ones.
+    fn list(&self) -> io::Result<Vec<String>>;
+    /// Checks every byte of a table that is not open, and changes nothing. Returns the size of its files.
+    fn verify(&self, name: &str) -> io::Result<u64>;
+    fn cache(&self) -> CacheStats;
+}
+
+/// The files of one table. One write and one compaction may run at the same time. If one fails, it may wait for the
+/// other before it returns.
+pub(crate) trait Files: Send + Sync {
+    /// Returns the rows as they are now.
+    fn view(&self) -> Arc<dyn View>;
+    /// Stores all changes durably, or none of them. Their keys must be in ascending order, and not empty.
+    fn write(&self, changes: &mut dyn Iterator<Item = io::Result<Change>>) -> io::Result<()>;
+    /// Merges a few files, so that reads stay fast. Returns `false` if there was nothing to do.
+    fn compact(&self) -> io::Result<bool>;
+    /// Rewrites all files without their deleted and replaced rows.
+    fn compact_all(&self) -> io::Result<()>;
+    /// Never waits for the disk.
+    fn stats(&self) -> FileStats;
+}
+
+/// The rows of a table at one moment. A view keeps only the files of that moment on the disk.
+pub(crate) trait View: Send + Sync {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Arc<[u8]>>>;
+    /// Returns the rows from `start` up to, but not including, `end`. The iterator ends after an error.
+    fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = io::Result<Row>>>;
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct FileStats {
+    pub(crate) bytes: u64,
+    /// The number of writes whose files no compaction has merged yet.
+    pub(crate) unmerged: usize,
+    /// Whether the files still record a deletion.
+    pub(crate) has_deletions: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CacheStats {
+    pub(crate) bytes: u64,
+    /// The blocks that were found in the cache. Like `misses`, this number never falls.
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+}

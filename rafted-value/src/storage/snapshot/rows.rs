@@ -1,0 +1,130 @@
+//! The table of a value, in and beside its snapshot. After the value's pieces, a snapshot names the table's *tree* of
+//! files, if there is one, and lists the changes that the tree is missing.
+//!
+//! ```text
+//! tree:  name | the tree's number of flushes u64 | the snapshot's id u64 | freed bytes u64
+//! rows:  (key | 0, or 1 and the value) .., in the order of their keys
+//! ```
+//!
+//! The changes are written to the tree only after the snapshot is durable. They give the same table on top of the old
+//! tree and on top of the new one. So the log's pointer is the only commit point, and a failed flush loses nothing.
+//!
+//! A snapshot that is sent to another node names no tree. The sender *exports* a copy with all rows, and the receiver
+//! writes these rows to a new tree.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rkyv::util::AlignedVec;
+
+use super::damaged;
+use super::file::{Source, SourceReader, Spool};
+use super::format::{FrameReader, FrameWriter, Kind};
+use crate::codec::{Coded, Malformed, Reader, Writer, coded};
+use crate::storage::engine::Change;
+use crate::storage::tables::TreeBase;
+use crate::value::table::Table;
+
+/// Rows are added to a piece until it has this size.
+const PIECE_BYTES: usize = 128 << 10;
+
+pub(super) type Frames = FrameReader<SourceReader>;
+
+/// The piece that names a tree.
+pub(super) struct NamedTree {
+    pub(super) name: String,
+    flushes: u64,
+    snapshot: u64,
+    freed_bytes: u64,
+}
+
+coded!(struct NamedTree { name, flushes, snapshot, freed_bytes });
+
+impl NamedTree {
+    pub(super) fn decode(piece: &[u8]) -> io::Result<Self> {
+        Self::read(&mut Reader::new(Bytes::copy_from_slice(piece), "name of a table")).map_err(malformed)
+    }
+}
+
+/// Writes the rest of the snapshot `id`.
+pub(super) fn write(mut frames: FrameWriter<Spool>, id: u64, table: &Table) -> io::Result<Source> {
+    if let Some(base) = table.base::<TreeBase>() {
+        let (name, mut piece) = (base.tree.name().to_owned(), Writer::default());
+        NamedTree { name, flushes: base.flushes(), snapshot: id, freed_bytes: table.freed_bytes() }.write(&mut piece);
+        frames.piece(Kind::Tree, &piece.into_bytes())?;
+    }
+    write_changes(frames, table.changes())
+}
+
+/// Reads the rest of a snapshot. `open` finds a tree by its name.
+pub(super) fn read(mut frames: Frames, open: impl FnOnce(&str) -> io::Result<TreeBase>) -> io::Result<Table> {
+    let mut table = Table::default();
+    if let Some(piece) = next_piece(&mut frames, Kind::Tree)? {
+        let NamedTree { name, flushes, snapshot, freed_bytes } = NamedTree::decode(&piece)?;
+        let base = open(&name)?;
+        let (found, is_complete) = (base.flushes(), base.includes(snapshot));
+        if found != flushes && found != flushes + 1 {
+            return Err(damaged(&format!("it needs the table {name} after {flushes} flushes, but found {found}")));
+        }
+        table = Table::on(Arc::new(base));
+        if is_complete {
+            return Ok(table);
+        }
+        table.note_freed(freed_bytes);
+    }
+    changes(&mut frames).try_for_each(|change| change.map(|(key, value)| table.set(key, value)))?;
+    frames.end().map(|()| table)
+}
+
+/// Reads the changes one piece at a time.
+pub(super) fn changes(frames: &mut Frames) -> impl Iterator<Item = io::Result<Change>> {
+    let mut reader = Reader::new(Bytes::new(), "");
+    let mut next = move || {
+        if reader.is_empty() {
+            let Some(piece) = next_piece(frames, Kind::Rows)? else { return Ok(None) };
+            reader = Reader::new(Bytes::from_owner(piece), "rows of a snapshot");
+        }
+        let (key, value) = (reader.slice().map_err(malformed)?, reader.option(Reader::slice).map_err(malformed)?);
+        Ok(Some((key[..].into(), value.map(|value| value[..].into()))))
+    };
+    std::iter::from_fn(move || next().transpose())
+}
+
+/// Copies the pieces before the table to a new snapshot. Returns both snapshots at that position.
+pub(super) fn copy_value(source: &Source, id: u64, spool: Spool) -> io::Result<(Frames, FrameWriter<Spool>)> {
+    let (mut frames, mut copy) = (FrameReader::begin(source.reader())?, FrameWriter::begin(spool, id)?);
+    for kind in [Kind::Head, Kind::Sessions, Kind::Value] {
+        while let Some(piece) = next_piece(&mut frames, kind)? {
+            copy.piece(kind, &piece)?;
+        }
+    }
+    Ok((frames, copy))
+}
+
+pub(super) fn write_changes(
+    mut frames: FrameWriter<Spool>,
+    changes: impl Iterator<Item = Change>,
+) -> io::Result<Source> {
+    let mut changes = changes.peekable();
+    while changes.peek().is_some() {
+        let mut piece = Writer::default();
+        while piece.len() < PIECE_BYTES
+            && let Some((key, value)) = changes.next()
+        {
+            piece.slice(&key);
+            piece.option(value.as_deref(), Writer::slice);
+        }
+        frames.piece(Kind::Rows, &piece.into_bytes())?;
+    }
+    frames.end()?.finish()
+}
+
+fn next_piece(frames: &mut Frames, kind: Kind) -> io::Result<Option<AlignedVec>> {
+    let mut piece = AlignedVec::new();
+    (frames.peek()? == kind).then(|| frames.piece(kind, &mut piece).map(|()| piece)).transpose()
+}
+
+fn malformed(error: Malformed) -> io::Error {
+    damaged(&error.to_string())
+}

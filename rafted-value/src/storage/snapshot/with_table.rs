@@ -1,0 +1,127 @@
+//! Saves, loads, sends and receives the snapshots of a value that has a table. `rows.rs` explains the order of the
+//! steps.
+
+use std::io;
+use std::sync::Arc;
+
+use super::file::Source;
+use super::format::Kind;
+use super::rows::{self, Frames};
+use super::{Content, SnapshotBody, SnapshotStore, damaged};
+use crate::runtime;
+use crate::storage::tables::{ReplicaTable, TreeBase, Turn};
+use crate::value::table::Table;
+
+/// A clone of a table, and a base that has all its rows.
+pub(crate) type Flushed = (Table, TreeBase);
+
+/// The rows that a stored snapshot leaves out.
+pub(super) struct Unexported {
+    pub(super) store: SnapshotStore,
+    pub(super) base: TreeBase,
+    /// The snapshot's last entry.
+    pub(super) index: u64,
+}
+
+impl SnapshotStore {
+    /// Lets the value's table use files.
+    pub(crate) fn with_table(self, table: Arc<ReplicaTable>) -> Self {
+        Self { table: Some(table), ..self }
+    }
+
+    pub(crate) fn table(&self) -> Option<&Arc<ReplicaTable>> {
+        self.table.as_ref()
+    }
+
+    /// Waits for the turn to change the snapshot. Without a table in files, no turn is needed.
+    pub(crate) async fn turn(&self) -> io::Result<Option<Turn>> {
+        let Some(table) = &self.table else { return Ok(None) };
+        table.turn().await.map(Some)
+    }
+
+    /// Like [`SnapshotStore::save`], but also flushes the table if that is worthwhile.
+    pub(crate) async fn save_and_flush(
+        &self,
+        mut content: Content,
+        turn: Option<&Turn>,
+    ) -> io::Result<(SnapshotBody, Option<Flushed>)> {
+        let (id, rows) = (runtime::random(), content.take_table());
+        let due = self.table.clone().filter(|table| table.is_worth_flushing(&rows)).zip(turn.cloned());
+        let Some((table, turn)) = due else { return Ok((self.write(content, rows, id).await?, None)) };
+        let copy = rows.clone();
+        let flush = self.threads.run(move || table.flush(&turn, &copy, id));
+        let (body, base) = if rows.base::<TreeBase>().is_some() {
+            (self.write(content, rows.clone(), id).await?, flush.await?)
+        } else {
+            // No snapshot names a new tree yet, so the tree can be written first.
+            let base = flush.await?;
+            let stored = base.clone().map_or_else(|| rows.clone(), |base| Table::on(Arc::new(base)));
+            (self.write(content, stored, id).await?, base)
+        };
+        Ok((body, base.map(|base| (rows, base))))
+    }
+
+    /// Reads the table of this replica's own snapshot.
+    pub(super) fn load_table(&self, frames: Frames) -> io::Result<Table> {
+        rows::read(frames, |name| match &self.table {
+            Some(table) => table.open_tree(name),
+            None => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "its rows are in the folder `tables`, which this program cannot read; build it with the feature `disk`",
+            )),
+        })
+    }
+
+    /// Reads the table of a snapshot from another node. If the rows go to a new tree, replaces `source` with a snapshot
+    /// that names this tree.
+    pub(super) fn receive_table(&self, mut frames: Frames, source: &mut Source) -> io::Result<Table> {
+        let has_rows = frames.peek()? == Kind::Rows;
+        let Some(table) = self.table().filter(|table| has_rows && source.length() >= table.min_flush_bytes()) else {
+            return rows::read(frames, |_| Err(damaged("it names files of its sender")));
+        };
+        let rows = Table::on(Arc::new(table.create_tree(rows::changes(&mut frames))?));
+        frames.end()?;
+        let id = runtime::random();
+        *source = rows::write(rows::copy_value(source, id, self.spool(id))?.1, id, &rows)?;
+        Ok(rows)
+    }
+
+    /// Returns the last entry of the oldest exported snapshot that ends at `index` or later. Forgets earlier exports.
+    pub(crate) fn oldest_export_since(&self, index: u64) -> Option<u64> {
+        let mut exports = self.exports.lock();
+        exports.retain(|last| *last >= index);
+        exports.first().copied()
+    }
+}
+
+impl SnapshotBody {
+    /// Whether [`SnapshotBody::export`] must run before this snapshot is sent.
+    pub(crate) fn needs_export(&self) -> bool {
+        self.0.unexported.is_some()
+    }
+
+    /// Returns a copy with all rows. Its file is removed when the copy is dropped.
+    pub(crate) async fn export(mut self) -> io::Result<Self> {
+        let Some(Unexported { store, base, index }) = self.0.unexported.take() else { return Ok(self) };
+        store.exports.lock().insert(index);
+        if store.wal.state(store.replica).and_then(|log| log.last_purged).is_some_and(|last| last.index > index) {
+            return Err(io::Error::other("the entries after this snapshot are already purged"));
+        }
+        let (needed, (_, room)) = (base.tree.bytes(), store.log_size().await);
+        if needed > room {
+            return Err(io::Error::other(format!("its copy needs {needed} bytes, but the disk has {room} free")));
+        }
+        let (source, waiting) = (self.0.source.clone(), Arc::new(()));
+        let caller = Arc::downgrade(&waiting);
+        let export = move || {
+            let id = runtime::random();
+            let (frames, copy) = rows::copy_value(&source, id, store.spool(id))?;
+            let table = rows::read(frames, |_| Ok(base))?;
+            let rows = table.rows().take_while(|_| caller.strong_count() > 0);
+            let copy = rows::write_changes(copy, rows.map(|(key, value)| (key, Some(value))))?;
+            store.check_table().map(|()| copy)
+        };
+        self.0.source = self.0.threads.run(export).await??;
+        Ok(self)
+    }
+}

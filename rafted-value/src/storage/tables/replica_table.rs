@@ -1,0 +1,286 @@
+//! One replica's part of the node's tables: its tree, its memory, and when it must flush or compact.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard};
+
+use super::tree::{Alarm, Tree, TreeBase};
+use super::{Tables, Usage};
+use crate::disk::is_transient;
+use crate::runtime::threads::Threads;
+use crate::storage::engine::Change;
+use crate::storage::wal::Wal;
+use crate::sync::AtomicU64;
+use crate::value::table::Table;
+
+/// The pause after a flush or compaction has failed, for instance because the disk is full.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// How much data a value moves to its table at a time. Commands wait meanwhile.
+const STEP_BYTES: u64 = 256 << 10;
+/// Replaces [`STEP_BYTES`] while the node is more than a quarter above its limit.
+const URGENT_STEP_BYTES: u64 = 4 << 20;
+
+/// The state that outlives a restart of the replica within one process.
+#[derive(Default)]
+pub(super) struct TableState {
+    /// The tree that the replica's snapshot names.
+    pub(super) tree: Mutex<Option<Arc<Tree>>>,
+    pub(super) alarm: Arc<Alarm>,
+    /// Counts the replica's starts. The holder of this lock has the [`Turn`].
+    starts: Arc<tokio::sync::Mutex<u64>>,
+    usage: Usage,
+    /// Why the last flush has failed, and the monotonic time of the next attempt.
+    failed_flush: Mutex<Option<(String, Duration)>>,
+    failed_compaction: Mutex<Option<String>>,
+}
+
+/// The table of a running replica.
+pub(crate) struct ReplicaTable {
+    tables: Arc<Tables>,
+    state: Arc<TableState>,
+    replica: u64,
+    start: u64,
+    /// The part of `state.usage` that this start of the replica has reported.
+    usage: Usage,
+    /// How much space in the files the changes free.
+    freed_bytes: AtomicU64,
+    may_compact: Notify,
+    /// Keeps the directory locked while files are written.
+    _wal: Wal,
+}
+
+/// The exclusive right to change a replica's snapshot and tree. A build has it from the moment at which it copies the
+/// value, until the value uses the new files.
+#[derive(Clone)]
+pub(crate) struct Turn {
+    _held: Arc<OwnedMutexGuard<u64>>,
+}
+
+impl TableState {
+    pub(super) fn tree(&self) -> Option<Arc<Tree>> {
+        self.tree.lock().clone()
+    }
+
+    pub(super) fn stall_reason(&self) -> Option<String> {
+        let of_flush = self.failed_flush.lock().clone();
+        of_flush.map(|(reason, _)| reason).or_else(|| self.failed_compaction.lock().clone())
+    }
+}
+
+impl ReplicaTable {
+    /// Takes over the table. Tasks that an earlier start of the replica has left behind get no further turn.
+    pub(crate) async fn start(tables: Arc<Tables>, wal: Wal, replica: u64) -> Arc<Self> {
+        let state = tables.replicas.lock().entry(replica).or_default().clone();
+        let mut starts = state.starts.clone().lock_owned().await;
+        *starts += 1;
+        let (usage, freed_bytes, may_compact) = Default::default();
+        Arc::new(Self { tables, state, replica, start: *starts, usage, freed_bytes, may_compact, _wal: wal })
+    }
+
+    pub(crate) async fn turn(&self) -> io::Result<Turn> {
+        let held = self.state.starts.clone().lock_owned().await;
+        if *held != self.start {
+            return Err(io::Error::other("the replica was restarted"));
+        }
+        Ok(Turn { _held: Arc::new(held) })
+    }
+
+    /// Fails if any read has found damage. The results of earlier reads must then be discarded.
+    pub(crate) fn check(&self) -> io::Result<()> {
+        let damaged = |reason| io::Error::new(io::ErrorKind::InvalidData, format!("its table is damaged: {reason}"));
+        self.state.alarm.damage().map(damaged).map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn fail(&self, reason: &dyn std::fmt::Display) {
+        self.state.alarm.fail(reason);
+    }
+
+    /// Is notified if the replica should free memory, or is damaged.
+    pub(crate) fn wake(&self) -> &Notify {
+        &self.state.alarm.wake
+    }
+
+    /// Returns the tree that the replica's snapshot names.
+    pub(crate) fn tree(&self) -> Option<Arc<Tree>> {
+        self.state.tree()
+    }
+
+    /// Records which tree the replica's snapshot names. Returns the previous tree, if it is a different one.
+    pub(crate) fn set_tree(&self, tree: Option<Arc<Tree>>) -> Option<Arc<Tree>> {
+        let old = std::mem::replace(&mut *self.state.tree.lock(), tree.clone());
+        self.may_compact.notify_one();
+        old.filter(|old| tree.is_none_or(|tree| !Arc::ptr_eq(old, &tree)))
+    }
+
+    /// Opens the tree that the replica's snapshot names, unless it is open.
+    pub(crate) fn open_tree(&self, name: &str) -> io::Result<TreeBase> {
+        self.check()?;
+        let open = || Tree::open((&self.tables.folder, &self.state.alarm), name);
+        let tree = self.tree().filter(|tree| tree.name() == name).map_or_else(open, Ok)?;
+        self.set_tree(Some(tree.clone()));
+        Ok(tree.latest())
+    }
+
+    /// Removes the trees that a crash has left behind. Call this once the snapshot has been read.
+    pub(crate) fn remove_other_trees(&self) -> io::Result<()> {
+        self.tables.remove_unclaimed(|replica| replica == self.replica, self.tree().as_deref().map(Tree::name))
+    }
+
+    /// Writes rows to a new tree, which is removed again unless a snapshot names it.
+    pub(crate) fn create_tree(&self, rows: impl Iterator<Item = io::Result<Change>>) -> io::Result<TreeBase> {
+        Ok(Tree::create((&self.tables.folder, &self.state.alarm), self.replica, rows)?.latest())
+    }
+
+    /// Writes a table's changes to its tree, or to a new one. After a failure, the changes must stay in memory.
+    pub(crate) fn flush(&self, _: &Turn, table: &Table, snapshot: u64) -> Option<TreeBase> {
+        let flushed = match table.base::<TreeBase>() {
+            None => self.create_tree(table.changes().map(Ok)),
+            Some(TreeBase { tree, .. }) => {
+                let flushed = tree.flush(snapshot, table.changes(), table.freed_bytes());
+                flushed.inspect_err(|error| self.fail_unless_transient(error)).map(|()| tree.latest())
+            }
+        };
+        *self.state.failed_flush.lock() = flushed.as_ref().err().map(|error| {
+            tracing::error!(%error, "rows not written to their files; they stay in memory and in the snapshot");
+            (format!("its files cannot be written: {error}"), self.tables.clock.monotonic() + RETRY)
+        });
+        self.may_compact.notify_one();
+        flushed.ok()
+    }
+
+    /// Compacts the tree whenever it has changed. This never returns.
+    pub(crate) async fn keep_compacted(self: Arc<Self>, threads: Threads) {
+        loop {
+            let Some(tree) = self.tree() else {
+                self.may_compact.notified().await;
+                continue;
+            };
+            let (this, permit) = (self.clone(), self.tables.compactions.clone().acquire_owned().await);
+            let compacted = threads.run(move || (this.compact(&tree), drop(permit)).0).await.and_then(|done| done);
+            *self.state.failed_compaction.lock() =
+                compacted.as_ref().err().map(|error| format!("its files cannot be compacted: {error}"));
+            match compacted {
+                Ok(true) => self.wake().notify_one(),
+                Ok(false) => self.may_compact.notified().await,
+                Err(_) => tokio::time::sleep(RETRY).await,
+            }
+        }
+    }
+
+    fn compact(&self, tree: &Tree) -> io::Result<bool> {
+        let (disk, dir) = &self.tables.disk;
+        let is_rewrite_due = tree.bytes_until_rewrite(self.min_flush_bytes()) == 0;
+        let (needed, room) = (tree.live_bytes(), disk.available_bytes(dir).unwrap_or(u64::MAX));
+        let compacted =
+            if is_rewrite_due && needed < room { tree.compact_all().map(|()| true) } else { tree.compact() };
+        if !compacted.inspect_err(|error| self.fail_unless_transient(error))? {
+            let lacks_room = || io::Error::other(format!("that needs {needed} bytes, but the disk has {room} free"));
+            return if is_rewrite_due { Err(lacks_room()) } else { Ok(false) };
+        }
+        Ok(true)
+    }
+
+    /// After a failed sync, the content of the files is unknown. So such an error counts as damage.
+    fn fail_unless_transient(&self, error: &io::Error) {
+        if !is_transient(error) {
+            self.fail(error);
+        }
+    }
+}
+
+/// The replica's share of the node's memory.
+impl ReplicaTable {
+    pub(crate) fn report(&self, movable_bytes: u64, table: &Table) {
+        self.set_usage(|usage| &usage.movable, movable_bytes);
+        self.set_usage(|usage| &usage.changes, table.memory_bytes());
+        self.freed_bytes.store(table.freed_bytes(), Relaxed);
+    }
+
+    /// Returns how much data the value should now move to its table.
+    pub(crate) fn bytes_to_move(&self) -> u64 {
+        let limit = self.tables.shares.movable;
+        let (own, total) = (self.usage.movable.load(Relaxed), self.tables.usage.movable.load(Relaxed));
+        let excess = total.saturating_sub(limit);
+        let is_largest = excess > 0 && self.is_largest(|usage| &usage.movable);
+        if excess > limit / 4 && (is_largest || self.is_above_average(own, total)) {
+            return excess.min(URGENT_STEP_BYTES).min(own);
+        }
+        if is_largest { (excess + limit / 64).min(STEP_BYTES).min(own) } else { 0 }
+    }
+
+    pub(crate) fn min_flush_bytes(&self) -> u64 {
+        self.tables.shares.min_flush()
+    }
+
+    /// Whether a snapshot that is taken anyway should flush these changes.
+    pub(crate) fn is_worth_flushing(&self, table: &Table) -> bool {
+        let has_failed = self.has_failed_flush();
+        table.memory_bytes() > 0
+            && self.may_flush()
+            && (table.memory_bytes() >= self.min_flush_bytes() || has_failed || self.is_short() || self.frees_disk())
+    }
+
+    /// Whether the replica should take a snapshot only in order to flush.
+    pub(crate) fn is_flush_due(&self) -> bool {
+        (self.is_short() && self.is_largest(|usage| &usage.changes) || self.frees_disk() || self.has_failed_flush())
+            && self.usage.changes.load(Relaxed) > 0
+            && self.may_flush()
+    }
+
+    /// Whether the replica must flush before it changes further rows.
+    pub(crate) fn must_flush(&self) -> bool {
+        let (own, total) = (self.usage.changes.load(Relaxed), self.tables.usage.changes.load(Relaxed));
+        total > self.tables.shares.changes && self.is_above_average(own, total) && self.may_flush()
+    }
+
+    pub(crate) fn has_failed_flush(&self) -> bool {
+        self.state.failed_flush.lock().is_some()
+    }
+
+    fn may_flush(&self) -> bool {
+        self.state.failed_flush.lock().as_ref().is_none_or(|(_, retry_at)| self.tables.clock.monotonic() >= *retry_at)
+    }
+
+    fn is_short(&self) -> bool {
+        self.tables.usage.changes.load(Relaxed) > self.tables.shares.changes / 2
+    }
+
+    /// Whether a flush would make a rewrite of the tree due.
+    fn frees_disk(&self) -> bool {
+        let freed = self.freed_bytes.load(Relaxed);
+        let is_enough = |tree: Arc<Tree>| (1..=freed).contains(&tree.bytes_until_rewrite(self.min_flush_bytes()));
+        freed > 0 && self.tree().is_some_and(is_enough)
+    }
+
+    fn is_above_average(&self, own: u64, total: u64) -> bool {
+        own.saturating_mul(self.tables.replicas.lock().len() as u64) >= total
+    }
+
+    /// Whether no other replica uses much more of this memory. Otherwise wakes the replica that uses the most.
+    fn is_largest(&self, of: fn(&Usage) -> &AtomicU64) -> bool {
+        let (own, replicas) = (of(&self.usage).load(Relaxed), self.tables.replicas.lock());
+        let others = replicas.iter().filter(|(id, state)| **id != self.replica && state.alarm.damage().is_none());
+        let largest = others.map(|(_, state)| (of(&state.usage).load(Relaxed), state)).max_by_key(|(bytes, _)| *bytes);
+        let larger = largest.filter(|(bytes, _)| *bytes > own + own / 8);
+        larger.inspect(|(_, state)| state.alarm.wake.notify_one()).is_none()
+    }
+
+    fn set_usage(&self, of: fn(&Usage) -> &AtomicU64, bytes: u64) {
+        let change = bytes.wrapping_sub(of(&self.usage).swap(bytes, Relaxed));
+        if change != 0 {
+            of(&self.state.usage).fetch_add(change, Relaxed);
+            of(&self.tables.usage).fetch_add(change, Relaxed);
+        }
+    }
+}
+
+impl Drop for ReplicaTable {
+    fn drop(&mut self) {
+        self.report(0, &Table::default());
+    }
+}

@@ -1,0 +1,38 @@
+//! Divides the memory of a node. The shares add up to less than the whole, because snapshots, requests in flight and
+//! the allocator need the rest.
+
+/// The memory that a node needs without any data.
+const RESERVED_BYTES: u64 = 64 << 20;
+
+/// The minimum of each cache, and of the limit on changes.
+const MIN_SHARE_BYTES: u64 = 256 << 10;
+
+/// Unless memory is short, fewer changes than this stay inside the snapshot. This avoids many small files.
+const MIN_FLUSH_BYTES: u64 = 4 << 20;
+
+/// Limits in bytes, each for the whole node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Shares {
+    pub(super) total: u64,
+    /// For data that values can move to their tables.
+    pub(super) movable: u64,
+    /// For changes. Flushes begin at half of this limit, and commands wait above it.
+    pub(super) changes: u64,
+    /// For blocks of the tables' files.
+    pub(crate) cache: u64,
+    /// For recent entries of the log.
+    pub(crate) log_cache: u64,
+}
+
+impl Shares {
+    pub(crate) fn of(total: u64) -> Self {
+        let free = total.saturating_sub(RESERVED_BYTES);
+        let share = |divisor: u64| (free / divisor).max(MIN_SHARE_BYTES);
+        Self { total, movable: free / 5, changes: share(7), cache: share(8), log_cache: share(16) }
+    }
+
+    /// Returns the size from which a table's changes are worth a file.
+    pub(super) fn min_flush(self) -> u64 {
+        MIN_FLUSH_BYTES.min(self.changes / 8)
+    }
+}

@@ -1,0 +1,286 @@
+//! A *tree* holds the files of one table. Each flush also writes the *head row*, which says how far the tree has come.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::runtime::threads::Threads;
+use crate::storage::engine::{Change, Engine, Files, Row, View};
+use crate::sync::{AtomicBool, AtomicU64};
+use crate::value::table::{Base, END};
+
+/// With this many unmerged writes, the next write waits for a compaction.
+const MAX_UNMERGED: usize = 24;
+
+/// All files are rewritten once `1 / DELETED_SHARE` of their content is deleted.
+const DELETED_SHARE: u64 = 3;
+
+/// The folder of all trees of a node.
+pub(super) struct Folder {
+    pub(super) engine: Arc<dyn Engine>,
+    threads: Threads,
+    /// Each write and compaction holds this lock for reading.
+    is_open: RwLock<bool>,
+}
+
+/// Reports the events of one replica's trees to that replica.
+#[derive(Default)]
+pub(super) struct Alarm {
+    damage: OnceLock<String>,
+    pub(super) wake: Notify,
+}
+
+pub(crate) struct Tree {
+    files: Box<dyn Files>,
+    latest: Mutex<Arc<Generation>>,
+    /// An estimate of the deleted content that the files still have.
+    freed_bytes: AtomicU64,
+    compacting: Mutex<()>,
+    alarm: Arc<Alarm>,
+    /// Declared last, so that the files are closed before they are removed.
+    place: Place,
+}
+
+/// Removes a tree's files when it is dropped, unless a snapshot names the tree.
+struct Place {
+    folder: Arc<Folder>,
+    name: String,
+    is_kept: AtomicBool,
+}
+
+/// The rows of a tree after one flush.
+struct Generation {
+    head: Head,
+    /// A compaction replaces the latest view with an equal one, so that the old files can be removed.
+    view: RwLock<Arc<dyn View>>,
+}
+
+/// The content of the head row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Head {
+    flushes: u64,
+    /// The id of the snapshot whose changes the last flush has written.
+    snapshot: u64,
+    freed_bytes: u64,
+}
+
+/// A generation of a tree, as the base of a table.
+#[derive(Clone)]
+pub(crate) struct TreeBase {
+    pub(crate) tree: Arc<Tree>,
+    generation: Arc<Generation>,
+}
+
+/// Returns the replica to which the tree of this name belongs.
+pub(super) fn replica_of(name: &str) -> Option<u64> {
+    u64::from_str_radix(name.split_once('-')?.0, 16).ok()
+}
+
+impl Folder {
+    pub(super) fn new(engine: Arc<dyn Engine>, threads: Threads) -> Self {
+        Self { engine, threads, is_open: RwLock::new(true) }
+    }
+
+    pub(super) fn close(&self) {
+        *self.is_open.write() = false;
+    }
+
+    fn while_open<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let is_open = self.is_open.read();
+        if *is_open { work() } else { Err(io::Error::new(io::ErrorKind::NotConnected, "the store is closed")) }
+    }
+}
+
+impl Alarm {
+    pub(super) fn damage(&self) -> Option<&str> {
+        self.damage.get().map(String::as_str)
+    }
+
+    pub(super) fn fail(&self, reason: &dyn fmt::Display) {
+        if self.damage.set(reason.to_string()).is_ok() {
+            self.wake.notify_one();
+        }
+    }
+}
+
+impl Head {
+    fn read(view: &dyn View) -> io::Result<Self> {
+        let row = view.get(END)?.unwrap_or_default();
+        let missing = |_| io::Error::new(io::ErrorKind::InvalidData, "the files of a table have no head row");
+        let numbers = <[_; 3]>::try_from(row.as_chunks().0).map_err(missing)?;
+        let [flushes, snapshot, freed_bytes] = numbers.map(u64::from_le_bytes);
+        Ok(Self { flushes, snapshot, freed_bytes })
+    }
+
+    fn write_with(self, files: &dyn Files, changes: impl Iterator<Item = io::Result<Change>>) -> io::Result<()> {
+        let row = [self.flushes, self.snapshot, self.freed_bytes].map(u64::to_le_bytes).concat();
+        files.write(&mut changes.chain([Ok((END.into(), Some(row.into())))]))
+    }
+}
+
+impl Tree {
+    pub(super) fn create(
+        (folder, alarm): (&Arc<Folder>, &Arc<Alarm>),
+        replica: u64,
+        rows: impl Iterator<Item = io::Result<Change>>,
+    ) -> io::Result<Arc<Self>> {
+        let name = format!("{replica:016x}-{:016x}", crate::runtime::random::<u64>());
+        let place = Place { folder: folder.clone(), name, is_kept: AtomicBool::new(false) };
+        let files = folder.while_open(|| folder.engine.create(&place.name))?;
+        folder.while_open(|| Head { flushes: 0, snapshot: 0, freed_bytes: 0 }.write_with(&*files, rows))?;
+        Self::assemble(place, files, alarm)
+    }
+
+    pub(super) fn open((folder, alarm): (&Arc<Folder>, &Arc<Alarm>), name: &str) -> io::Result<Arc<Self>> {
+        let place = Place { folder: folder.clone(), name: name.to_owned(), is_kept: AtomicBool::new(true) };
+        Self::assemble(place, folder.while_open(|| folder.engine.open(name))?, alarm)
+    }
+
+    fn assemble(place: Place, files: Box<dyn Files>, alarm: &Arc<Alarm>) -> io::Result<Arc<Self>> {
+        let view = files.view();
+        let head = Head::read(&*view)?;
+        // A compaction does not update the head row.
+        let freed_bytes = AtomicU64::new(if files.stats().has_deletions { head.freed_bytes } else { 0 });
+        let latest = Mutex::new(Arc::new(Generation { head, view: RwLock::new(view) }));
+        Ok(Arc::new(Self { files, latest, freed_bytes, compacting: Mutex::new(()), alarm: alarm.clone(), place }))
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.place.name
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.files.stats().bytes
+    }
+
+    /// Sets whether the files stay on the disk when the tree is dropped.
+    pub(crate) fn keep(&self, is_kept: bool) {
+        self.place.is_kept.store(is_kept, Release);
+    }
+
+    pub(crate) fn latest(self: &Arc<Self>) -> TreeBase {
+        TreeBase { tree: self.clone(), generation: self.latest.lock().clone() }
+    }
+
+    /// Writes the changes of a snapshot that is durable. They free about `freed` bytes.
+    pub(super) fn flush(&self, snapshot: u64, changes: impl Iterator<Item = Change>, freed: u64) -> io::Result<()> {
+        while self.files.stats().unmerged >= MAX_UNMERGED {
+            if !self.compact()? && self.files.stats().unmerged >= MAX_UNMERGED {
+                self.compact_all()?;
+            }
+        }
+        let flushes = self.latest.lock().head.flushes + 1;
+        let head = Head { flushes, snapshot, freed_bytes: self.freed_bytes.load(Relaxed) + freed };
+        self.place.folder.while_open(|| head.write_with(&*self.files, changes.map(Ok)))?;
+        self.freed_bytes.fetch_add(freed, Relaxed);
+        let mut latest = self.latest.lock();
+        *latest = Arc::new(Generation { head, view: RwLock::new(self.files.view()) });
+        Ok(())
+    }
+
+    /// Returns how many more bytes must be deleted until [`Tree::compact_all`] is worthwhile. That is never the case
+    /// for fewer than `min_bytes`.
+    pub(super) fn bytes_until_rewrite(&self, min_bytes: u64) -> u64 {
+        (self.bytes() / DELETED_SHARE).max(min_bytes).saturating_sub(self.freed_bytes.load(Relaxed))
+    }
+
+    /// Estimates the size of the rows that are not deleted.
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.bytes().saturating_sub(self.freed_bytes.load(Relaxed))
+    }
+
+    /// Merges a few files. Returns `false` if there was nothing to do.
+    pub(super) fn compact(&self) -> io::Result<bool> {
+        self.run_compaction(|| self.files.compact())
+    }
+
+    pub(super) fn compact_all(&self) -> io::Result<()> {
+        self.run_compaction(|| {
+            let freed = self.freed_bytes.load(Relaxed);
+            self.files.compact_all()?;
+            self.freed_bytes.fetch_sub(freed, Relaxed);
+            Ok(())
+        })
+    }
+
+    fn run_compaction<T>(&self, compact: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let _compacting = self.compacting.lock();
+        self.place.folder.while_open(|| {
+            let result = compact()?;
+            let (latest, view) = (self.latest.lock().clone(), self.files.view());
+            // If the heads differ, a flush is about to publish a newer view.
+            if Head::read(&*view)? == latest.head {
+                // Dropping the old view removes files, which must not happen under the lock.
+                let _old = std::mem::replace(&mut *latest.view.write(), view);
+            }
+            Ok(result)
+        })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        if self.is_kept.load(Acquire) {
+            return;
+        }
+        let (folder, name) = (self.folder.clone(), std::mem::take(&mut self.name));
+        drop(self.folder.threads.spawn(move || {
+            if let Err(error) = folder.while_open(|| folder.engine.remove(&name)) {
+                tracing::debug!(name, %error, "unused table not removed; the next start removes it");
+            }
+        }));
+    }
+}
+
+impl TreeBase {
+    /// The number of flushes since the tree was created.
+    pub(crate) fn flushes(&self) -> u64 {
+        self.generation.head.flushes
+    }
+
+    /// Whether the last flush has written the changes of this snapshot.
+    pub(crate) fn includes(&self, snapshot: u64) -> bool {
+        self.generation.head.snapshot == snapshot
+    }
+
+    fn view(&self) -> Arc<dyn View> {
+        self.generation.view.read().clone()
+    }
+}
+
+impl Base for TreeBase {
+    fn get(&self, key: &[u8]) -> Option<Arc<[u8]>> {
+        self.view().get(key).inspect_err(|error| self.fail(error)).ok()?
+    }
+
+    fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = Row> + '_> {
+        Box::new(Checked { rows: self.view().range(start, end), base: self })
+    }
+
+    fn fail(&self, reason: &dyn fmt::Display) {
+        self.tree.alarm.fail(reason);
+    }
+}
+
+/// Ends a scan at its first error, and reports the damage.
+struct Checked<'a> {
+    rows: Box<dyn DoubleEndedIterator<Item = io::Result<Row>>>,
+    base: &'a TreeBase,
+}
+
+impl Iterator for Checked<'_> {
+    type Item = Row;
+
+    fn next(&mut self) -> Option<Row> {
+        self.rows.next()?.inspect_err(|error| self.base.fail(error)).ok()
+    }
+}
+
+impl DoubleEndedIterator for Checked<'_> {
+    fn next_back(&mut self) -> Option<Row> {
+        self.rows.next_back()?.inspect_err(|error| self.base.fail(error)).ok()
+    }
+}
