@@ -22,5 +22,5 @@ pub(crate) const SHARED_ENTRIES_SINCE: u32 = SHARD.at(3);
 pub(crate) const DECISIONS_SINCE: u32 = SHARD.at(3);
 /// Requests can belong to sequences (`sequences.rs`).
 pub(crate) const SEQUENCES_SINCE: u32 = SHARD.at(4);
-/// Rows can be moved and staged (`rows.rs`).
+/// Rows can be moved and staged (`rows.rs`), and keys can be parked (`parking.rs`).
 pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);

@@ -158,6 +158,11 @@ pub trait KeyedValue: Wire + Clone {
         false
     }
 
+    /// Whether idle values may move to the disk. Such a value keeps its format until it is written again, so
+    /// [`KeyedValue::older`] must support every version for ever. `Shard::value` and `Shard::iter` skip such values.
+    #[doc(hidden)]
+    const PARKS: bool = false;
+
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
 

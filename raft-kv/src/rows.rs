@@ -197,7 +197,7 @@ impl Rows {
         let (Some(table), Some(prefix)) = (context.table(), self.prefix(KeyHash::of(key))) else {
             return Default::default();
         };
-        let mut ranges: Vec<_> = self.heads().iter().map(|head| head.range(&prefix)).collect();
+        let mut ranges = self.ranges(KeyHash::of(key));
         ranges.sort_unstable();
         let (from, mut page) = ([&prefix, from].concat(), RowBatch::default());
         for (key, value) in ranges.iter().flat_map(|(start, end)| table.range(start.max(&from), end)) {
@@ -264,6 +264,12 @@ impl Rows {
     /// Returns the prefix that all these rows have in the table.
     pub(crate) fn prefix(&self, hash: KeyHash) -> Option<Vec<u8>> {
         Some(rows_prefix(hash, self.generation()?))
+    }
+
+    /// Returns the start and the end of each collection in the table.
+    pub(crate) fn ranges(&self, hash: KeyHash) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let prefix = self.prefix(hash).unwrap_or_default();
+        self.heads().iter().map(|head| head.range(&prefix)).collect()
     }
 
     /// Returns the ranges of the table that hold only garbage once these rows have replaced `before`.

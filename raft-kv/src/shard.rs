@@ -33,8 +33,9 @@ mod copying;
 mod decisions;
 mod timeouts;
 mod sequences;
-mod row_store;
 mod moving_rows;
+mod row_store;
+mod parking;
 mod cells;
 mod load;
 mod changes;
@@ -55,12 +56,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{
-    Context, Decider, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table, UpgradeError, Value, decode,
-    encode,
+    Context, Decider, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table, Tidied, UpgradeError, Value,
+    decode, encode,
 };
 
 use self::archive::Key;
-use self::cells::{Cells, Measure};
+use self::cells::Cells;
 use self::changes::Changes;
 use self::checkpoints::Checkpoints;
 use self::copying::Partial;
@@ -72,6 +73,7 @@ use self::keys::Record;
 use self::load::QueryLoads;
 use self::named_requests::Rules;
 use self::ownership::{Owner, Ownership};
+use self::parking::Parking;
 use self::receipts::{NameHash, hash_name};
 use self::row_store::RowUpdate;
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
@@ -114,8 +116,11 @@ pub struct Shard<K: KeyedValue> {
     cells: Cells<K>,
     /// The keys that this shard has received so far as the target of a move.
     received: Cells<K>,
-    /// The rows of the keys in `cells` and `received`.
+    /// The rows of the keys in `cells` and `received`, and the parked keys.
     table: Table,
+    /// The rows of `Space::Garbage`. They stay in memory, because each command with rows reads them.
+    garbage_rows: Table,
+    parking: Parking,
     /// The log time, in µs, up to which writers have used the rate that a move allows them (`moving_rows.rs`).
     rate_used_until: u64,
     /// The fragments received so far of a key that is too large for one chunk.
@@ -163,6 +168,8 @@ impl<K: KeyedValue> Default for Shard<K> {
             cells: Cells::default(),
             received: Cells::default(),
             table: Table::default(),
+            garbage_rows: Table::default(),
+            parking: Parking::default(),
             rate_used_until: 0,
             partial: None,
             changed: Changes::default(),
@@ -179,6 +186,7 @@ impl<K: KeyedValue> Default for Shard<K> {
 impl<K: KeyedValue> Value for Shard<K> {
     const VERSION: u32 = (FORMAT << SCHEMA_BITS) | (K::VERSION & SCHEMA_MASK);
     const INNER_VERSION_BITS: u32 = SCHEMA_BITS;
+    const HAS_TABLE: bool = true;
     type Command = ShardCommand<K::Command>;
     type Reply = ShardReply<K::Reply>;
     type Query = ShardQuery<K::Query>;
@@ -285,6 +293,14 @@ impl<K: KeyedValue> Value for Shard<K> {
         K::older(schema, WriteCommand { schema, command })
     }
 
+    fn stored_table(&mut self) -> Option<&mut Table> {
+        Some(&mut self.table)
+    }
+
+    fn tidy_table(&mut self, context: &Context<'_>, bytes: u64) -> Tidied {
+        self.tidy(context, bytes)
+    }
+
     fn decider() -> Option<Box<dyn Decider<Self>>> {
         K::DECIDES.then(|| Box::new(ShardDecider::default()) as _)
     }
@@ -345,9 +361,10 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     /// Estimates the memory that this replica needs for its keys and their idempotency records, in bytes. Includes the
-    /// keys that it has received in an unfinished move.
+    /// keys that it has received in an unfinished move, and the rows that are not on the disk.
     pub fn memory_bytes(&self) -> u64 {
-        self.cells.memory_bytes().saturating_add(self.received.memory_bytes())
+        let rows = self.table.memory_bytes() + self.garbage_rows.memory_bytes();
+        self.cells.memory_bytes().saturating_add(self.received.memory_bytes()).saturating_add(rows)
     }
 
     /// Like [`Shard::memory_bytes`], with details on the idempotency records.
@@ -375,18 +392,6 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.stats(self.queries.now(now))
     }
 
-    /// Chooses where to split the shard, and returns the first hash of the upper half; `None` if the shard cannot be
-    /// split. If `by_load` is set and the load is known, the halves get equal load. Otherwise they get an equal number
-    /// of bytes or keys. The result depends on the load that this replica has seen.
-    pub(crate) fn split_at(&self, now: LogTime, by_load: bool) -> Option<KeyHash> {
-        let (range, now) = (self.ownership.served()?, self.queries.now(now));
-        let cells = self.cells.stats(now);
-        let within = |measure| move |lower| self.cells.weights(lower, measure, now);
-        let measures = [Measure::Load, Measure::Bytes, Measure::Keys];
-        let measures = measures.into_iter().filter(|measure| by_load || *measure != Measure::Load);
-        measures.into_iter().find_map(|measure| splitting::find_split_hash(range, &cells, measure, within(measure)))
-    }
-
     /// Returns the hash range that the shard serves now, which excludes a frozen range.
     pub(crate) fn served(&self) -> Option<HashRange> {
         self.ownership.served()
@@ -408,14 +413,16 @@ impl<K: KeyedValue> Shard<K> {
     /// Returns the number of keys of each [account](KeyedValue::account); `None` if the shard serves nothing.
     pub fn accounts(&self, context: &Context<'_>) -> Option<Accounts> {
         let range = self.ownership.served()?;
-        Some(Accounts { range, counts: self.cells.accounts(range), index: context.index() })
+        let mut counts = self.cells.accounts(range);
+        self.count_parked_accounts(&mut counts);
+        Some(Accounts { range, counts, index: context.index() })
     }
 
     /// Returns the number of keys whose timeouts are due at `now`, counted up to [`MAX_KEYS_PER_REQUEST`].
     pub fn due(&self, now: LogTime) -> u32 {
         let Some(range) = self.ownership.served() else { return 0 };
         // The count is at most `MAX_KEYS_PER_REQUEST`, so the cast is lossless.
-        self.cells.due(now, range).take(clamp_limit(MAX_KEYS_PER_REQUEST)).count() as u32
+        self.due_keys(now, range).take(clamp_limit(MAX_KEYS_PER_REQUEST)).count() as u32
     }
 
     /// Returns up to `limit` keys for which the shard's leader has work to do ([`KeyedValue::has_work`]), in no
@@ -425,26 +432,27 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.working(range).take(limit).map(|key| key.as_str().to_owned()).collect()
     }
 
-    /// Returns the value of a key, if the shard serves the key.
+    /// Returns the value of a key, if the shard serves the key and has it in memory.
     pub fn value(&self, key: &str) -> Option<&K> {
         let hash = KeyHash::of(key);
         self.ownership.served().filter(|range| range.contains(hash))?;
         self.cells.get(hash, key).map(|record| &record.value)
     }
 
-    /// Returns the keys that the shard serves, with their values, in order.
+    /// Returns the keys that the shard serves and has in memory, with their values, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &K)> {
         self.ownership.served().into_iter().flat_map(|range| self.cells.iter(range))
     }
 
-    /// Returns the rows of all keys, including garbage.
+    /// Returns the rows of all keys, including garbage and parked keys.
     pub fn table(&self) -> &Table {
         &self.table
     }
 
     /// Returns the earliest deadline of the keys that the shard serves.
     pub fn next_deadline(&self) -> Option<LogTime> {
-        self.cells.next_deadline(self.ownership.served()?)
+        let range = self.ownership.served()?;
+        self.cells.next_deadline(range).into_iter().chain(self.next_parked_deadline(range)).min()
     }
 
     /// Whether the shard needs a `Tick` command to remove garbage rows, expired checkpoints or records of named requests.
@@ -452,6 +460,7 @@ impl<K: KeyedValue> Shard<K> {
         let earlier = LogTime::from_millis(now.as_millis().saturating_sub(CLEANED_AFTER.as_millis() as u64));
         self.checkpoints.needs_cleaning(now)
             || self.has_garbage(now)
+            || self.has_expired_parked_clients(earlier)
             || (has_receipts(context) && self.cells.has_expired_requests(earlier))
     }
 
@@ -469,6 +478,7 @@ impl<K: KeyedValue> Shard<K> {
             return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
         let now = context.log_time();
+        self.wake(hash, &key);
         if self.is_throttled(hash, now)
             && self.value(&key).is_none_or(|value| value.rows().and_then(Rows::identity).is_some())
         {
@@ -476,6 +486,7 @@ impl<K: KeyedValue> Shard<K> {
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
         if let Some(once) = &once {
+            self.wake_clients(hash, &key);
             match self.cells.check(hash, &key, once, rules, now) {
                 Verdict::Run => {}
                 Verdict::Ran(kept) => return repeat_reply(&kept),
@@ -513,6 +524,9 @@ impl<K: KeyedValue> Shard<K> {
             }
             (next, (load, (reply, version, ran, rows)))
         });
+        if version.is_none() {
+            self.erase_parked(hash, &key);
+        }
         self.update_rows(&key, rows, now);
         (self.last_version, *has_run) = (next_version, ran);
         self.mark_changed(hash, &key);
@@ -533,14 +547,15 @@ impl<K: KeyedValue> Shard<K> {
             return ShardReply::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None };
         };
         let limit = clamp_limit(limit);
-        let mut keys: Vec<Key> =
-            self.cells.list(range, prefix, None, None).take(limit.saturating_add(1)).cloned().collect();
+        let mut keys: Vec<Key> = self.sorted_keys(range, prefix, None, None).take(limit.saturating_add(1)).collect();
         let more = keys.len() > limit;
         keys.truncate(limit);
         for key in &keys {
             let hash = KeyHash::of(key.as_str());
+            self.wake(hash, key.as_str());
             let rows = RowUpdate::take(self.value(key.as_str()), &mut Next::Remove);
             self.cells.apply(hash, key.as_str(), Next::Remove, 0, (1, LogTime::default()));
+            self.erase_parked(hash, key.as_str());
             self.update_rows(key.as_str(), rows, context.log_time());
             self.mark_changed(hash, key.as_str());
             self.journal.add(key.as_str(), context.log_time());
@@ -564,6 +579,7 @@ impl<K: KeyedValue> Shard<K> {
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
+        self.wake_clients(hash, key);
         let is_past = context.log_time().as_millis() > after;
         let is_known = is_past && self.cells.forget_client(hash, key, client);
         if is_known {

@@ -60,6 +60,7 @@ impl KeyedValue for Blob {
     const NAME: &'static str = "blob";
     /// Version 2 adds the expiry. Version 3 has the same layout, but its commands treat an expired key as missing.
     const VERSION: u32 = BLOB.newest();
+    const PARKS: bool = true;
     const EXPIRES_SINCE: Option<u32> = Some(HIDES_EXPIRED_SINCE);
     type Command = BlobCommand;
     type Reply = bool;

@@ -47,7 +47,9 @@ impl<K: KeyedValue> Shard<K> {
         let named = |(hash, load)| Some((self.key_of(hash)?, per_second(load, now)));
         let phase = self.ownership.phase().clone();
         let moving_keys = match &phase {
-            Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => self.cells.count_in(transfer.range),
+            Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => {
+                self.cells.count_in(transfer.range) + self.leaving_parked_keys()
+            }
             Phase::Receiving { .. } => self.received.totals().0,
             Phase::Fresh | Phase::Serving { .. } | Phase::Dropped => 0,
         };
@@ -66,7 +68,7 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns a key with this hash that has a value.
     fn key_of(&self, hash: KeyHash) -> Option<String> {
-        let found = self.cells.walk(HashRange::new(hash, hash)?, None, MAX_KEYS_OF_HASH);
-        found.into_iter().map(|key| key.as_str().to_owned()).find(|key| self.cells.record_of(key).is_some())
+        let found = self.walk(HashRange::new(hash, hash)?, None, MAX_KEYS_OF_HASH);
+        found.into_iter().map(|key| key.as_str().to_owned()).find(|key| self.version_and_deadline(key).is_some())
     }
 }

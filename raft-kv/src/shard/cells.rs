@@ -8,9 +8,11 @@
 //! key's *clients*. The second kind is a name without a number. Such a request gets a compact record, called a
 //! *receipt* (`receipts.rs`).
 //!
-//! A cell that has grown too large is divided at its median hash, and an empty cell is removed. Both changes depend
-//! only on the commands in the log, so every replica has the same cells. Within a cell, keys are sorted by name, so a
+//! A cell that has grown too large is divided at its median hash, and an empty cell is removed. Parked keys are in
+//! no cell (`parking.rs`), so the cells of two replicas may differ. Within a cell, keys are sorted by name, so a
 //! listing only has to merge the sorted cells.
+
+mod cell;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,21 +25,18 @@ use rafted_value::LogTime;
 use super::archive::Key;
 use super::change_clock::ChangeClock;
 use super::idempotency::{KEPT_FOR, KeptReply, KeyClients, Verdict, has_expired};
-use super::keys::{Keys, Record, update_index};
+use super::keys::{Keys, Record, Sizes, update_index};
 use super::load::RecentLoad;
 use super::message::Once;
 use super::named_requests::{NamedRequests, Rules};
 use super::receipts::{NameHash, PageId, Receipt};
-use super::tally::Batches;
+use super::tally::{Batches, ParkedTotals};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
 
 /// A cell with more entries than this is divided. A key has up to three entries: its value, its clients and its
 /// receipts.
 pub(crate) const MAX_CELL_ENTRIES: usize = 1_024;
-
-/// The memory that a key needs in addition to its name and value, in bytes.
-const OVERHEAD_BYTES_PER_KEY: u64 = 130;
 
 /// The keys of a hash range.
 #[derive(Debug, Clone)]
@@ -49,11 +48,12 @@ pub(crate) struct Cells<K> {
     /// For each cell, the oldest timestamp among its records of named requests. That record expires first.
     idle: OrdSet<(LogTime, u32)>,
     keys: u64,
-    bytes: u64,
+    sizes: Sizes,
     /// The memory for the records of named requests.
     request_bytes: u64,
     pub(super) clock: ChangeClock,
     pub(super) batches: Batches,
+    pub(super) parked: ParkedTotals,
 }
 
 /// The keys of one cell.
@@ -243,14 +243,25 @@ impl<K: KeyedValue> Cells<K> {
         }
     }
 
-    /// Returns the number of keys and bytes.
+    /// Returns the number of keys and bytes, including the parked keys.
     pub(crate) fn totals(&self) -> (u64, u64) {
-        (self.keys, self.bytes)
+        (self.keys + self.parked.keys, self.sizes.data.saturating_add(self.parked.bytes))
     }
 
     /// Estimates the memory that the keys and their named requests need, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.keys * OVERHEAD_BYTES_PER_KEY + self.request_bytes)
+        self.sizes.memory.saturating_add(self.request_bytes)
+    }
+
+    /// Estimates the memory that parking could free.
+    pub(crate) fn movable_bytes(&self) -> u64 {
+        self.sizes.movable
+    }
+
+    /// Returns the first cell from `hash` on that has something to park. The search wraps around.
+    pub(crate) fn next_movable(&self, hash: u32) -> Option<(u32, &Cell<K>)> {
+        let mut cells = self.cells.range(hash..).chain(&self.cells).map(|(lower, cell)| (*lower, &**cell));
+        cells.find(|(_, cell)| cell.summary().sizes.movable > 0)
     }
 
     /// Returns the part of [`Self::memory_bytes`] that the records of named requests need.
@@ -323,11 +334,11 @@ impl<K: KeyedValue> Cells<K> {
     }
 
     /// Returns the keys of the range whose timeouts are due at `now`, the earliest first.
-    pub(crate) fn due(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = &Key> {
+    pub(crate) fn due(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = &(LogTime, Key)> {
         let cells = self.deadlines.iter().take_while(move |(at, _)| *at <= now).map(|(_, lower)| *lower);
         let cells = cells.filter_map(|lower| self.cells.get(&lower));
         let due = cells.map(move |cell| cell.keys.due(now)).kmerge();
-        due.map(|(_, key)| key).filter(move |key| range.contains(KeyHash::of(key.as_str())))
+        due.filter(move |(_, key)| range.contains(KeyHash::of(key.as_str())))
     }
 
     /// Returns the keys in the range that need background work by the leader (`KeyedValue::has_work`).
@@ -384,6 +395,7 @@ impl<K: KeyedValue> Cells<K> {
     pub(crate) fn add(&mut self, range: HashRange, mut cells: Self) {
         self.cut_around(range);
         cells.cut(range.lower());
+        self.parked.add(&cells.parked, 1);
         for (lower, cell) in cells.cells {
             self.insert_cell(lower, Arc::unwrap_or_clone(cell));
         }
@@ -565,7 +577,7 @@ impl<K: KeyedValue> Cells<K> {
     /// Updates the totals and indexes after a cell has changed.
     fn update_totals(&mut self, lower: u32, before: CellSummary, after: CellSummary) {
         self.keys = self.keys - before.keys + after.keys;
-        self.bytes = self.bytes.saturating_sub(before.bytes).saturating_add(after.bytes);
+        self.sizes.replace(before.sizes, after.sizes);
         self.request_bytes = self.request_bytes - before.request_bytes + after.request_bytes;
         update_index(&mut self.deadlines, &lower, before.deadline, after.deadline);
         update_index(&mut self.idle, &lower, before.idle, after.idle);
@@ -578,78 +590,10 @@ const DIVISION_CHECKED_EVERY: usize = 64;
 #[derive(Default)]
 struct CellSummary {
     keys: u64,
-    bytes: u64,
+    sizes: Sizes,
     request_bytes: u64,
     deadline: Option<LogTime>,
     idle: Option<LogTime>,
-}
-
-impl<K: KeyedValue> Cell<K> {
-    fn summary(&self) -> CellSummary {
-        CellSummary {
-            keys: self.keys.len(),
-            bytes: self.keys.bytes(),
-            deadline: self.keys.next_deadline(),
-            request_bytes: self.requests.memory_bytes(),
-            idle: self.requests.idle_since(),
-        }
-    }
-
-    fn entries(&self) -> usize {
-        self.keys.len() as usize + self.requests.clients.len() + self.requests.receipts.key_count()
-    }
-
-    /// Returns the size or load at each hash. The cell's hot hash gets its estimated load, and the remaining load is
-    /// divided equally among the keys.
-    fn weights(&self, measure: Measure, now: LogTime) -> Vec<Weight> {
-        let hot = self.recent_load.hot(now).filter(|_| measure == Measure::Load);
-        // Each key's share is `(cell load - hot load) / keys`, but integer division would round a small share to 0.
-        // Only the ratios of the weights matter, so all weights are multiplied by `keys`. Each key then gets
-        // `cell load - hot load`, and the hot hash gets `hot load * keys`.
-        let each = self.recent_load.load(now).saturating_sub(hot.map_or(0, |(_, load)| load));
-        let mut hot = hot.map(|(hash, load)| (hash, load.saturating_mul(self.keys.len())));
-        let weight = |(key, record): (&Key, &Arc<Record<K>>)| {
-            let hash = KeyHash::of(key.as_str());
-            let weight = match measure {
-                Measure::Keys => 1,
-                Measure::Bytes => record.weight(),
-                // If several keys have the hot hash, the first of them gets all of that hash's load.
-                Measure::Load => each.saturating_add(hot.take_if(|(hot, _)| *hot == hash).map_or(0, |(_, load)| load)),
-            };
-            Weight { hash, weight, is_key: true }
-        };
-        let mut weights: Vec<Weight> = self.keys.entries().map(weight).collect();
-        weights.extend(hot.map(|(hash, weight)| Weight { hash, weight, is_key: false }));
-        weights
-    }
-
-    /// Returns the hash at which to divide the cell in halves; `None` if all keys have the same hash.
-    fn middle(&self) -> Option<KeyHash> {
-        let keys = self.keys.entries().map(|(key, _)| key);
-        let keys = keys.chain(self.requests.clients.entries().map(|(key, _)| key)).chain(self.requests.receipts.keys());
-        let mut hashes: Vec<KeyHash> = keys.map(|key| KeyHash::of(key.as_str())).collect();
-        hashes.sort_unstable();
-        let (first, middle) = (*hashes.first()?, *hashes.get(hashes.len() / 2)?);
-        if middle > first { Some(middle) } else { hashes.into_iter().find(|&hash| hash > first) }
-    }
-
-    /// Returns two cells: one with the hashes below `at`, and one with the rest.
-    fn divide(&self, at: KeyHash) -> (Self, Self) {
-        let (mut below, mut above) = (Self::default(), Self::default());
-        let side = |key: &Key| KeyHash::of(key.as_str()) < at;
-        let owned = |(key, entry): (&Key, &Arc<Record<K>>)| (key.clone(), entry.clone());
-        let (lower, upper): (Vec<_>, Vec<_>) = self.keys.entries().map(owned).partition(|(key, _)| side(key));
-        let owned = |(key, entry): (&Key, &Arc<KeyClients>)| (key.clone(), entry.clone());
-        let (lower_clients, upper_clients): (Vec<_>, Vec<_>) =
-            self.requests.clients.entries().map(owned).partition(|(key, _)| side(key));
-        (below.recent_load, above.recent_load) = self.recent_load.divide(at, lower.len(), lower.len() + upper.len());
-        below.keys.restore(lower);
-        above.keys.restore(upper);
-        below.requests.clients.restore(lower_clients);
-        above.requests.clients.restore(upper_clients);
-        (below.requests.receipts, above.requests.receipts) = self.requests.receipts.divide(at);
-        (below, above)
-    }
 }
 
 impl<K> Default for Cells<K> {
@@ -659,7 +603,8 @@ impl<K> Default for Cells<K> {
             deadlines: OrdSet::new(),
             idle: OrdSet::new(),
             keys: 0,
-            bytes: 0,
+            sizes: Sizes::default(),
+            parked: ParkedTotals::default(),
             request_bytes: 0,
             clock: ChangeClock::default(),
             batches: Batches::default(),

@@ -11,6 +11,7 @@ use super::Shard;
 use super::change_clock::ReadAt;
 use super::message::{ChangedCells, ChangesSince, ShardAnswer};
 use super::ownership::Owner;
+use super::parking::with_prefix;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -35,12 +36,35 @@ impl<K: KeyedValue> Shard<K> {
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
         self.fill_page(&mut page, &asked.prefix, range, asked.since, K::query_time(context));
+        self.add_parked(&mut page, &asked.prefix, K::query_time(context));
         // The reader's query waits at the leader until its answer changes. So `Unchanged` must not contain the current
         // command index. If it did, every command would change the answer and end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {
             return ShardAnswer::Unchanged;
         }
         ShardAnswer::ChangedCells(Box::new(page))
+    }
+
+    /// Adds the parked keys to the page's ranges. Shortens the page if there are many.
+    fn add_parked(&self, page: &mut ChangedCells, prefix: &str, now: LogTime) {
+        let ends = page.ranges.first().zip(page.ranges.last()).filter(|_| self.has_parked());
+        let Some(span) = ends.and_then(|((first, _), (last, _))| HashRange::new(first.lower(), last.upper())) else {
+            return;
+        };
+        let (found, upper) = with_prefix(&self.table, prefix, span);
+        if upper < span.upper() {
+            page.next = Some(KeyHash(upper.0 + 1));
+        }
+        page.ranges.retain_mut(|(range, keys)| {
+            let Some(covered) = HashRange::new(range.lower(), range.upper().min(upper)) else { return false };
+            *range = covered;
+            keys.retain(|(key, _)| covered.contains(KeyHash::of(key)));
+            let here = found.iter().filter(|(hash, _)| covered.contains(*hash)).map(|(_, key)| key.as_str());
+            let parked = here.filter(|key| self.cells.record_of(key).is_none());
+            keys.extend(parked.filter_map(|key| Some((key.to_owned(), self.live_version(key, now)?))));
+            keys.sort_unstable();
+            true
+        });
     }
 
     /// Adds cells of `range` to the page until it is full. Skips the cells that have not changed after `since`, and

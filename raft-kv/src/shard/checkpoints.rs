@@ -168,7 +168,8 @@ impl<K: KeyedValue> Shard<K> {
         if let Some(remembered) = self.remembered_in_sequence(key, once, at) {
             return remembered;
         }
-        match self.cells.check(KeyHash::of(key), key, once, Rules::new(Retention::Requested(KEPT_FOR), true), at) {
+        let rules = Rules::new(Retention::Requested(KEPT_FOR), true);
+        match self.cells_with_clients(key).check(KeyHash::of(key), key, once, rules, at) {
             Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
             Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),
             Verdict::Ran(_) | Verdict::Refused(_) => Remembered::WithoutReply,

@@ -26,7 +26,7 @@ use super::keys::{Record, downgrade_all, upgrade_all};
 use super::message::{Chunk, Fragment};
 use super::receipts::{NameHash, PageId, Receipt, take_pages};
 use super::step::{Cursor, StepRefused};
-use crate::hash::{HashRange, fingerprint};
+use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 use crate::rows::batch::RowBatch;
 
@@ -147,7 +147,7 @@ impl<K: KeyedValue> Shard<K> {
     ) -> Result<ChunkContent, NotExported> {
         let following = (after.map_or(Unbounded, Excluded), Unbounded);
         let mut keys: Vec<Key> = if round == 0 {
-            self.cells.walk(range, after, MAX_KEYS_PER_CHUNK)
+            self.walk(range, after, MAX_KEYS_PER_CHUNK)
         } else {
             self.round.keys.range::<_, str>(following).take(MAX_KEYS_PER_CHUNK).cloned().collect()
         };
@@ -245,8 +245,8 @@ impl<K: KeyedValue> Shard<K> {
         let mut size = 0_u64;
         for (at, key) in keys.iter().enumerate() {
             let key = key.as_str();
-            let record = self.cells.record_of(key).map_or(0, |record| record.size);
-            let clients = self.cells.clients_of(key).map_or(0, |clients| clients.size());
+            let record = self.record(key).map_or(0, |record| record.size);
+            let clients = self.clients(key).map_or(0, |clients| clients.size());
             size = size.saturating_add(record).saturating_add(clients).saturating_add(key.len() as u64);
             if size >= MAX_SIZE_PER_CHUNK {
                 return at + 1;
@@ -260,12 +260,12 @@ impl<K: KeyedValue> Shard<K> {
         let (mut records, mut clients) = (Entries::<Record<K>>::new(), Entries::<KeyClients>::new());
         let (mut without_record, mut without_clients) = (Vec::new(), Vec::new());
         for key in keys {
-            match self.cells.record_of(key.as_str()) {
-                Some(record) => records.push((key.clone(), record.clone())),
+            match self.record(key.as_str()) {
+                Some(record) => records.push((key.clone(), record)),
                 None => without_record.push(key.clone()),
             }
-            match self.cells.clients_of(key.as_str()) {
-                Some(known) => clients.push((key.clone(), known.clone())),
+            match self.clients(key.as_str()) {
+                Some(known) => clients.push((key.clone(), known)),
                 None => without_clients.push(key.clone()),
             }
         }
@@ -287,7 +287,7 @@ impl<K: KeyedValue> Shard<K> {
         }
         if let Cursor::Rows(_) = chunk.from {
             self.ownership = ownership;
-            RowBatch(chunk.keys).write_to(&mut self.table, &[]);
+            self.write_rows(&RowBatch(chunk.keys));
             return Ok(());
         }
         if let Cursor::Receipts(_) = chunk.from {
@@ -304,6 +304,12 @@ impl<K: KeyedValue> Shard<K> {
         self.ownership = ownership;
         self.partial = partial;
         let Some(batch) = batch else { return Ok(()) };
+        // An earlier round may have copied these keys, and they may be parked by now.
+        for key in batch.records.iter().map(|(key, _)| key).chain(&batch.without_record).map(Key::as_str) {
+            self.wake(KeyHash::of(key), key);
+            self.wake_clients(KeyHash::of(key), key);
+        }
+        batch.without_record.iter().for_each(|key| self.erase_parked(KeyHash::of(key.as_str()), key.as_str()));
         batch.records.into_iter().for_each(|(key, record)| self.received.put(key, record));
         batch.clients.into_iter().for_each(|(key, clients)| self.received.put_clients(key, clients));
         batch.without_record.iter().for_each(|key| self.received.remove(key.as_str()));

@@ -9,19 +9,23 @@ impl<K: KeyedValue> Shard<K> {
     /// Copies the counts of the keys, which takes a moment for each cell. If the shard has a [tenure](Self::tenure),
     /// the counts cover exactly that range.
     pub fn tally(&self) -> Tally {
-        let cells = self.cells.cells().map(|(lower, cell)| (lower, cell.keys.tally.clone())).collect();
+        let cells = self.cells.cells().map(|(lower, cell)| (Some(lower), cell.keys.tally.clone()));
+        let cells = [(None, self.cells.parked.tally.clone())].into_iter().chain(cells).collect();
         Tally { cells, batches: self.cells.batches.clone() }
     }
 
     /// Returns the keys of one generation of an account, in no particular order. Finds only keys that begin with the
     /// account's name.
-    pub fn keys_of<'a>(&'a self, account: &'a str, generation: u64) -> impl Iterator<Item = &'a str> {
+    pub fn keys_of<'a>(&'a self, account: &'a str, generation: u64) -> impl Iterator<Item = String> {
         let name = (Key::new(account), generation);
         let cells = self.cells.cells().filter(move |(_, cell)| cell.keys.tally.has(&name));
-        cells.flat_map(move |(_, cell)| cell.keys.records(account, None)).filter_map(move |(key, record)| {
-            let is_found = K::account(key.as_str()) == Some(account) && record.value.label().generation == generation;
-            is_found.then_some(key.as_str())
-        })
+        let in_cells =
+            cells.flat_map(move |(_, cell)| cell.keys.records(account, None)).filter_map(move |(key, record)| {
+                let is_found =
+                    K::account(key.as_str()) == Some(account) && record.value.label().generation == generation;
+                is_found.then(|| key.clone())
+            });
+        in_cells.chain(self.parked_keys_of(account, generation)).map(|key| key.as_str().to_owned())
     }
 }
 

@@ -34,6 +34,7 @@ use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round,
 use self::planned_rows::PlannedRows;
 use super::keys::Record;
 use super::message::{DueKey, Run, ShardCommand};
+use super::parking::Found;
 use super::{SCHEMA_BITS, SCHEMA_MASK, Shard, clamp_limit};
 use crate::forms::DECISIONS_SINCE;
 use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next};
@@ -52,6 +53,9 @@ const LATE_RESULT_KEPT_FOR: Duration = Duration::from_secs(2);
 /// The capacity to which the plan shrinks when it is idle. Each round scans the whole plan, so a plan that stayed large
 /// after a burst of commands would slow down later rounds.
 const IDLE_CAPACITY: usize = 1_024;
+
+/// One round reads about this much of parked keys at most, because their values stay in memory until they are applied.
+const MAX_LOADED_BYTES: u64 = 8 << 20;
 
 /// The command id that is used for all timeouts. The commands of users have higher ids.
 const TIMEOUT_COMMAND_ID: u128 = 0;
@@ -171,9 +175,16 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             commands.iter().for_each(|candidate| plan.forget_rejected(candidate));
             plan.read_applied(round, &commands)
         };
-        for (Candidate { place, id, command, .. }, applied) in commands.into_iter().zip(applied) {
+        let mut loaded_bytes = 0;
+        for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
+            let is_parked = matches!(found, Found::MaybeParked);
             let decision = match command {
-                ShardCommand::Run(run) => self.decide_command(round, (place, id), run, (applied, &table)),
+                ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),
+                ShardCommand::Run(run) => {
+                    let applied = found.load(&table, &run.key);
+                    loaded_bytes += applied.as_ref().filter(|_| is_parked).map_or(0, |record| record.size);
+                    self.decide_command(round, (place, id), run, (applied, &table))
+                }
                 ShardCommand::Tick { limit } => self.decide_timeouts(round, place, limit),
                 // These commands change no value.
                 ShardCommand::ForgetClient { .. }
@@ -233,7 +244,7 @@ impl<K: KeyedValue> ShardDecider<K> {
         let (mut keys, mut bytes) = (Vec::with_capacity(due.len()), 0);
         let started = round.monotonic();
         let mut has_late = false;
-        for (key, record) in due {
+        for (key, found) in due {
             // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
             // because that result now exists only in the command that is being built here. If the next key's decision
             // were slow, the round would skip this whole command, and the late result would be lost.
@@ -241,6 +252,7 @@ impl<K: KeyedValue> ShardDecider<K> {
                 more = true;
                 break;
             }
+            let Some(record) = found.load(&table, &key) else { continue };
             has_late = self.plan.lock().has_late(&key);
             let max_bytes = MAX_DECIDED_BYTES.saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
             let decide = |deciding: &Deciding<'_, K>| K::decide_timeout(deciding, &key);
@@ -363,20 +375,20 @@ impl<K: KeyedValue> Plan<K> {
         &mut self,
         round: &Round<'_, Shard<K>>,
         commands: &[Candidate<ShardCommand<K::Command>>],
-    ) -> (Vec<Option<Arc<Record<K>>>>, Table) {
+    ) -> (Vec<Found<K>>, Table) {
         let keys: Vec<Option<&str>> = commands.iter().map(|candidate| self.key_to_read(&candidate.command)).collect();
-        let record = |shard: &Shard<K>, key: Option<&str>| shard.cells.record_of(key?).cloned();
+        let record = |shard: &Shard<K>, key: Option<&str>| key.map_or(Found::Known(None), |key| shard.find(key));
         let read =
             |shard: &Shard<K>| (keys.iter().map(|key| record(shard, *key)).collect::<Vec<_>>(), shard.table.clone());
         let Some((records, table)) = keys.iter().any(Option::is_some).then(|| round.read(read)).flatten() else {
-            return (vec![None; commands.len()], Table::default());
+            return (commands.iter().map(|_| Found::Known(None)).collect(), Table::default());
         };
         for (key, record) in keys.iter().zip(&records) {
             if let Some(key) = *key
                 && let Some(PlannedKey { expected: Expected::Predicted { rows: Some(rows), .. }, .. }) =
                     self.keys.get_mut(key)
             {
-                let applied = record.as_ref().and_then(|record| record.value.rows()?.identity());
+                let applied = record.load(&table, key).and_then(|record| record.value.rows()?.identity());
                 rows.refresh(round.number(), key, applied, &table);
             }
         }

@@ -362,6 +362,12 @@ impl KeyClients {
         self.clients.iter().flat_map(|client| &client.records).map(of).sum()
     }
 
+    /// Returns the first time at which all clients have expired.
+    pub(super) fn expired_at(&self) -> LogTime {
+        let used = self.clients.iter().map(|client| client.used).max().unwrap_or_default();
+        used.saturating_add(KEPT_FOR + Duration::from_millis(1))
+    }
+
     fn memory_bytes(&self, key: &Key) -> u64 {
         let Totals { reply_bytes, records, .. } = self.totals();
         let clients = self.clients.len() as u64 * CLIENT_OVERHEAD_BYTES;

@@ -123,8 +123,7 @@ impl<K: KeyedValue> Shard<K> {
                 }
                 _ => {}
             }
-            let found = self.cells.get(hash, key).filter(|record| !record.has_expired(|| K::query_time(context)));
-            versions.push(found.map(|record| record.version));
+            versions.push(self.live_version(key, K::query_time(context)));
         }
         ShardAnswer::Versions(versions)
     }

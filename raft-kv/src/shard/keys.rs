@@ -7,6 +7,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use itertools::Either;
 use rafted_value::LogTime;
+use rafted_value::rkyv::with::Skip;
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
 use super::archive::{Entries, Key, SharedMap};
@@ -14,6 +15,40 @@ use super::tally::CellTally;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next, OlderForm};
 use crate::rows::Rows;
+
+/// The memory that a key needs in addition to its name and value, in bytes.
+const OVERHEAD_BYTES_PER_KEY: u64 = 130;
+
+/// A key with more data than this, including its rows, is never parked. So a split knows exactly where it is.
+const MAX_PARKED_WEIGHT: u64 = 64 << 20;
+
+/// The sizes of some keys, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Sizes {
+    /// The keys, their values and their rows.
+    pub(super) data: u64,
+    /// The memory for the keys and values.
+    pub(super) memory: u64,
+    /// The memory that parking could free.
+    pub(super) movable: u64,
+}
+
+impl Sizes {
+    pub(super) fn replace(&mut self, old: Self, new: Self) {
+        self.data = self.data.saturating_sub(old.data).saturating_add(new.data);
+        self.memory = self.memory.saturating_sub(old.memory).saturating_add(new.memory);
+        self.movable = self.movable - old.movable + new.movable;
+    }
+}
+
+/// Which rows a key has from the last time that it was parked (`parking/layout.rs`).
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) enum Stored {
+    #[default]
+    Unknown,
+    Small,
+    Large,
+}
 
 /// The keys of a cell.
 #[derive(Debug, Clone)]
@@ -25,8 +60,7 @@ pub(crate) struct Keys<K> {
     working: OrdSet<Key>,
     /// The number of keys of each account (`KeyedValue::account`).
     pub(super) tally: CellTally,
-    /// The sum of the records' sizes, including their rows.
-    bytes: u64,
+    pub(super) sizes: Sizes,
 }
 
 /// The stored record of a key: its value, version and size.
@@ -39,12 +73,30 @@ pub(crate) struct Record<K> {
     pub(crate) version: u64,
     /// The length of the key, plus the size that the value reported when it was written.
     pub(super) size: u64,
+    /// Saves a read when the key is parked again.
+    #[rkyv(with = Skip)]
+    pub(super) stored: Stored,
 }
 
 impl<K: KeyedValue> Record<K> {
     pub(super) fn new(key: &str, value: K, version: u64) -> Self {
         let size = value.size().saturating_add(key.len() as u64);
-        Self { value, version, size }
+        Self { value, version, size, stored: Stored::Unknown }
+    }
+
+    pub(super) fn downgrade<O: OlderForm<K>>(&self) -> Option<Record<O>> {
+        Some(Record { value: O::downgrade(&self.value)?, version: self.version, size: self.size, stored: self.stored })
+    }
+
+    /// The memory that parking would free; 0 if the key must stay in its cell.
+    pub(super) fn movable_bytes(&self) -> u64 {
+        self.sizes().movable
+    }
+
+    fn sizes(&self) -> Sizes {
+        let (data, memory) = (self.weight(), self.size.saturating_add(OVERHEAD_BYTES_PER_KEY));
+        let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && !self.value.has_work();
+        Sizes { data, memory, movable: if is_movable { memory + size_of::<K>() as u64 } else { 0 } }
     }
 
     /// The size including the key's rows.
@@ -71,11 +123,7 @@ pub(super) fn upgrade_all<K: KeyedValue, O: OlderForm<K>>(records: Entries<Recor
 /// Converts values to `O`, an older version of the value type, so that they can be written in that version. Returns
 /// `None` if any value cannot be converted.
 pub(super) fn downgrade_all<K: KeyedValue, O: OlderForm<K>>(records: Entries<Record<K>>) -> Option<Entries<Record<O>>> {
-    let downgrade = |(key, record): (Key, Arc<Record<K>>)| {
-        let (version, size) = (record.version, record.size);
-        Some((key, Arc::new(Record { value: O::downgrade(&record.value)?, version, size })))
-    };
-    records.into_iter().map(downgrade).collect()
+    records.into_iter().map(|(key, record)| Some((key, Arc::new(record.downgrade()?)))).collect()
 }
 
 impl<K: KeyedValue> Keys<K> {
@@ -89,7 +137,7 @@ impl<K: KeyedValue> Keys<K> {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+        self.sizes.data
     }
 
     /// Passes a key's record to `run`, and stores the next value that `run` returns, with this version. The user's code
@@ -107,14 +155,14 @@ impl<K: KeyedValue> Keys<K> {
             (Next::Remove, _) => self.remove(key),
             (Next::Set(value), None) => self.insert_new(Key::new(key), Arc::new(Record::new(key, value, version))),
             (Next::Set(value), Some((key, known))) => {
-                let record = Record::new(key.as_str(), value, version);
-                let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.weight());
-                let (old_deadline, old_size) = (known.value.deadline(), known.weight());
+                let record = Record { stored: known.stored, ..Record::new(key.as_str(), value, version) };
+                let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.sizes());
+                let (old_deadline, old_size) = (known.value.deadline(), known.sizes());
                 let (label, old_label) = (record.value.label(), known.value.label());
-                if label != old_label {
+                if label != old_label || size.data != old_size.data {
                     let account = K::account(key.as_str());
-                    self.tally.count(account, label, 1);
-                    self.tally.count(account, old_label, -1);
+                    self.tally.count(account, label, size.data, 1);
+                    self.tally.count(account, old_label, old_size.data, -1);
                 }
                 let is_indexed = deadline != old_deadline || has_work || !self.working.is_empty();
                 let indexed = is_indexed.then(|| key.clone());
@@ -123,7 +171,7 @@ impl<K: KeyedValue> Keys<K> {
                     Some(unshared) => Either::Left(std::mem::replace(unshared, record)),
                     None => Either::Right(std::mem::replace(known, Arc::new(record))),
                 };
-                self.bytes = self.bytes.saturating_sub(old_size).saturating_add(size);
+                self.sizes.replace(old_size, size);
                 if let Some(key) = indexed {
                     update_index(&mut self.deadlines, &key, old_deadline, deadline);
                     self.set_working(&key, has_work);
@@ -175,9 +223,9 @@ impl<K: KeyedValue> Keys<K> {
 
     pub(crate) fn remove(&mut self, key: &str) {
         let Some((key, old)) = self.by_key.get_key_value(key) else { return };
-        let (key, size, deadline) = (key.clone(), old.weight(), old.value.deadline());
-        self.tally.count(K::account(key.as_str()), old.value.label(), -1);
-        self.bytes = self.bytes.saturating_sub(size);
+        let (key, size, deadline) = (key.clone(), old.sizes(), old.value.deadline());
+        self.tally.count(K::account(key.as_str()), old.value.label(), size.data, -1);
+        self.sizes.replace(size, Sizes::default());
         update_index(&mut self.deadlines, &key, deadline, None);
         self.set_working(&key, false);
         self.by_key.remove(key.as_str());
@@ -197,10 +245,11 @@ impl<K: KeyedValue> Keys<K> {
     fn insert_new(&mut self, key: Key, record: Arc<Record<K>>) {
         let (deadline, has_work, account) =
             (record.value.deadline(), record.value.has_work(), K::account(key.as_str()));
-        self.bytes = self.bytes.saturating_add(record.weight());
+        let size = record.sizes();
+        self.sizes.replace(Sizes::default(), size);
         update_index(&mut self.deadlines, &key, None, deadline);
         self.set_working(&key, has_work);
-        self.tally.count(account, record.value.label(), 1);
+        self.tally.count(account, record.value.label(), size.data, 1);
         self.by_key.insert(key, record);
     }
 
@@ -239,7 +288,7 @@ impl<K> Default for Keys<K> {
             deadlines: OrdSet::new(),
             working: OrdSet::new(),
             tally: CellTally::default(),
-            bytes: 0,
+            sizes: Sizes::default(),
         }
     }
 }

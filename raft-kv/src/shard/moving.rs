@@ -7,7 +7,6 @@ use super::cells::Cells;
 use super::forwarding::Destination;
 use super::message::StepTaken;
 use super::ownership::KeyAction;
-use super::row_store::SWEPT_PER_TICK;
 use super::step::{MAX_TIME_JUMP, Phase, Step, StepRefused};
 use super::{SWEPT_AT_ONCE, Shard};
 use crate::keyed_value::KeyedValue;
@@ -34,7 +33,7 @@ impl<K: KeyedValue> Shard<K> {
         match step {
             Step::Freeze { finished, .. } if self.has_backlog(finished) => return Err(StepRefused::HasBacklog),
             // Normally, the previous move has left no strays.
-            Step::Receive { .. } => self.delete_strays(usize::MAX),
+            Step::Receive { .. } => while self.delete_strays() {},
             _ => {}
         }
         let served = self.ownership.served();
@@ -79,6 +78,7 @@ impl<K: KeyedValue> Shard<K> {
             KeyAction::ForgetNoted => (self.changed, self.round) = Default::default(),
             KeyAction::Forget(range) => {
                 (self.changed, self.round) = Default::default();
+                self.drop_parked(range);
                 let moved = self.cells.take_range(range);
                 self.discard(moved);
             }
@@ -89,16 +89,8 @@ impl<K: KeyedValue> Shard<K> {
                 self.discard(received);
             }
             KeyAction::Sweep => {
-                self.delete_strays(SWEPT_PER_TICK);
-                let mut left = SWEPT_AT_ONCE;
-                while let Some(cells) = self.garbage.last_mut() {
-                    left -= cells.drop_cells(left);
-                    if left == 0 {
-                        break;
-                    }
-                    self.garbage.pop();
-                }
-                self.unswept = self.unswept.saturating_sub(SWEPT_AT_ONCE);
+                self.delete_strays();
+                self.sweep_cells();
             }
         }
         Ok(self.step_taken(context))
@@ -110,13 +102,31 @@ impl<K: KeyedValue> Shard<K> {
             Phase::Sending { round, .. } | Phase::Frozen { round, .. } => *round,
             _ => 0,
         };
-        let (last_version, unswept) = (self.last_version, self.unswept + u64::from(self.strays().next().is_some()));
+        let has_strays = self.strays().next().is_some() || self.parked_strays().next().is_some();
+        let (last_version, unswept) = (self.last_version, self.unswept + u64::from(has_strays));
         StepTaken { log_time: context.log_time().as_millis(), last_version, round, unswept }
+    }
+
+    /// Frees some of the removed cells.
+    pub(super) fn sweep_cells(&mut self) {
+        let mut left = SWEPT_AT_ONCE;
+        while let Some(cells) = self.garbage.last_mut() {
+            left -= cells.drop_cells(left);
+            if left == 0 {
+                break;
+            }
+            self.garbage.pop();
+        }
+        self.unswept = self.unswept.saturating_sub(SWEPT_AT_ONCE);
     }
 
     /// Queues removed cells for `Step::Sweep`, which frees their memory in batches.
     fn discard(&mut self, cells: Cells<K>) {
         self.unswept = self.unswept.saturating_add(cells.count());
         self.garbage.push(cells);
+        self.expect_parked_strays();
+        if self.own_range().is_none() {
+            (self.table, self.garbage_rows) = Default::default();
+        }
     }
 }

@@ -13,6 +13,7 @@ use itertools::Either;
 use rafted_value::LogTime;
 
 use super::Shard;
+use super::row_store::{Doomed, SWEPT_PER_TICK};
 use super::step::Phase;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -78,10 +79,10 @@ impl<K: KeyedValue> Shard<K> {
     ) -> impl Iterator<Item = (Arc<[u8]>, Option<Arc<[u8]>>)> {
         if round > 0 {
             let keys = self.round.rows.range::<_, [u8]>((Included(from), Unbounded));
-            return Either::Left(keys.map(|key| (key.clone(), self.table.get(key))));
+            return Either::Left(keys.map(|key| (key.clone(), self.table_of(key).get(key))));
         }
         let ranges = Space::ALL.map(|space| space.range(range)).into_iter();
-        let rows = ranges.flat_map(move |(start, end)| self.table.range(from.max(&start), &end));
+        let rows = ranges.flat_map(move |(start, end)| self.table_of(&start).range(from.max(&start), &end));
         Either::Right(rows.map(|(key, value)| (key, Some(value))))
     }
 
@@ -97,21 +98,25 @@ impl<K: KeyedValue> Shard<K> {
         (batch, None)
     }
 
-    /// Returns the keys of the strays. A target has none, because it deletes them when its move begins.
-    pub(super) fn strays(&self) -> impl Iterator<Item = Arc<[u8]>> {
-        let (spaces, own) = match *self.ownership.phase() {
-            Phase::Receiving { .. } => (&[][..], None),
-            Phase::Serving { own } | Phase::Sending { own, .. } | Phase::Frozen { own, .. } => {
-                (&Space::ALL[..], Some(own))
-            }
-            Phase::Fresh | Phase::Dropped => (&Space::ALL[..], None),
-        };
-        spaces.iter().flat_map(move |space| self.entries_outside(*space, HashRange::ALL, own)).map(|(key, _)| key)
+    /// Returns the range that the shard owns, including a frozen part.
+    pub(super) fn own_range(&self) -> Option<HashRange> {
+        match *self.ownership.phase() {
+            Phase::Receiving { own, .. } => own,
+            Phase::Serving { own } | Phase::Sending { own, .. } | Phase::Frozen { own, .. } => Some(own),
+            Phase::Fresh | Phase::Dropped => None,
+        }
     }
 
-    pub(super) fn delete_strays(&mut self, limit: usize) {
-        let keys: Vec<_> = self.strays().take(limit).collect();
-        keys.iter().for_each(|key| self.table.write(key, None));
+    /// Returns the strays. A target has none, because it deletes them when its move begins.
+    pub(super) fn strays(&self) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
+        let spaces = Space::ALL.into_iter().filter(|_| !matches!(self.ownership.phase(), Phase::Receiving { .. }));
+        spaces.flat_map(|space| self.entries_outside(space, HashRange::ALL, self.own_range()))
+    }
+
+    /// Deletes some strays, including parked ones. Returns whether there were any.
+    pub(super) fn delete_strays(&mut self) -> bool {
+        let (doomed, _) = Doomed::take(self.strays(), SWEPT_PER_TICK);
+        (self.delete_rows(doomed) > 0) | self.delete_parked_strays(SWEPT_PER_TICK / 4)
     }
 }
 

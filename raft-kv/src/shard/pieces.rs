@@ -10,12 +10,12 @@
 //!
 //! ```text
 //! 1. the header
-//! 2. the keys, clients and receipts of each cell that the shard owns
+//! 2. the keys, clients and receipts of each cell that the shard owns, and the totals of its parked keys
 //! 3. the keys, clients and receipts of each cell that the shard has received in an unfinished move
 //! 4. the keys and receipts that were recorded as changed during a move
 //! 5. the new owners of ranges that have moved to other shards
 //! 6. the checkpoints, without their copies of the keys
-//! 7. the table of rows, and its changes during a move
+//! 7. the table of rows, unless the replica stores it, and its changes during a move
 //! ```
 
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::ownership::Ownership;
 use super::receipts::{NameHash, PageId, take_pages};
-use crate::hash::HashRange;
+use super::tally::{ParkedTotals, StoredTotals};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 use crate::rows::batch::RowBatch;
 
@@ -88,6 +88,10 @@ enum Piece<K: Archive> {
     },
     /// `row_bytes` of the current and the next round, and `rate_used_until`. The box keeps the layout of this enum.
     RowCounters(Box<[u64; 3]>),
+    Parked {
+        is_received: bool,
+        totals: Box<StoredTotals>,
+    },
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -129,6 +133,9 @@ fn write_as<K: KeyedValue, V: Wire>(
                 pieces.write(&Piece::<V>::Receipts(id, take_pages(&mut pages, PIECE_BYTES)))?;
             }
         }
+        if let Some(totals) = cells.parked.to_stored() {
+            pieces.write(&Piece::<V>::Parked { is_received, totals: Box::new(totals) })?;
+        }
     }
     for (since, changed) in [(false, &shard.round), (true, &shard.changed)] {
         let mut keys = changed.keys.iter().cloned().peekable();
@@ -154,11 +161,15 @@ fn write_rows<K: KeyedValue, V: Wire>(
     shard: &Shard<K>,
     mut write: impl FnMut(Piece<V>) -> Result<(), PieceError>,
 ) -> Result<(), PieceError> {
-    let mut next = (!shard.table.is_empty()).then(Vec::new);
-    while let Some(from) = next {
-        let rows;
-        (rows, next) = shard.export_rows(HashRange::ALL, 0, &from);
-        write(Piece::Rows(rows))?;
+    let mut rows = shard.table.rows().chain(shard.garbage_rows.rows()).peekable();
+    while rows.peek().is_some() {
+        let mut batch = RowBatch::default();
+        while (batch.0.len() as u64) < PIECE_BYTES
+            && let Some((key, value)) = rows.next()
+        {
+            batch.push(&key, Some(&value));
+        }
+        write(Piece::Rows(batch))?;
     }
     for (since, changed) in [(false, &shard.round), (true, &shard.changed)] {
         let mut rows = changed.rows.iter().map(|row| row.to_vec()).peekable();
@@ -203,7 +214,11 @@ fn read_as<K: KeyedValue, V: Wire>(
             Piece::ChangedReceipts { since, receipts } => {
                 if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
             }
-            Piece::Rows(rows) => rows.write_to(&mut shard.table, &[]),
+            Piece::Rows(rows) => shard.write_rows(&rows),
+            Piece::Parked { is_received, totals } => {
+                if is_received { &mut shard.received } else { &mut shard.cells }.parked =
+                    ParkedTotals::from_stored(*totals);
+            }
             Piece::ChangedRows { since, rows } => {
                 if since { &mut shard.changed } else { &mut shard.round }.rows.extend(rows)
             }

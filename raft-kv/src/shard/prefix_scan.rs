@@ -10,12 +10,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::{EitherOrBoth, Itertools};
 use rafted_value::{Context, LogTime, LongQuery, Table, decode, encode_to_vec};
 
 use super::Shard;
 use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
 use super::ownership::Owner;
+use super::parking::{load, with_prefix};
 use crate::blocking::with_pauses;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -39,6 +41,7 @@ struct PageCells<K> {
     range: HashRange,
     cells: Vec<Arc<Cell<K>>>,
     table: Table,
+    has_parked: bool,
     /// The time that all queries of the page see. With a later time, a query could show a state that never existed.
     copied_at: LogTime,
 }
@@ -80,6 +83,7 @@ impl<K: KeyedValue> Shard<K> {
             range: covered.unwrap_or(range),
             cells,
             table: self.table.clone(),
+            has_parked: self.has_parked(),
             copied_at: K::query_time(context),
         })
     }
@@ -98,21 +102,29 @@ impl<K: KeyedValue> PageCells<K> {
 
     /// Reads the page. Each page makes progress: it has at least one key, or covers all its cells.
     fn read(&self, context: &Context<'_>, scan: &PrefixScan) -> PrefixPage {
-        let (range, began) = (self.range, K::scan_clock(context));
+        let parked = self.has_parked.then(|| with_prefix(&self.table, &scan.prefix, self.range));
+        let (parked, upper) = parked.unwrap_or((Vec::new(), self.range.upper()));
+        let (range, began) = (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), K::scan_clock(context));
         let is_late = || K::scan_clock(context).saturating_sub(began) >= PAGE_TIME;
         let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
-        let in_order = self.cells.iter().flat_map(|cell| {
+        let in_cells = self.cells.iter().flat_map(|cell| {
             let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))
-                .filter(|(_, record)| !record.has_expired(|| self.copied_at))
                 .map(|(key, record)| ((KeyHash::of(key.as_str()), key.as_str()), record))
                 .filter(|(place, _)| range.contains(place.0) && start.is_none_or(|start| *place > start))
                 .collect();
             found.sort_unstable_by_key(|(place, _)| *place);
             found
         });
+        let parked = parked.iter().map(|(hash, key)| (*hash, key.as_str())).filter(|place| Some(*place) > start);
+        let all = in_cells.merge_join_by(parked, |(one, _), other| one.cmp(other)).filter_map(|found| match found {
+            EitherOrBoth::Left(((_, key), record)) | EitherOrBoth::Both(((_, key), record), _) => {
+                Some((key, record.clone()))
+            }
+            EitherOrBoth::Right((hash, key)) => Some((key, load(&self.table, hash, key)?)),
+        });
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        for ((_, key), record) in with_pauses(in_order) {
+        for (key, record) in with_pauses(all.filter(|(_, record)| !record.has_expired(|| self.copied_at))) {
             let answer = answer_of(context, self.copied_at, key, &record.value, &scan.query);
             bytes += key.len() + answer.bytes();
             keys.push((key.to_owned(), answer));

@@ -65,10 +65,11 @@ impl<K: KeyedValue> Shard<K> {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
         let rules = Rules::new(Retention::Requested(KEPT_FOR), has_receipts(context));
-        let wait = match self.cells.check(hash, key, once, rules, context.log_time()) {
+        let cells = self.cells_with_clients(key);
+        let wait = match cells.check(hash, key, once, rules, context.log_time()) {
             Verdict::Run => Some(Duration::ZERO),
             Verdict::Refused(Refused::TooManyClients) => {
-                Some(self.cells.time_until_room(key, once, rules, context.log_time()))
+                Some(cells.time_until_room(key, once, rules, context.log_time()))
             }
             Verdict::Ran(_) | Verdict::Refused(_) => None,
         };
@@ -79,7 +80,7 @@ impl<K: KeyedValue> Shard<K> {
     /// due.
     fn with_deadlines(&self, answer: ShardAnswer<K::Answer>) -> ShardAnswer<K::Answer> {
         let ShardAnswer::Scanned(scanned) = answer else { return answer };
-        let deadline = |key: &str| self.cells.record_of(key)?.value.deadline().map(LogTime::as_millis);
+        let deadline = |key: &str| self.version_and_deadline(key)?.1.map(LogTime::as_millis);
         let deadlines = scanned.keys.iter().map(|(key, _)| deadline(key)).collect();
         ShardAnswer::ScannedWithDeadlines(Box::new((scanned, deadlines)))
     }
@@ -89,9 +90,9 @@ impl<K: KeyedValue> Shard<K> {
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
-        let found = self.cells.get(hash, key).filter(|record| !record.has_expired(|| K::query_time(context)));
+        let found = self.record(key).filter(|record| !record.has_expired(|| K::query_time(context)));
         if !context.is_look() {
-            let load = found.map_or(self.queries.missing_load(), |record| record.value.query_load(&query));
+            let load = found.as_ref().map_or(self.queries.missing_load(), |record| record.value.query_load(&query));
             self.queries.add(load);
             self.cells.add_load(hash, load, self.queries.now(context.log_time()));
         }
@@ -118,13 +119,13 @@ impl<K: KeyedValue> Shard<K> {
         let Some(part) = HashRange::new(from, upper) else {
             return Ok(ShardAnswer::Scanned(Scanned { keys: Vec::new(), upper, next: None }));
         };
-        let (walked, now) = (self.cells.walk(part, after, limit), K::query_time(context));
+        let (walked, now) = (self.walk(part, after, limit), K::query_time(context));
         let (mut keys, mut bytes, mut next) = (Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
             let key = key.as_str();
             // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
             // (`idempotency.rs`).
-            if let Some(record) = self.cells.record_of(key).filter(|record| !record.has_expired(|| now)) {
+            if let Some(record) = self.record(key).filter(|record| !record.has_expired(|| now)) {
                 let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
                 let answer = query.map(|query| record.value.query_in(context, key, query));
                 // `KeyedValue::size` says nothing about the size of a query's answer, so encode the answer to measure
@@ -144,7 +145,7 @@ impl<K: KeyedValue> Shard<K> {
     fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {
         let Some(range) = self.ownership.served() else { return self.moved() };
         let (mut keys, mut bytes, mut more) = (Vec::new(), 0, false);
-        for key in self.cells.list(range, prefix, after, Some(K::query_time(context))) {
+        for key in self.sorted_keys(range, prefix, after, Some(K::query_time(context))) {
             more = keys.len() == limit || bytes >= ANSWER_BYTES;
             if more {
                 break;

@@ -6,13 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime};
+use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::message::{ShardReply, StagedRows};
 use super::ownership::Owner;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
+use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
 use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, Rows, draw_id};
 
@@ -21,6 +22,38 @@ const SWEPT_PER_COMMAND: usize = 16;
 
 /// The number of rows that a tick or a `Step::Sweep` deletes.
 pub(super) const SWEPT_PER_TICK: usize = 5_000;
+
+/// In the limits above, a large row counts as one more row for each of this many bytes, because it is read from disk.
+const SWEPT_BYTES_PER_ROW: usize = 2 << 10;
+
+/// About one in this many deletions makes the table find the first row of the collection again (`Table::queue`).
+const DELETIONS_PER_PROBE: u64 = 32;
+
+/// Rows that are about to be deleted.
+#[derive(Default)]
+pub(super) struct Doomed {
+    keys: Vec<Arc<[u8]>>,
+    bytes: usize,
+}
+
+impl Doomed {
+    /// Takes up to `limit` rows. Also returns the key of the next row.
+    pub(super) fn take(rows: impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)>, limit: usize) -> (Self, Option<Arc<[u8]>>) {
+        let mut doomed = Self::default();
+        for (key, value) in rows {
+            if doomed.cost() >= limit {
+                return (doomed, Some(key));
+            }
+            doomed.keys.push(key);
+            doomed.bytes += value.len();
+        }
+        (doomed, None)
+    }
+
+    fn cost(&self) -> usize {
+        self.keys.len() + self.bytes / SWEPT_BYTES_PER_ROW
+    }
+}
 
 /// Staged rows become garbage if no further rows, and no value for them, arrive for this long.
 const STAGED_FOR: Duration = Duration::from_secs(3_600);
@@ -55,6 +88,14 @@ impl<K: KeyedValue> Shard<K> {
         let written = after.write_to(&mut self.table, key);
         if let Some(prefix) = after.prefix(hash).filter(|_| self.is_copying(hash)) {
             written.iter().for_each(|(row, value)| self.mark_row_changed(&[&prefix, row].concat(), value, now));
+        }
+        let deleted = written.iter().filter(|(_, value)| value.is_none()).count() as u64;
+        if deleted > 0 {
+            self.table.note_freed(before.bytes().saturating_sub(after.bytes()));
+        }
+        // A map may be used as a queue. Handlers read clones of the table, so they cannot record where it begins.
+        if after.stamp() % DELETIONS_PER_PROBE < deleted {
+            after.ranges(hash).iter().for_each(|(start, end)| drop(self.table.queue(start, end)));
         }
         for (start, end) in after.garbage_since(&before, hash) {
             self.write_row(&Space::Garbage.counterpart(&start), Some(&end), now);
@@ -102,7 +143,7 @@ impl<K: KeyedValue> Shard<K> {
     pub(super) fn clean_rows(&mut self, now: LogTime) {
         if let Some((key, staged)) = self.abandoned(now) {
             let start = rows_prefix(hash_of(&key), staged.generation);
-            self.table.write(&Space::Garbage.counterpart(&start), Some(&after_prefix(&start)));
+            self.garbage_rows.write(&Space::Garbage.counterpart(&start), Some(&after_prefix(&start)));
             self.table.write(&key, None);
         }
         self.sweep_garbage(SWEPT_PER_TICK);
@@ -111,18 +152,35 @@ impl<K: KeyedValue> Shard<K> {
     fn sweep_garbage(&mut self, mut limit: usize) {
         while limit > 0 {
             let Some((entry, end)) = self.resting(Space::Garbage).next() else { return };
-            let found = self.table.range(&Space::Rows.counterpart(&entry), &end).take(limit + 1);
-            let mut keys: Vec<_> = found.map(|(key, _)| key).collect();
-            self.table.write(&entry, None);
-            if let Some(next) = keys.get(limit).map(|next| Space::Garbage.counterpart(next)) {
+            let (doomed, next) = Doomed::take(self.table.range(&Space::Rows.counterpart(&entry), &end), limit);
+            self.garbage_rows.write(&entry, None);
+            if let Some(next) = next.map(|next| Space::Garbage.counterpart(&next)) {
                 // Ranges overlap if a value is removed before its trimmed rows are gone.
-                let end = self.table.get(&next).map_or(end.clone(), |other| other.max(end));
-                self.table.write(&next, Some(&end));
+                let end = self.garbage_rows.get(&next).map_or(end.clone(), |other| other.max(end));
+                self.garbage_rows.write(&next, Some(&end));
             }
-            keys.truncate(limit);
-            keys.iter().for_each(|key| self.table.write(key, None));
-            limit -= keys.len().max(1);
+            limit = limit.saturating_sub(self.delete_rows(doomed).max(1));
         }
+    }
+
+    /// Returns how much of a limit the rows have used.
+    pub(super) fn delete_rows(&mut self, doomed: Doomed) -> usize {
+        doomed.keys.iter().for_each(|key| self.table_of_mut(key).write(key, None));
+        self.table.note_freed(doomed.bytes as u64);
+        doomed.cost()
+    }
+
+    /// Stores rows from a snapshot or from another shard.
+    pub(super) fn write_rows(&mut self, rows: &RowBatch) {
+        rows.iter().for_each(|(key, value)| self.table_of_mut(key).write(key, value));
+    }
+
+    pub(super) fn table_of(&self, key: &[u8]) -> &Table {
+        if key.starts_with(&[Space::Garbage as u8]) { &self.garbage_rows } else { &self.table }
+    }
+
+    fn table_of_mut(&mut self, key: &[u8]) -> &mut Table {
+        if key.starts_with(&[Space::Garbage as u8]) { &mut self.garbage_rows } else { &mut self.table }
     }
 
     fn staged(&self, hash: KeyHash, stamp: u64) -> Option<Staged> {
@@ -137,7 +195,7 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns the entries of a space whose hashes the shard serves, and is not copying.
     fn resting(&self, space: Space) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
-        let served = self.ownership.served().filter(|_| !self.table.is_empty());
+        let served = self.ownership.served();
         served.into_iter().flat_map(move |served| self.entries_outside(space, served, self.ownership.tracked_range()))
     }
 
@@ -150,11 +208,12 @@ impl<K: KeyedValue> Shard<K> {
     ) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
         let (start, end) = space.range(hashes);
         let gap = except.map_or_else(|| (end.clone(), end.clone()), |except| space.range(except));
-        self.table.range(&start, &gap.0).chain(self.table.range(&gap.1, &end))
+        let table = self.table_of(&start);
+        table.queue(&start, &gap.0).chain(table.queue(&gap.1, &end))
     }
 
     fn write_row(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
-        self.table.write(key, value);
+        self.table_of_mut(key).write(key, value);
         if self.is_copying(hash_of(key)) {
             self.mark_row_changed(key, value, now);
         }

@@ -1,5 +1,4 @@
-//! Finds the hash at which to split a shard, so that both parts have about the same size or load. This module does no
-//! I/O.
+//! Finds the hash at which to split a shard, so that both parts have about the same size or load.
 //!
 //! A shard stores its keys in *cells*, each of which covers a part of its hash range. The *midpoint* is the hash below
 //! which half of the size or load lies. The totals of the cells show which cell contains the midpoint. Only that cell
@@ -9,8 +8,42 @@
 //!
 //! A split must leave at least one key in each part.
 
+use rafted_value::LogTime;
+
+use super::Shard;
 use super::cells::{CellStats, Measure, Weight};
 use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::KeyedValue;
+
+impl<K: KeyedValue> Shard<K> {
+    /// Chooses where to split the shard, and returns the first hash of the upper half; `None` if the shard cannot be
+    /// split. If `by_load` is set and the load is known, the halves get equal load. Otherwise they get an equal number
+    /// of bytes or keys. The result depends on the load that this replica has seen.
+    pub(crate) fn split_at(&self, now: LogTime, by_load: bool) -> Option<KeyHash> {
+        let (range, now) = (self.ownership.served()?, self.queries.now(now));
+        let (mut cells, parked) = (self.cells.stats(now), self.parked_weights(range));
+        if parked.first().is_some_and(|(hash, ..)| cells.first().is_none_or(|cell| *hash < cell.lower)) {
+            cells.insert(0, CellStats { lower: range.lower(), keys: 0, bytes: 0, load: 0, hot: None });
+        }
+        let cell_of = |cells: &[CellStats], hash| cells.partition_point(|cell| cell.lower <= hash) - 1;
+        for &(hash, keys, bytes) in &parked {
+            let at = cell_of(&cells, hash);
+            cells[at].keys += keys;
+            cells[at].bytes += bytes;
+        }
+        let within = |measure: Measure, lower| {
+            let here = parked.iter().filter(|(hash, ..)| cells[cell_of(&cells, *hash)].lower == lower);
+            let weights = here.map(|&(hash, keys, bytes)| {
+                let weight = measure.of(&CellStats { lower, keys, bytes, load: 0, hot: None });
+                Weight { hash, weight, is_key: true }
+            });
+            weights.chain(self.cells.weights(lower, measure, now)).collect()
+        };
+        let measures = [Measure::Load, Measure::Bytes, Measure::Keys];
+        let measures = measures.into_iter().filter(|measure| by_load || *measure != Measure::Load);
+        measures.into_iter().find_map(|measure| find_split_hash(range, &cells, measure, |lower| within(measure, lower)))
+    }
+}
 
 /// The state of a search for the best split point. Hashes are considered in ascending order.
 struct Search {

@@ -10,6 +10,7 @@ use std::ops::RangeBounds;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
 use super::archive::Key;
 use crate::keyed_value::Label;
@@ -25,6 +26,8 @@ pub struct KeyCount {
     pub all: i32,
     /// The keys whose [`Label`] is active.
     pub active: i32,
+    /// The size of all keys, with their values and rows.
+    pub bytes: i64,
 }
 
 impl KeyCount {
@@ -32,6 +35,7 @@ impl KeyCount {
     fn add(&mut self, factor: i32, other: Self) {
         self.all += factor * other.all;
         self.active += factor * other.active;
+        self.bytes = self.bytes.wrapping_add(other.bytes.wrapping_mul(factor.into()));
     }
 }
 
@@ -41,11 +45,15 @@ pub(super) struct CellTally(OrdMap<(Key, u64), KeyCount>);
 
 impl CellTally {
     /// Adds a key if `change` is 1, and removes a key if `change` is -1.
-    pub(super) fn count(&mut self, account: Option<&str>, label: Label, change: i32) {
+    pub(super) fn count(&mut self, account: Option<&str>, label: Label, bytes: u64, change: i32) {
         let Some(account) = account else { return };
-        let name = (Key::new(account), label.generation);
+        let one = KeyCount { all: 1, active: label.is_active.into(), bytes: bytes.cast_signed() };
+        self.add((Key::new(account), label.generation), change, one);
+    }
+
+    fn add(&mut self, name: (Key, u64), factor: i32, keys: KeyCount) {
         let count = self.0.entry(name.clone()).or_default();
-        count.add(change, KeyCount { all: 1, active: label.is_active.into() });
+        count.add(factor, keys);
         if count.all == 0 {
             self.0.remove(&name);
         }
@@ -58,6 +66,65 @@ impl CellTally {
 
     pub(super) fn has(&self, name: &(Key, u64)) -> bool {
         self.0.contains_key(name)
+    }
+}
+
+/// The totals of parked keys (`parking.rs`). They belong to no cell, so that their memory does not grow with their
+/// number.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ParkedTotals {
+    pub(super) keys: u64,
+    pub(super) bytes: u64,
+    pub(super) tally: CellTally,
+    /// Whether any key was ever parked, so that the table may have outdated rows.
+    pub(super) has_rows: bool,
+    /// Whether any key's clients were ever parked.
+    pub(super) has_clients: bool,
+}
+
+/// The form of [`ParkedTotals`] in a snapshot.
+#[derive(Archive, Serialize, Deserialize)]
+#[rkyv(crate = rafted_value::rkyv)]
+pub(super) struct StoredTotals {
+    keys: u64,
+    bytes: u64,
+    /// Each account and generation, with the fields of its [`KeyCount`].
+    tally: Vec<((Key, u64), i32, i32, i64)>,
+    has_rows: bool,
+    has_clients: bool,
+}
+
+impl ParkedTotals {
+    /// Like [`CellTally::count`].
+    pub(super) fn count(&mut self, account: Option<&str>, label: Label, bytes: u64, change: i32) {
+        self.add_sums(1, bytes, change);
+        self.tally.count(account, label, bytes, change);
+        self.has_rows = true;
+    }
+
+    /// Adds `factor * other`.
+    pub(super) fn add(&mut self, other: &Self, factor: i32) {
+        self.add_sums(other.keys, other.bytes, factor);
+        other.tally.0.iter().for_each(|(name, count)| self.tally.add(name.clone(), factor, *count));
+        self.has_rows |= other.has_rows;
+        self.has_clients |= other.has_clients;
+    }
+
+    /// Returns `None` if nothing was ever parked.
+    pub(super) fn to_stored(&self) -> Option<StoredTotals> {
+        let Self { keys, bytes, has_rows, has_clients, .. } = *self;
+        let tally = self.tally.0.iter().map(|(name, keys)| (name.clone(), keys.all, keys.active, keys.bytes)).collect();
+        (has_rows || has_clients).then_some(StoredTotals { keys, bytes, tally, has_rows, has_clients })
+    }
+
+    pub(super) fn from_stored(StoredTotals { keys, bytes, tally, has_rows, has_clients }: StoredTotals) -> Self {
+        let tally = tally.into_iter().map(|(name, all, active, bytes)| (name, KeyCount { all, active, bytes }));
+        Self { keys, bytes, tally: CellTally(tally.collect()), has_rows, has_clients }
+    }
+
+    fn add_sums(&mut self, keys: u64, bytes: u64, factor: i32) {
+        self.keys = self.keys.saturating_add_signed(keys.cast_signed() * i64::from(factor));
+        self.bytes = self.bytes.saturating_add_signed(bytes.cast_signed() * i64::from(factor));
     }
 }
 
@@ -95,8 +162,8 @@ impl Batches {
 /// A copy of the counts of a shard. It keeps no keys or values in memory. The default is the tally of an empty shard.
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
-    /// The counts of each cell, sorted by the cell's first hash.
-    pub(super) cells: Vec<(u32, CellTally)>,
+    /// The counts of each cell, sorted by the cell's first hash. The parked keys are listed as `None`.
+    pub(super) cells: Vec<(Option<u32>, CellTally)>,
     pub(super) batches: Batches,
 }
 
@@ -142,7 +209,7 @@ impl Tally {
         self.batches.0.range(numbers).map(|(number, batch)| (*number, batch.generation, batch.keys))
     }
 
-    fn cell(&self, lower: u32) -> Option<&CellTally> {
+    fn cell(&self, lower: Option<u32>) -> Option<&CellTally> {
         self.cells.binary_search_by_key(&lower, |(lower, _)| *lower).ok().map(|at| &self.cells[at].1)
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use rafted_value::{Context, LogTime};
 
-use super::archive::Key;
 use super::keys::Record;
 use super::message::{DueKey, ShardReply, Ticked};
+use super::parking::Found;
 use super::row_store::RowUpdate;
 use super::{Shard, clamp_limit, has_receipts, written_version};
 use crate::hash::KeyHash;
@@ -19,18 +19,17 @@ use crate::keyed_value::{KeyedValue, Next, Outcome};
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 /// A key with its current value.
-type Current<K> = (String, Arc<Record<K>>);
+type Current<K> = (String, Found<K>);
 
 impl<K: KeyedValue> Shard<K> {
     /// Returns up to `limit` keys whose deadlines have passed at `now`, the earliest first, and whether more keys are
     /// due.
     pub(super) fn due_records(&self, now: LogTime, limit: usize) -> (Vec<Current<K>>, bool) {
         let Some(range) = self.ownership.served() else { return (Vec::new(), false) };
-        let mut due: Vec<&Key> = self.cells.due(now, range).take(limit.saturating_add(1)).collect();
+        let mut due: Vec<_> = self.due_keys(now, range).take(limit.saturating_add(1)).collect();
         let more = due.len() > limit;
         due.truncate(limit);
-        let record = |key: &Key| Some((key.as_str().to_owned(), self.cells.record_of(key.as_str())?.clone()));
-        (due.into_iter().filter_map(record).collect(), more)
+        (due.iter().map(|key| (key.as_str().to_owned(), self.find(key.as_str()))).collect(), more)
     }
 
     /// Runs the timeouts of up to `limit` due keys. Each timeout runs only once per call, even if its key is still due
@@ -39,7 +38,8 @@ impl<K: KeyedValue> Shard<K> {
         self.clean(context);
         let (due, more) = self.due_records(context.log_time(), clamp_limit(limit));
         let mut ticked = Ticked { more: more || self.has_garbage(context.log_time()), ..Ticked::default() };
-        for (key, current) in due {
+        for (key, _) in due {
+            let Some(current) = self.woken(&key) else { continue };
             self.run_timeout(context, key, &current, K::timeout, &mut ticked);
         }
         ShardReply::Ticked(ticked)
@@ -56,8 +56,7 @@ impl<K: KeyedValue> Shard<K> {
         self.clean(context);
         let mut ticked = Ticked { more: more || self.has_garbage(context.log_time()), ..Ticked::default() };
         for DueKey { key, command } in keys {
-            let is_served = self.ownership.served().is_some_and(|range| range.contains(KeyHash::of(&key)));
-            let Some(current) = self.cells.record_of(&key).filter(|_| is_served).cloned() else { continue };
+            let Some(current) = self.woken(&key) else { continue };
             match command {
                 Some(command) => {
                     let run = |context: &Context<'_>, current: &K, key: &str| {
@@ -85,6 +84,14 @@ impl<K: KeyedValue> Shard<K> {
         {
             self.run_timeout(context, key.to_owned(), &current, K::timeout, &mut Ticked::default());
         }
+    }
+
+    /// Wakes a key and returns its record, if the shard serves the key.
+    fn woken(&mut self, key: &str) -> Option<Arc<Record<K>>> {
+        let hash = KeyHash::of(key);
+        self.ownership.served().filter(|range| range.contains(hash))?;
+        self.wake(hash, key);
+        self.cells.get(hash, key).cloned()
     }
 
     /// Removes garbage rows and expired records of requests. Users' commands do this, too, but an idle shard gets none.
@@ -120,6 +127,9 @@ impl<K: KeyedValue> Shard<K> {
         let rows = RowUpdate::take(Some(&current.value), &mut outcome.next);
         if !matches!(outcome.next, Next::Keep) {
             self.journal.add(&key, now);
+        }
+        if matches!(outcome.next, Next::Remove) {
+            self.erase_parked(hash, &key);
         }
         self.cells.apply(hash, &key, outcome.next, version, (outcome.load, now));
         self.update_rows(&key, rows, now);

@@ -198,9 +198,7 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
     fn timeouts(&self, fleet: &Fleet, group: &str) -> Option<BoxFuture<()>> {
         let shard = LedShard::new(group.into(), fleet.led::<Shard<K>>(group)?);
         let now = shard.latest_log_time();
-        let is_due = shard.read(|shard, context| {
-            shard.next_deadline().is_some_and(|deadline| deadline <= now) || shard.needs_cleaning(context, now)
-        })?;
+        let is_due = shard.read(|shard, context| shard.due(now) > 0 || shard.needs_cleaning(context, now))?;
         // After an upgrade, a shard switches to the newest format when it applies a command in that format. The switch
         // should happen soon, for two reasons. In the old format, the leader does not compute the results of commands
         // in advance (`K::DECIDES`). The shard also refuses new kinds of commands whenever one of its replicas is down.

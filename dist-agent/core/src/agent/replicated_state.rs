@@ -98,6 +98,7 @@ impl KeyedValue for AgentCell {
         true
     }
 
+    const PARKS: bool = true;
     const DECIDES: bool = true;
     const DECIDES_SINCE: u32 = LEADER_DECIDES_SINCE;
 

@@ -285,7 +285,7 @@ async fn drop_agents(shard: LedShard<AgentCell>, keyspace: Keyspace<AgentCell>, 
         // The copy is cheap, and searching it does not block the shard's commands.
         let copy = shard.read(|shard, _| shard.clone())?;
         let found = deleted.iter().flat_map(|(incarnation, quota)| {
-            copy.keys_of(quota, *incarnation).map(|key| (key.to_owned(), *incarnation))
+            copy.keys_of(quota, *incarnation).map(|key| (key, *incarnation))
         });
         Some(found.take(DROPS_PER_SEARCH).collect::<Vec<_>>())
     };

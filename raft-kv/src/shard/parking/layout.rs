@@ -1,0 +1,317 @@
+//! The rows of parked keys. Unlike the rows in `rows/layout.rs`, they differ between replicas. Numbers are big-endian.
+//!
+//! ```text
+//!   records:    128 | hash | key      -->  summary | the record, unless it is large
+//!   deadlines:  129 | time | key
+//!   clients:    130 | hash | key      -->  the key's clients
+//!   expiries:   131 | time | key           when the last of these clients has expired
+//!   names:      132 | key                  for lists, which are sorted by name
+//!   large:      133 | hash | key      -->  the record, so that scans of summaries need not read it
+//!
+//!   summary:    version | weight | deadline + 1, or 0 | generation | size u32, is active u16, schema u16
+//! ```
+
+use std::sync::Arc;
+
+use itertools::Itertools;
+use rafted_value::{LogTime, Table, decode, encode};
+
+use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::{KeyedValue, Label, OlderForm, OlderForms};
+use crate::rows::layout::{after_prefix, hash_of};
+use crate::shard::archive::Key;
+use crate::shard::idempotency::KeyClients;
+use crate::shard::keys::{Record, Stored};
+
+const RECORDS: u8 = 128;
+const CLIENTS: u8 = 130;
+const NAMES: u8 = 132;
+const LARGE: u8 = 133;
+
+const SUMMARY_BYTES: usize = 40;
+/// The length of a space and a hash.
+const HASH_END: usize = 5;
+
+/// A larger record has a row of its own.
+const MAX_SMALL_BYTES: usize = 1 << 10;
+
+/// [`with_prefix`] returns about this many keys at most, and reads at most [`MAX_SCANNED_ROWS`] summaries.
+const MAX_FOUND_KEYS: usize = 2_048;
+const MAX_SCANNED_ROWS: usize = 16_384;
+
+/// A list of keys, sorted by a time.
+#[derive(Clone, Copy)]
+pub(super) enum Index {
+    Deadlines = 129,
+    Expiries = 131,
+}
+
+/// The facts about a parked key that totals, indexes and lists need.
+pub(super) struct Summary {
+    pub(super) version: u64,
+    pub(super) weight: u64,
+    pub(super) deadline: Option<LogTime>,
+    pub(super) label: Label,
+    /// The length of the encoded record.
+    size: u32,
+    schema: u16,
+}
+
+impl Index {
+    pub(super) fn entries(self, table: &Table) -> impl Iterator<Item = (LogTime, Key)> {
+        table.queue(&[self as u8], &[self as u8 + 1]).filter_map(|(row, _)| {
+            let (time, key) = row[1..].split_first_chunk()?;
+            Some((LogTime::from_millis(u64::from_be_bytes(*time)), text(key)))
+        })
+    }
+
+    /// Returns the entries up to `now`. While there are none, repeated calls do not read the disk.
+    pub(super) fn due(self, table: &Table, now: LogTime) -> impl Iterator<Item = (LogTime, Key)> {
+        let is_empty = table.is_known_empty(&[self as u8], &after_prefix(&self.row(now, "")));
+        (!is_empty).then(|| self.entries(table)).into_iter().flatten().take_while(move |(time, _)| *time <= now)
+    }
+
+    fn row(self, time: LogTime, key: &str) -> Vec<u8> {
+        [&[self as u8], &time.as_millis().to_be_bytes()[..], key.as_bytes()].concat()
+    }
+}
+
+impl Summary {
+    pub(super) fn find(table: &Table, hash: KeyHash, key: &str) -> Option<Self> {
+        Self::read(table, &table.get(&record_key(hash, key))?)
+    }
+
+    /// Adds the key to the index of deadlines, or removes it if `row` is `None`.
+    pub(super) fn write_deadline(&self, table: &mut Table, key: &str, row: Option<&[u8]>) {
+        if let Some(deadline) = self.deadline {
+            table.write(&Index::Deadlines.row(deadline, key), row);
+        }
+    }
+
+    fn read(table: &Table, row: &[u8]) -> Option<Self> {
+        let words = valid(table, row.as_chunks().0.first_chunk().ok_or("its summary is cut short"))?;
+        let [version, weight, deadline, generation, rest] = words.map(u64::from_be_bytes);
+        let (deadline, label) =
+            (deadline.checked_sub(1).map(LogTime::from_millis), Label::new(generation, 0, rest >> 16 & 1 == 1));
+        Some(Self { version, weight, deadline, label, size: (rest >> 32) as u32, schema: rest as u16 })
+    }
+
+    fn to_row(&self, record: &[u8]) -> Vec<u8> {
+        let deadline = self.deadline.map_or(0, |time| time.as_millis() + 1);
+        let rest = u64::from(self.size) << 32 | u64::from(self.label.is_active) << 16 | u64::from(self.schema);
+        let words = [self.version, self.weight, deadline, self.label.generation, rest].map(u64::to_be_bytes);
+        [words.as_flattened(), if self.is_large() { &[] } else { record }].concat()
+    }
+
+    fn is_large(&self) -> bool {
+        self.size as usize > MAX_SMALL_BYTES
+    }
+}
+
+/// Writes a record with the version `schema` of its type. Writes nothing if that version cannot express the value.
+pub(super) fn store<K: KeyedValue>(
+    table: &mut Table,
+    (hash, key): (KeyHash, &str),
+    record: &Record<K>,
+    schema: u32,
+) -> Option<Summary> {
+    let bytes =
+        if schema == K::VERSION { encode(record).ok()?.to_vec() } else { K::older(schema, WriteOlder(record))? };
+    let deadline = record.value.deadline().filter(|time| time.as_millis() < u64::MAX);
+    let (size, schema) = (u32::try_from(bytes.len()).ok()?, u16::try_from(schema).ok()?);
+    let summary = Summary {
+        version: record.version,
+        weight: record.weight(),
+        deadline,
+        label: record.value.label(),
+        size,
+        schema,
+    };
+    let before = match record.stored {
+        Stored::Unknown => Summary::find(table, hash, key).map(|before| before.is_large()),
+        known => Some(known == Stored::Large),
+    };
+    if before.is_none() {
+        table.write(&name_key(key), Some(&[]));
+    }
+    if summary.is_large() || before == Some(true) {
+        table.write(&by_hash(LARGE, hash, key), summary.is_large().then_some(&bytes));
+    }
+    table.write(&record_key(hash, key), Some(&summary.to_row(&bytes)));
+    summary.write_deadline(table, key, Some(&[]));
+    Some(summary)
+}
+
+/// Reads the record of a key that is in no cell.
+pub(crate) fn load<K: KeyedValue>(table: &Table, hash: KeyHash, key: &str) -> Option<Arc<Record<K>>> {
+    load_with_summary(table, hash, key).map(|(_, record)| record)
+}
+
+pub(super) fn load_with_summary<K: KeyedValue>(
+    table: &Table,
+    hash: KeyHash,
+    key: &str,
+) -> Option<(Summary, Arc<Record<K>>)> {
+    let row = table.get(&record_key(hash, key))?;
+    let summary = Summary::read(table, &row)?;
+    let large = summary.is_large().then(|| table.get(&by_hash(LARGE, hash, key)).unwrap_or_default());
+    let bytes = large.as_deref().unwrap_or(&row[SUMMARY_BYTES..]);
+    let record = match u32::from(summary.schema) {
+        schema if schema == K::VERSION => decode(bytes).map_err(|error| error.to_string()),
+        older => K::older(older, ReadOlder { key, bytes }),
+    };
+    let stored = if summary.is_large() { Stored::Large } else { Stored::Small };
+    Some((summary, Arc::new(Record { stored, ..valid(table, record)? })))
+}
+
+/// Deletes all rows of a record.
+pub(super) fn erase(table: &mut Table, hash: KeyHash, key: &str) {
+    let Some(summary) = Summary::find(table, hash, key) else { return };
+    let large = summary.is_large().then(|| by_hash(LARGE, hash, key));
+    [record_key(hash, key), name_key(key)].into_iter().chain(large).for_each(|row| table.write(&row, None));
+    summary.write_deadline(table, key, None);
+    table.note_freed(u64::from(summary.size) + SUMMARY_BYTES as u64);
+}
+
+pub(super) fn store_clients(table: &mut Table, hash: KeyHash, key: &str, clients: &KeyClients) -> Option<()> {
+    table.write(&by_hash(CLIENTS, hash, key), Some(&encode(clients).ok()?));
+    table.write(&Index::Expiries.row(clients.expired_at(), key), Some(&[]));
+    Some(())
+}
+
+pub(super) fn load_clients(table: &Table, hash: KeyHash, key: &str) -> Option<KeyClients> {
+    valid(table, decode(&table.get(&by_hash(CLIENTS, hash, key))?))
+}
+
+/// Deletes the clients of a key, and returns them.
+pub(super) fn take_clients(table: &mut Table, hash: KeyHash, key: &str) -> Option<KeyClients> {
+    let clients = load_clients(table, hash, key)?;
+    table.write(&by_hash(CLIENTS, hash, key), None);
+    table.write(&Index::Expiries.row(clients.expired_at(), key), None);
+    table.note_freed(clients.size());
+    Some(clients)
+}
+
+pub(super) fn record_key(hash: KeyHash, key: &str) -> Vec<u8> {
+    by_hash(RECORDS, hash, key)
+}
+
+/// Returns the start and the end of the records with these hashes.
+pub(super) fn records_of(range: HashRange) -> (Vec<u8>, Vec<u8>) {
+    bounds(RECORDS, range)
+}
+
+pub(super) fn summaries<'a>(
+    table: &'a Table,
+    start: &[u8],
+    end: &[u8],
+) -> impl Iterator<Item = (KeyHash, Key, Summary)> + use<'a> {
+    table
+        .range(start, end)
+        .filter_map(|(row, value)| Some((hash_of(&row), text(&row[HASH_END..]), Summary::read(table, &value)?)))
+}
+
+/// Returns the keys after `after` that have a record or clients, sorted by hash and then by name.
+pub(super) fn walk<'a>(
+    table: &'a Table,
+    range: HashRange,
+    after: Option<&str>,
+) -> impl Iterator<Item = (KeyHash, Key)> + use<'a> {
+    let [records, clients] = [RECORDS, CLIENTS].map(|space| {
+        let (start, end) = bounds(space, range);
+        let start = after.map_or(start, |after| [by_hash(space, KeyHash::of(after), after), vec![0]].concat());
+        table.range(&start, &end).map(|(row, _)| place(&row))
+    });
+    records.merge(clients).dedup()
+}
+
+/// Returns the keys outside a range that have a record or clients. A key may appear twice.
+pub(super) fn outside(table: &Table, range: HashRange) -> impl Iterator<Item = (KeyHash, Key)> {
+    [RECORDS, CLIENTS].into_iter().flat_map(move |space| {
+        let (start, end) = bounds(space, range);
+        table.queue(&[space], &start).chain(table.queue(&end, &[space + 1])).map(|(row, _)| place(&row))
+    })
+}
+
+/// Returns the keys of records that come after `after` and begin with `prefix`, sorted by name.
+pub(super) fn names<'a>(table: &'a Table, prefix: &str, after: Option<&str>) -> impl Iterator<Item = Key> + use<'a> {
+    let (first, next) = (name_key(prefix), after.map(|after| [name_key(after), vec![0]].concat()));
+    let end = after_prefix(&first);
+    table.queue(&first.max(next.unwrap_or_default()), &end).map(|(row, _)| text(&row[1..]))
+}
+
+/// Returns the keys of records that begin with `prefix`, sorted by hash. The work is limited, so the result covers only
+/// the start of the range, up to the returned hash.
+pub(crate) fn with_prefix(table: &Table, prefix: &str, range: HashRange) -> (Vec<(KeyHash, Key)>, KeyHash) {
+    let few: Vec<Key> = names(table, prefix, None).take(MAX_FOUND_KEYS).collect();
+    if few.len() < MAX_FOUND_KEYS {
+        let hashed = few.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
+        return (hashed.filter(|(hash, _)| range.contains(*hash)).sorted().collect(), range.upper());
+    }
+    let ((start, end), mut found, mut last) = (records_of(range), Vec::new(), range.lower());
+    for (count, (row, _)) in table.range(&start, &end).enumerate() {
+        if hash_of(&row) > last && (count >= MAX_SCANNED_ROWS || found.len() >= MAX_FOUND_KEYS) {
+            return (found, last);
+        }
+        last = hash_of(&row);
+        found.extend(row[HASH_END..].starts_with(prefix.as_bytes()).then(|| place(&row)));
+    }
+    (found, range.upper())
+}
+
+fn by_hash(space: u8, hash: KeyHash, key: &str) -> Vec<u8> {
+    [&[space], &hash.0.to_be_bytes()[..], key.as_bytes()].concat()
+}
+
+fn bounds(space: u8, range: HashRange) -> (Vec<u8>, Vec<u8>) {
+    (by_hash(space, range.lower(), ""), after_prefix(&by_hash(space, range.upper(), "")))
+}
+
+fn name_key(key: &str) -> Vec<u8> {
+    [&[NAMES], key.as_bytes()].concat()
+}
+
+fn place(row: &[u8]) -> (KeyHash, Key) {
+    (hash_of(row), text(&row[HASH_END..]))
+}
+
+fn text(key: &[u8]) -> Key {
+    Key::new(&String::from_utf8_lossy(key))
+}
+
+/// Stops the replica if a row cannot be decoded, because its key would otherwise seem to be missing.
+fn valid<T>(table: &Table, read: Result<T, impl std::fmt::Display>) -> Option<T> {
+    read.inspect_err(|error| table.fail(&format_args!("a parked key cannot be read: {error}"))).ok()
+}
+
+struct WriteOlder<'a, K>(&'a Record<K>);
+
+impl<K: KeyedValue> OlderForms<K> for WriteOlder<'_, K> {
+    type Found = Option<Vec<u8>>;
+
+    fn form<O: OlderForm<K>>(self) -> Self::Found {
+        Some(encode(&self.0.downgrade::<O>()?).ok()?.to_vec())
+    }
+
+    fn unknown(self) -> Self::Found {
+        None
+    }
+}
+
+struct ReadOlder<'a> {
+    key: &'a str,
+    bytes: &'a [u8],
+}
+
+impl<K: KeyedValue> OlderForms<K> for ReadOlder<'_> {
+    type Found = Result<Record<K>, String>;
+
+    fn form<O: OlderForm<K>>(self) -> Self::Found {
+        let Record::<O> { value, version, .. } = decode(self.bytes).map_err(|error| error.to_string())?;
+        Ok(Record::new(self.key, value.upgrade(), version))
+    }
+
+    fn unknown(self) -> Self::Found {
+        Err("this program does not know the version of its value".to_owned())
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads a shard's own keys, whether they are in cells or parked. Without parked keys, nothing here reads the table.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools;
+use rafted_value::{LogTime, Table};
+
+use super::layout::{self, Index, Summary};
+use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::KeyedValue;
+use crate::shard::Shard;
+use crate::shard::archive::Key;
+use crate::shard::cells::Cells;
+use crate::shard::idempotency::KeyClients;
+use crate::shard::keys::Record;
+use crate::shard::step::Phase;
+
+/// With more parked keys than this, a split assumes that they are spread evenly, as their hashes are.
+const MAX_WEIGHED_KEYS: u64 = 4_096;
+
+/// The result of a search in memory. The disk can be read later, when the shard is unlocked.
+pub(crate) enum Found<K> {
+    Known(Option<Arc<Record<K>>>),
+    MaybeParked,
+}
+
+impl<K: KeyedValue> Found<K> {
+    /// `table` must have been cloned at the moment of the search.
+    pub(crate) fn load(&self, table: &Table, key: &str) -> Option<Arc<Record<K>>> {
+        match self {
+            Self::Known(record) => record.clone(),
+            Self::MaybeParked => layout::load(table, KeyHash::of(key), key),
+        }
+    }
+}
+
+impl<K: KeyedValue> Shard<K> {
+    pub(crate) fn find(&self, key: &str) -> Found<K> {
+        match self.cells.record_of(key) {
+            None if self.has_parked() => Found::MaybeParked,
+            record => Found::Known(record.cloned()),
+        }
+    }
+
+    pub(crate) fn record(&self, key: &str) -> Option<Arc<Record<K>>> {
+        self.find(key).load(&self.table, key)
+    }
+
+    /// Returns the version and the deadline of a key, without decoding a parked value.
+    pub(crate) fn version_and_deadline(&self, key: &str) -> Option<(u64, Option<LogTime>)> {
+        match self.find(key) {
+            Found::Known(record) => record.map(|record| (record.version, record.value.deadline())),
+            Found::MaybeParked => self.summary(key).map(|summary| (summary.version, summary.deadline)),
+        }
+    }
+
+    /// Returns the version of a key, unless it has expired by `now`.
+    pub(crate) fn live_version(&self, key: &str, now: LogTime) -> Option<u64> {
+        let (version, deadline) = self.version_and_deadline(key)?;
+        (K::EXPIRES_SINCE.is_none() || deadline.is_none_or(|deadline| deadline > now)).then_some(version)
+    }
+
+    pub(crate) fn clients(&self, key: &str) -> Option<Arc<KeyClients>> {
+        self.cells.clients_of(key).cloned().or_else(|| self.parked_clients(key))
+    }
+
+    /// Returns the cells as they would be after the clients of this key woke.
+    pub(crate) fn cells_with_clients(&self, key: &str) -> Cow<'_, Cells<K>> {
+        let mut cells = Cow::Borrowed(&self.cells);
+        if let Some(clients) = self.parked_clients(key) {
+            cells.to_mut().put_clients(Key::new(key), clients);
+        }
+        cells
+    }
+
+    /// Like `Cells::walk`.
+    pub(crate) fn walk(&self, range: HashRange, after: Option<&str>, limit: usize) -> Vec<Key> {
+        let keys = self.cells.walk(range, after, limit);
+        if !self.has_parked() && !self.cells.parked.has_clients {
+            return keys;
+        }
+        let hashed = keys.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
+        hashed.merge(layout::walk(&self.table, range, after)).dedup().take(limit).map(|(_, key)| key).collect()
+    }
+
+    /// Like `Cells::list`.
+    pub(crate) fn sorted_keys<'a>(
+        &'a self,
+        range: HashRange,
+        prefix: &'a str,
+        after: Option<&'a str>,
+        now: Option<LogTime>,
+    ) -> impl Iterator<Item = Key> + use<'a, K> {
+        let expired_by = now.filter(|now| K::EXPIRES_SINCE.is_some() && self.parked_due(*now, range).next().is_some());
+        let is_live = move |key: &Key| expired_by.is_none_or(|now| self.live_version(key.as_str(), now).is_some());
+        self.cells
+            .list(range, prefix, after, now)
+            .cloned()
+            .merge(self.parked_names(range, prefix, after).filter(is_live))
+    }
+
+    /// Returns the keys of the range whose timeouts are due at `now`, the earliest first.
+    pub(crate) fn due_keys(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = Key> {
+        self.cells.due(now, range).cloned().merge(self.parked_due(now, range)).map(|(_, key)| key)
+    }
+
+    pub(crate) fn next_parked_deadline(&self, range: HashRange) -> Option<LogTime> {
+        self.parked_due(LogTime::from_millis(u64::MAX), range).next().map(|(deadline, _)| deadline)
+    }
+
+    /// Returns the parked keys of one generation of an account.
+    pub(crate) fn parked_keys_of<'a>(&'a self, account: &'a str, generation: u64) -> impl Iterator<Item = Key> {
+        let own = self.own_range().filter(|_| self.cells.parked.tally.has(&(Key::new(account), generation)));
+        own.into_iter().flat_map(|own| self.parked_names(own, account, None)).filter(move |key| {
+            K::account(key.as_str()) == Some(account)
+                && self.summary(key.as_str()).is_some_and(|summary| summary.label.generation == generation)
+        })
+    }
+
+    /// Adds the parked keys that the shard serves to the counts of their accounts.
+    pub(crate) fn count_parked_accounts(&self, counts: &mut BTreeMap<String, u64>) {
+        let mut served = self.cells.parked.clone();
+        if let Phase::Frozen { transfer, .. } = self.ownership.phase() {
+            served.add(&self.parked_in(transfer.range), -1);
+        }
+        served.tally.accounts().for_each(|(account, count)| *counts.entry(account.to_owned()).or_default() += count);
+    }
+
+    /// Returns how many parked keys of a move's range were counted so far.
+    pub(crate) fn leaving_parked_keys(&self) -> u64 {
+        self.parking.leaving.as_ref().map_or(0, |leaving| leaving.totals.keys)
+    }
+
+    /// Returns where the parked keys are, as `(hash, keys, bytes)`, sorted by hash.
+    pub(crate) fn parked_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
+        let (keys, bytes) = (self.cells.parked.keys, self.cells.parked.bytes);
+        if keys > MAX_WEIGHED_KEYS {
+            let (lower, width) = (range.lower().0, u64::from(range.upper().0 - range.lower().0));
+            let part = |whole: u64, at: u64| (u128::from(whole) * u128::from(at) / u128::from(MAX_WEIGHED_KEYS)) as u64;
+            let share = |whole, at| part(whole, at + 1) - part(whole, at);
+            let point = |at| (KeyHash(lower + part(width, at) as u32), share(keys, at), share(bytes, at));
+            return (0..MAX_WEIGHED_KEYS).map(point).collect();
+        }
+        let (start, end) = layout::records_of(range);
+        let rows = layout::summaries(&self.table, &start, &end);
+        let parked = rows.filter(|(hash, key, _)| self.cells.get(*hash, key.as_str()).is_none());
+        parked.take(keys as usize).map(|(hash, _, summary)| (hash, 1, summary.weight)).collect()
+    }
+
+    pub(crate) fn has_parked(&self) -> bool {
+        K::PARKS && self.cells.parked.keys > 0
+    }
+
+    fn summary(&self, key: &str) -> Option<Summary> {
+        Summary::find(&self.table, KeyHash::of(key), key)
+    }
+
+    fn parked_clients(&self, key: &str) -> Option<Arc<KeyClients>> {
+        self.cells.parked.has_clients.then(|| layout::load_clients(&self.table, KeyHash::of(key), key))?.map(Arc::new)
+    }
+
+    fn parked_names(
+        &self,
+        range: HashRange,
+        prefix: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = Key> + use<'_, K> {
+        let names = self.has_parked().then(|| layout::names(&self.table, prefix, after));
+        names.into_iter().flatten().filter(move |key| {
+            let hash = KeyHash::of(key.as_str());
+            range.contains(hash) && self.cells.get(hash, key.as_str()).is_none()
+        })
+    }
+
+    fn parked_due(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = (LogTime, Key)> {
+        let due = self.has_parked().then(|| Index::Deadlines.due(&self.table, now));
+        due.into_iter().flatten().filter(move |(_, key)| range.contains(KeyHash::of(key.as_str())))
+    }
+}
