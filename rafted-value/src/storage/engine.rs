@@ -90,3 +90,6 @@ pub(crate) struct CacheStats {
     pub(crate) hits: u64,
     pub(crate) misses: u64,
 }
+
+#[cfg(test)]
+mod tests;

@@ -87,7 +87,14 @@ const HTTP_AND_JSON: &[&str] = &[
     "xtask/",
 ];
 
-const DEPENDENCY_RULES: [DependencyRule; 4] = [
+const DEPENDENCY_RULES: [DependencyRule; 6] = [
+    // Manifests and code spell this crate's name differently.
+    DependencyRule { dependency: "lsm-tree", allowed: &["rafted-value/Cargo.toml"], free_in_tests: false },
+    DependencyRule {
+        dependency: "lsm_tree",
+        allowed: &["rafted-value/src/storage/engine/lsm.rs"],
+        free_in_tests: false,
+    },
     DependencyRule { dependency: "openraft", allowed: &["rafted-value/", "xtask/bench/"], free_in_tests: false },
     DependencyRule { dependency: "quinn", allowed: &["batched-comm/", "xtask/bench/"], free_in_tests: false },
     DependencyRule { dependency: "axum", allowed: HTTP_AND_JSON, free_in_tests: true },
@@ -275,6 +282,8 @@ mod tests {
             ("a/src/x.rs", "//! A.\nuse openraft::X;", "a/src/x.rs:2: `openraft`"),
             ("a/tests/x.rs", "//! A.\nuse openraft;", "a/tests/x.rs:2: `openraft`"),
             ("rafted-value/src/x.rs", "//! A.\nuse openraft::X;", ""),
+            ("rafted-value/src/x.rs", "//! A.\nuse lsm_tree::X;", "rafted-value/src/x.rs:2: `lsm_tree`"),
+            ("a/Cargo.toml", "[dependencies]\nlsm-tree.workspace = true", "a/Cargo.toml:2: `lsm-tree`"),
             ("raft-kv/src/x.rs", "//! A.\nuse crate::openraft_types;", ""),
             ("a/src/x.rs", "//! A.\nfn a(b: quinn::C) {}", "a/src/x.rs:2: `quinn`"),
             ("a/src/x.rs", "//! A.\nfn a() { serde_json::b() }", "a/src/x.rs:2: `serde_json`"),

@@ -221,7 +221,7 @@ impl OpenTree {
             loop {
                 let levels = self.tree.current_version();
                 let mut history = self.tree.get_version_history_lock();
-                // Without this call, the library keeps old versions and their files. The next call repeats the work.
+                // Without this call, a write leaves its old version behind. If the call fails, the next one retries.
                 if let Err(error) = history.maintenance(&self.dir, NEWEST) {
                     tracing::warn!(dir = %self.dir.display(), %error, "cannot remove an old version of a table");
                 }
@@ -343,7 +343,8 @@ impl LsmFiles {
         if let Err(error) = undone.and_then(|()| self.publish()) {
             open.is_broken.store(true, Ordering::Release);
             // The outcome is unknown, so the error must not look transient.
-            return Err(if disk::is_transient(&error) { named(&open.dir, io::Error::other(error)) } else { error });
+            let kind = if disk::is_transient(&error) { ErrorKind::Other } else { error.kind() };
+            return Err(io::Error::new(kind, format!("cannot undo a change of {}: {error}", open.dir.display())));
         }
         drop(changing);
         result.or_else(|error| open.remove_orphans(first_id).and(Err(error)))
@@ -516,9 +517,13 @@ fn call<T>(path: &Path, run: impl FnOnce() -> lsm_tree::Result<T>) -> io::Result
 
 /// Adds `path` to an error. A file that is missing or too short counts as damaged.
 fn named(path: &Path, error: io::Error) -> io::Error {
+    // "Too many open files" is recognized by its code, which an error with a path cannot have. Errors of the library's
+    // temporary files have already lost their code in this way, so take it from the text.
+    let code = |text: &str| text.split_once("(os error ")?.1.split_once(')')?.0.parse().ok();
+    if let Some(plain) = code(&error.to_string()).map(io::Error::from_raw_os_error).filter(disk::is_out_of_files) {
+        return plain;
+    }
     match error.kind() {
-        // This error is recognized by its code, which a new error would not have.
-        _ if disk::is_out_of_files(&error) => error,
         ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData => damaged(path, error),
         kind => io::Error::new(kind, format!("{}: {error}", path.display())),
     }
@@ -556,4 +561,15 @@ fn checksum(mut reader: impl Read) -> io::Result<u128> {
     let mut writer = ChecksummedWriter::new(io::sink());
     io::copy(&mut reader, &mut writer)?;
     Ok(writer.checksum().into_u128())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_open_files_is_recognized_inside_another_error() {
+        let wrapped = io::Error::other(format!("{} at path \".tmp\"", io::Error::from(rustix::io::Errno::MFILE)));
+        assert!(disk::is_out_of_files(&named(Path::new("table"), wrapped)));
+    }
 }
