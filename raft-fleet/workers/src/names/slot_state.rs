@@ -51,19 +51,32 @@ impl SlotState {
         Some(record)
     }
 
-    /// Merges the state of another node. The order in which states are merged makes no difference.
+    /// Merges the state of another node. Both nodes get the same result if they merge each other's states. If both
+    /// states have a record of a name, one of the two records remains.
+    ///
+    /// Each state may count the other's registration as ended. For example, registration A loses against B on one node.
+    /// Meanwhile, another node restarts A's worker with a higher token, so B loses against A there. Following both
+    /// histories would free a name that no caller has unregistered. So in this case, the greater run keeps the name.
     pub(crate) fn merge(&mut self, other: &SlotState) -> Merged {
         let mut merged = Merged::default();
-        let has =
-            |name: &Name, record: &Record| other.records.get(name).is_some_and(|theirs| theirs.origin == record.origin);
-        self.records.retain(|name, record| {
-            let stays = has(name, record) || !other.history.knows(record.origin);
+        let mut reinstated = Vec::new();
+        self.records.retain(|name, ours| {
+            let stays = match other.records.get(name) {
+                _ if !other.history.knows(ours.origin) => true,
+                Some(theirs) if theirs.origin == ours.origin => true,
+                Some(theirs) if self.history.knows(theirs.origin) => {
+                    reinstated.extend((theirs.run > ours.run).then(|| (name.clone(), theirs.clone())));
+                    ours.run >= theirs.run
+                }
+                _ => false,
+            };
             if !stays {
                 merged.changed.push(name.clone());
-                merged.lost.push((name.clone(), record.run));
+                merged.lost.push((name.clone(), ours.run));
             }
             stays
         });
+        self.records.append(reinstated.into_iter().collect());
         for (name, record) in other.records.iter() {
             self.claim(name, record, &mut merged);
         }
@@ -169,6 +182,31 @@ mod tests {
             assert_eq!(here.records.get("a").map(|record| record.run), expected, "{what}");
             here.merge(&two);
             assert_eq!(here, there, "{what}: twice");
+        }
+    }
+
+    #[test]
+    fn no_order_of_merges_loses_a_name_that_was_registered_twice() {
+        // The first registration has two runs. One is older than the second registration's run, and one is newer.
+        let (first, second, restarted) = (run(3, 46), run(1, 49), run(4, 50));
+        let records = [(first, first), (second, second), (first, restarted)];
+        let mut reachable = records.map(|(origin, run)| state(&[("a", origin, run)], &[])).to_vec();
+        let mut next = 0;
+        while let Some(one) = reachable.get(next).cloned() {
+            for two in reachable.clone() {
+                let (mut here, mut there) = (one.clone(), two.clone());
+                let merged = here.merge(&two);
+                there.merge(&one);
+                assert_eq!(here, there);
+                let winner = here.records.get("a").unwrap_or_else(|| panic!("lost by {one:?} and {two:?}")).run;
+                for run in [&one, &two].map(|state| state.records.get("a").unwrap().run) {
+                    assert_eq!(merged.lost.contains(&("a".into(), run)), run != winner);
+                }
+                if !reachable.contains(&here) {
+                    reachable.push(here);
+                }
+            }
+            next += 1;
         }
     }
 

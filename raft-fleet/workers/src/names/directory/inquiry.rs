@@ -167,6 +167,12 @@ impl Inquiry {
         }
     }
 
+    /// Withdraws the confirmation of a run that has ended. If a later report brings the run's record back, that record
+    /// counts as stale.
+    pub(super) fn has_ended(&mut self, run: Run) {
+        self.confirmed.remove(&run);
+    }
+
     /// Schedules a slot to be cleaned up again. This is needed if another node reports more records after the cleanup
     /// has begun.
     pub(super) fn reopen(&mut self, slot: Slot) {

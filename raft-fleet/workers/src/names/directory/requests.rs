@@ -327,7 +327,23 @@ impl Directory {
         }
     }
 
+    /// Restarts a worker whose run got its name back after it was ordered to end. A late report can cause this (see
+    /// [`SlotState::merge`]). If the name is busy, the restart follows when its task has finished.
+    fn restart_reinstated(&mut self, name: &Name, ended: Run) {
+        let slot = Slot::of(name);
+        let state = self.states.get_mut(slot).filter(|_| self.nodes.is_open(slot));
+        let record = state.and_then(|state| state.records.get_mut(name));
+        let Some(record) = record.filter(|record| record.run == ended && record.args.is_some()) else { return };
+        record.run.host = NO_HOST;
+        if !self.tasks.is_busy(name) {
+            let record = record.clone();
+            self.reconcile_name(name.clone(), record);
+        }
+    }
+
     pub(super) fn has_ended(&mut self, name: &Name, ended: Run) {
+        self.inquiry.has_ended(ended);
+        self.restart_reinstated(name, ended);
         let Some(then) = self.tasks.ended(self.nodes.mode, name, ended) else { return };
         let mut next = None;
         match then {

@@ -2,6 +2,7 @@
 //! reproduce a bug that was found by the simulation or in a real cluster. In these tests, messages arrive immediately.
 //! A name's *registrar* is the node that owns it, and a *copy* is a replica on another node.
 
+mod conflicts;
 mod inspection;
 mod work;
 

@@ -1,0 +1,57 @@
+//! Tests a name that was registered on both sides of a network partition. The partition heals in steps, so different
+//! nodes resolve the conflict, and they choose different winners.
+
+use super::*;
+
+#[test]
+fn the_newest_worker_is_left_if_two_registrars_have_chosen_different_winners() {
+    let mut nodes = Cluster::new(4);
+    for side in [[0, 1], [2, 3]] {
+        nodes.list(&side);
+        assert!(matches!(nodes.register("a", b""), Answer::Registered(_)));
+    }
+    // The second registration wins on these nodes, because its run is newer.
+    nodes.list(&[0, 2]);
+    // Restart the first registration's worker, which then wins on the other two nodes.
+    nodes.list(&[1]);
+    let Run { token, host } = nodes.find("a").unwrap();
+    nodes.running.remove(&("a".into(), Run { token, host }));
+    nodes.events.push_back((1, Event::Ended { name: "a".into(), token, again: true }));
+    nodes.work();
+    nodes.list(&[1, 3]);
+    let newest = nodes.find("a");
+
+    nodes.list(&[0, 1, 2, 3]);
+    assert_eq!(nodes.runs("a"), [1]);
+    assert_eq!(nodes.find("a"), newest);
+}
+
+#[test]
+fn a_worker_is_restarted_if_it_wins_after_it_was_ordered_to_end() {
+    for (is_on_registrar, is_still_ending) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut nodes = Cluster::new(3);
+        let (name, slot, [registrar, other, late]) = (Name::from("a"), Slot::of("a"), nodes.nodes_of("a"));
+        let hosts = if is_on_registrar { [other, registrar] } else { [registrar, other] };
+        let [older, newer] = hosts.map(|host| {
+            nodes.list(&[host]);
+            nodes.register("a", b"");
+            nodes.directories[host].states.record("a").unwrap().clone()
+        });
+        // The older worker has won on its own host. The newer worker has won on the node that reports late.
+        for (node, winner, loser) in [(hosts[0], &older, &newer), (late, &newer, &older)] {
+            let state = nodes.directories[node].states.get_or_insert_with(slot, SlotState::default);
+            state.put(name.clone(), winner.clone());
+            state.history.add(loser.origin);
+        }
+        (nodes.muted, nodes.holds) = (Some(late), is_still_ending);
+        nodes.list(&[0, 1, 2]);
+        assert_eq!(nodes.runs("a"), [hosts[0]]);
+
+        nodes.muted = None;
+        nodes.pass(Duration::from_secs(1));
+        nodes.release();
+        nodes.pass(Duration::from_secs(1));
+        assert_eq!(nodes.runs("a"), [registrar], "on registrar: {is_on_registrar}, ending: {is_still_ending}");
+        assert!(nodes.find("a") > Some(newer.run));
+    }
+}
