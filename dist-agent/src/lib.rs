@@ -45,7 +45,7 @@ pub mod requests {
     pub use dist_agent_core::error::IdempotencyKey;
     pub use dist_agent_core::listeners::listening::ListenRequest;
     pub use dist_agent_core::methods::context::{Sent, Timer};
-    pub use dist_agent_core::quotas::client::Quota;
+    pub use dist_agent_core::quotas::client::{Quota, QuotaBytes};
     pub use raft_kv::request::KeyChange;
 }
 

@@ -73,7 +73,7 @@ codes! {
     TooLarge = 413 "too_large",
     /// The value has a `Content-Encoding`.
     UnsupportedEncoding = 415 "unsupported_encoding",
-    /// The quota has no room for another agent.
+    /// The quota has no room for another agent, or for more bytes.
     QuotaLimitReached = 429 "quota_limit_reached",
     /// The agent gets more requests than its rate limit allows.
     RateLimited = 429 "rate_limited",

@@ -207,14 +207,14 @@ impl Agents {
         registry.use_clock(kv.fleet().store().clock().clone());
         make_quota_group(kv.fleet(), &config).await;
         let keyspace = make_keyspace(&kv, &config).await;
-        let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME));
+        let source = Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() };
+        let nodes = Arc::new(Nodes::new(source));
+        let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME), nodes.clone());
         let node = kv.fleet().name().as_str();
         let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
         data_limit::enforce(&mut tasks, &kv, &config);
         supervise(&mut tasks, node, "message sweeper", &registry.evicted_messages, |kept| kept.sweep_regularly());
-        let nodes =
-            Nodes::new(Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() });
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);
         let Inner { keyspace, quotas, report_health, .. } = &*agents.inner;
@@ -271,9 +271,9 @@ impl Agents {
     /// Like [`Agents::connect`], but uses a client that you have configured yourself; see
     /// [`raft_fleet::Client::builder`].
     pub fn from_client(client: raft_kv::Client) -> Self {
-        let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME));
+        let nodes = Arc::new(Nodes::new(Source::Client(client.fleet().clone())));
+        let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME), nodes.clone());
         let mut tasks = manage_quotas(client.fleet().name().as_str(), &quotas);
-        let nodes = Nodes::new(Source::Client(client.fleet().clone()));
         let keyspace = client.keyspace(AGENTS_KEYSPACE);
         let counts = Arc::<RequestCounts>::default();
         let reporting = (client.fleet().clone(), counts.clone());
@@ -286,7 +286,7 @@ impl Agents {
     fn new(
         keyspace: Keyspace<AgentCell>,
         quotas: Quotas,
-        nodes: Nodes,
+        nodes: Arc<Nodes>,
         registry: Arc<Registry>,
         counts: Arc<RequestCounts>,
         access: Access,
@@ -295,7 +295,7 @@ impl Agents {
             keyspace,
             registry,
             quotas,
-            nodes: Arc::new(nodes),
+            nodes,
             recent: ActiveAgents::default(),
             limiter: Limiter::new(DEFAULT_RATE),
             counts,

@@ -9,4 +9,5 @@ pub mod text_file;
 pub mod compressed;
 pub mod duration;
 pub mod rate;
+pub mod size;
 pub mod own_name;

@@ -1,4 +1,4 @@
-//! Quotas, which limit the number of agents of each tenant.
+//! Quotas, which limit the number and the size of the agents of each tenant.
 //!
 //! `state` defines the replicated state of the quota group, the Raft group that manages all quotas. The other modules
 //! run on each node: `client` sends requests to the group, `cache` caches quotas, and `reservations` holds slots. A

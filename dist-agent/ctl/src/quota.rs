@@ -1,5 +1,5 @@
-//! `ctl quota`: lists, reads, creates, changes and deletes quotas. A quota is a tenant with a limit on its number of
-//! agents.
+//! `ctl quota`: lists, reads, creates, changes and deletes quotas. A quota is a tenant with limits on the number and
+//! the size of its agents.
 
 use dist_agent_api::bodies::{Limits, ListedQuota, QuotaListQuery, QuotaRow};
 use dist_agent_api::{Code, routes};
@@ -14,11 +14,13 @@ pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, Ctl
     match command {
         QuotaCommand::List => list(client),
         QuotaCommand::Get { quota } => Ok(client.ask(&routes::QUOTA.at(&[quota]))?.shown(|row| table(&[row]))),
-        QuotaCommand::Put { quota, limit: Limit(limit), rate_limit } => {
+        QuotaCommand::Put { quota, limit: Limit(limit), rate_limit, max_bytes } => {
+            let max_bytes = max_bytes.map(|Limit(bytes)| bytes);
             let rate_limit = rate_limit.as_ref().map(rate::show);
-            client.ask(&routes::PUT_QUOTA.at(&[quota]).json(&Limits { limit: *limit, rate_limit }))?;
+            client.ask(&routes::PUT_QUOTA.at(&[quota]).json(&Limits { limit: *limit, rate_limit, max_bytes }))?;
             let limit = limit.map_or("any number of".to_owned(), |limit| format!("up to {limit}"));
-            Ok(Answer::message(format!("{quota} allows {limit} agents")))
+            let size = max_bytes.flatten().map(|bytes| format!(", with {bytes} bytes in all")).unwrap_or_default();
+            Ok(Answer::message(format!("{quota} allows {limit} agents{size}")))
         }
         QuotaCommand::Delete { quota } => {
             client.ask(&routes::DELETE_QUOTA.at(&[quota]))?;
@@ -57,8 +59,9 @@ fn listed(client: &Client, details: bool) -> Result<Vec<ListedQuota>, CtlError> 
 }
 
 fn table(quotas: &[QuotaRow]) -> String {
-    let row = |QuotaRow { quota, limit, rate_limit, count }: &QuotaRow| {
-        vec![json!(quota), limit.map_or(json!("unlimited"), Value::from), json!(rate_limit), json!(count)]
+    let shown = |limit: &Option<u64>| limit.map_or(json!("unlimited"), Value::from);
+    let row = |QuotaRow { quota, limit, rate_limit, count, bytes, max_bytes }: &QuotaRow| {
+        vec![json!(quota), shown(limit), json!(rate_limit), json!(count), json!(bytes), shown(max_bytes)]
     };
-    render(&["quota", "limit", "rate_limit", "count"], quotas.iter().map(row).collect())
+    render(&["quota", "limit", "rate_limit", "count", "bytes", "max_bytes"], quotas.iter().map(row).collect())
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster};
+use crate::support::{Client, Cluster, without_bytes};
 
 #[test]
 fn every_endpoint_answers_as_the_interface_says() {
@@ -72,10 +72,11 @@ fn quotas(client: &Client) {
     let refused = client.put("/v1/quotas/small", &utf_16[2..]).expect_error(400, "invalid_request").json();
     assert!(refused["message"].as_str().unwrap().contains("UTF-8"), "{refused}");
     assert_eq!(
-        client.get("/v1/quotas/small").json(),
+        without_bytes(client.get("/v1/quotas/small").json()),
         json!({"quota": "small", "limit": 7, "rate_limit": null, "count": 0})
     );
-    assert_eq!(client.get("/v1/quotas/q").json(), json!({"quota": "q", "limit": null, "rate_limit": null, "count": 0}));
+    let unlimited = without_bytes(client.get("/v1/quotas/q").json());
+    assert_eq!(unlimited, json!({"quota": "q", "limit": null, "rate_limit": null, "count": 0}));
     assert_eq!(client.get("/v1/quotas").json(), json!({"quotas": ["default", "q", "small"]}));
     pages(client, "/v1/quotas", "quotas", Value::clone, &["default", "q", "small"].map(Value::from));
     for body in ["", "{}", "{\"limit\": -1}", "{\"limit\": \"1\"}", "{\"limit\": 1, \"more\": 2}", "limit"] {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::{Client, Cluster, START, head, program, until};
+use crate::support::{Client, Cluster, START, head, program, until, without_bytes};
 
 /// Runs `ctl` with `input` as its standard input. Returns its exit code, its standard output, and its standard error.
 fn ctl(client: &Client, arguments: &[&str], input: &[u8]) -> (i32, Vec<u8>, String) {
@@ -34,7 +34,7 @@ fn the_default_quota_exists_and_is_not_recreated_after_its_deletion() {
     let mut cluster = Cluster::start(1, false, &[]);
     let client = cluster.client(0).clone();
     let quota = json!({"quota": "default", "limit": null, "rate_limit": null, "count": 0});
-    assert_eq!(client.get("/v1/quotas/default").expect(200).json(), quota);
+    assert_eq!(without_bytes(client.get("/v1/quotas/default").expect(200).json()), quota);
     client.post("/v1/agents/default/counter/c1/command", "{\"add\": 1}").expect(200);
     client.delete("/v1/quotas/default").expect(204);
     cluster.nodes[0].kill();

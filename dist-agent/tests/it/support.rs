@@ -374,3 +374,9 @@ impl Client {
         self.put(&format!("/v1/quotas/{quota}"), format!("{{\"limit\": {limit}}}")).expect(204);
     }
 }
+
+/// Removes the field `bytes` from a quota. In a new cluster, it is missing for a moment.
+pub fn without_bytes(mut quota: Value) -> Value {
+    quota.as_object_mut().unwrap().remove("bytes");
+    quota
+}

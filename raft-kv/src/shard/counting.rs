@@ -1,5 +1,7 @@
 //! Reads a shard's counts of keys (`tally.rs`), and finds the keys behind a count.
 
+use itertools::Itertools;
+
 use super::Shard;
 use super::archive::Key;
 use super::tally::Tally;
@@ -14,18 +16,24 @@ impl<K: KeyedValue> Shard<K> {
         Tally { cells, batches: self.cells.batches.clone() }
     }
 
-    /// Returns the keys of one generation of an account, in no particular order. Finds only keys that begin with the
-    /// account's name.
-    pub fn keys_of<'a>(&'a self, account: &'a str, generation: u64) -> impl Iterator<Item = String> {
-        let name = (Key::new(account), generation);
+    /// Returns the keys of one generation of an account that begin with `prefix` and come after `after`, in order.
+    /// The account is the one that `prefix` would have as a key.
+    pub fn keys_of<'a>(
+        &'a self,
+        prefix: &'a str,
+        generation: u64,
+        after: Option<&'a str>,
+    ) -> impl Iterator<Item = String> {
+        let account = K::account(prefix);
+        let name = (Key::new(account.unwrap_or_default()), generation);
+        let parked = self.cells.parked.tally.has(&name).then(|| self.parked_keys_of(prefix, generation, after));
         let cells = self.cells.cells().filter(move |(_, cell)| cell.keys.tally.has(&name));
-        let in_cells =
-            cells.flat_map(move |(_, cell)| cell.keys.records(account, None)).filter_map(move |(key, record)| {
-                let is_found =
-                    K::account(key.as_str()) == Some(account) && record.value.label().generation == generation;
-                is_found.then(|| key.clone())
-            });
-        in_cells.chain(self.parked_keys_of(account, generation)).map(|key| key.as_str().to_owned())
+        let in_cells = cells.map(move |(_, cell)| {
+            let records = cell.keys.records(prefix, after);
+            records.filter(move |(_, record)| record.value.label().generation == generation).map(|(key, _)| key.clone())
+        });
+        let keys = in_cells.kmerge().merge(parked.into_iter().flatten());
+        keys.filter(move |key| K::account(key.as_str()) == account).map(|key| key.as_str().to_owned())
     }
 }
 
@@ -106,7 +114,11 @@ mod tests {
         }
         assert!(shard.cells.count() > 2);
         for ((account, generation), (all, _)) in sums {
-            assert_eq!(shard.keys_of(&account, generation).count(), all as usize, "{account} {generation}");
+            let prefix = format!("{account}/");
+            let keys: Vec<_> = shard.keys_of(&prefix, generation, None).collect();
+            assert!(keys.len() == all as usize && keys.is_sorted(), "{account} {generation}");
+            let half = keys.len() / 2;
+            assert_eq!(shard.keys_of(&prefix, generation, Some(&keys[half])).collect::<Vec<_>>(), keys[half + 1..]);
         }
     }
 

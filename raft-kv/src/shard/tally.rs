@@ -195,12 +195,20 @@ impl Tally {
             gone.0.iter().for_each(|(name, count)| add(name, -1, count));
         }
         changes.retain(|_, change| *change != KeyCount::default());
-        for difference in earlier.batches.0.diff(&self.batches.0) {
-            if let DiffItem::Add(_, batch) | DiffItem::Update { new: (_, batch), .. } = difference {
-                changes.entry((batch.account.as_str(), batch.generation)).or_default();
-            }
+        for account in self.grown_batches_since(earlier) {
+            changes.entry(account).or_default();
         }
         changes
+    }
+
+    /// Returns the account and the generation of each batch that has grown since the tally `earlier`.
+    pub fn grown_batches_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = (&'a str, u64)> {
+        earlier.batches.0.diff(&self.batches.0).filter_map(|difference| match difference {
+            DiffItem::Add(_, batch) | DiffItem::Update { new: (_, batch), .. } => {
+                Some((batch.account.as_str(), batch.generation))
+            }
+            DiffItem::Remove(..) => None,
+        })
     }
 
     /// Returns the recent batches with these numbers, as `(number, generation, keys)`. `keys` counts the keys that this

@@ -60,6 +60,9 @@ requests! {
         /// The default for the header `X-Rate-Limit`, such as `100,30`.
         #[schemars(pattern(RATE_PATTERN))]
         rate_limit?: String,
+        /// The maximum size of all agents, in bytes; null means unlimited. Without this field, the limit is kept.
+        #[serde(default, deserialize_with = "even_null")]
+        max_bytes?: Option<u64>,
     }
 }
 
@@ -139,7 +142,13 @@ answers! {
     GivenUp { given_up: u64 }
     QuotaList { quotas: Vec<ListedQuota>, next?: String }
     #[schemars(rename = "Quota")]
-    QuotaRow { limit: Option<u64>, quota: String, rate_limit: Option<String>, count: u64 }
+    QuotaRow {
+        limit: Option<u64>, quota: String, rate_limit: Option<String>, count: u64,
+        /// The size of all agents. In an upgraded cluster, it is missing until the upgrade is released.
+        bytes?: u64,
+        /// The limit for `bytes`, if there is one.
+        max_bytes?: u64,
+    }
 }
 
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]

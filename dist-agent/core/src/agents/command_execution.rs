@@ -21,10 +21,11 @@ use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
 use crate::effects::outbox::EffectId;
 use crate::effects::{EffectKind, VersionedCommand};
-use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
+use crate::error::cause::{ASK_ANOTHER_NODE, Cause, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::LOSSLESS_FORMS;
 use crate::id::AgentId;
+use crate::quotas::cache::{Room, Terms};
 use crate::quotas::client::SlotAnswer;
 use crate::quotas::reservations::{PoolName, Slot};
 use crate::versions::nodes::{ClusterModules, UPGRADE_HOLD};
@@ -60,7 +61,7 @@ pub(crate) struct CommandExecution<'a> {
     key: Option<IdempotencyKey>,
     caller: Caller,
     effect: Option<Box<SentEffect>>,
-    /// While a node is full, the error for this command in case it would add data.
+    /// While a node or the quota is full, the error for this command in case it would add data.
     full: Option<Box<AgentError>>,
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
@@ -210,6 +211,10 @@ impl<'a> CommandExecution<'a> {
             &self.caller,
             &self.agents.registry.public_sinks,
         )?;
+        if let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) {
+            key.check_keep(&self.agents.nodes, self.timeout).await?;
+            self.timeout = self.left();
+        }
         let published = self.agents.nodes.published();
         if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
             Box::pin(self.check_cluster()).await?;
@@ -225,7 +230,11 @@ impl<'a> CommandExecution<'a> {
         // The first attempt gets the full timeout, which saves reading the clock.
         let mut left = self.timeout;
         while !left.is_zero() {
-            let incarnation = self.agents.quotas.incarnation(self.id.quota(), left).await.map_err(as_not_happened)?;
+            let incarnation = {
+                let terms = self.agents.quotas.terms(self.id.quota(), left).await.map_err(as_not_happened)?;
+                self.check_quota(&terms);
+                terms.incarnation
+            };
             let range = match self.agents.keyspace.range_of(self.id.as_stored()) {
                 Some(range) => range,
                 None => Box::pin(self.find_range()).await?,
@@ -309,10 +318,7 @@ impl<'a> CommandExecution<'a> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
         let Err(full) = nodes.published().check_room() else { return Ok(()) };
-        // An effect (a command from another agent) runs even while a node is full. The effect may be a retry of one
-        // that has already run, and the target agent detects such duplicates for only a day. If the retries were
-        // refused for that long, the effect's outcome would become unknown.
-        if self.is_from_effect() || self.module.runs_when_full(&self.command) {
+        if self.runs_when_full() {
             return Ok(());
         }
         let published = nodes.published();
@@ -325,6 +331,24 @@ impl<'a> CommandExecution<'a> {
             Some(key) if key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await => Ok(()),
             _ => Err(full),
         }
+    }
+
+    /// If the quota has reached its byte limit, prevents the command from adding data.
+    fn check_quota(&mut self, terms: &Terms) {
+        // An earlier attempt may have seen other terms.
+        self.full.take_if(|full| Cause::of(full) == Some(Cause::QuotaFull));
+        if let (Room::Full { bytes, max_bytes }, None) = (terms.room, &self.full)
+            && !self.runs_when_full()
+        {
+            self.full = Some(Box::new(AgentError::quota_full(self.id.quota(), bytes, max_bytes)));
+        }
+    }
+
+    /// Whether the command may add data even while a node or its quota is full. An effect (a command from another
+    /// agent) may. It may be a retry of one that has already run, and the target agent detects such duplicates for only
+    /// a day. If the retries were refused for that long, the effect's outcome would become unknown.
+    fn runs_when_full(&self) -> bool {
+        self.is_from_effect() || self.module.runs_when_full(&self.command)
     }
 
     /// A built-in module may have a version that earlier releases of dist-agent cannot read. While the cluster can be

@@ -3,7 +3,8 @@
 //! leads. The reporter also deletes the agents of deleted quotas.
 //!
 //! The shard counts its agents as they come and go (`raft_kv::Tally`), so the reporter reads no agents. Its first
-//! report on a shard lists all quotas. Later reports list only those that have changed.
+//! report on a shard lists all quotas. Later reports list only those that have changed. A report also states the bytes
+//! of each quota (`shard_usage.rs`).
 //!
 //! The quota group answers each report with the shard's *pending work*, which has two parts. The first part lists
 //! *reservations*. A reservation is a batch of granted slots, and has an expiry time. The shard must still report how
@@ -28,7 +29,7 @@ use std::future::IntoFuture as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use raft_kv::{Keyspace, Kv, LedShard, Tenure, run_blocking};
@@ -39,8 +40,10 @@ use tokio::time::Instant;
 use self::shard_usage::{QuotaId, ShardUsage};
 use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, AgentCommand};
 use crate::error::AgentError;
-use crate::quotas::client::{Quotas, Reported};
+use crate::forms::QUOTA_BYTES_FORMS;
+use crate::quotas::client::{ByteForms, Quotas, Reported};
 use crate::quotas::state::{PendingWork, ShardReport};
+use crate::versions::nodes::Nodes;
 
 /// How often a node checks its shards.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,6 +51,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a node fetches the pending work of its shards, such as unused reservations and deleted quotas. Without
 /// this sweep, a shard that sends no reports would never learn of new work.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a shard reports some of the quotas whose bytes have changed only a little.
+const TURN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pauses after reports that have failed.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -60,9 +66,9 @@ const STALE_AFTER: Duration = Duration::from_secs(30);
 const EXPIRY_MARGIN_MILLIS: u64 = 200;
 
 /// The maximum number of concurrent `Drop` commands per shard. They delete the agents of deleted quotas.
-const DROPS_AT_ONCE: usize = 128;
+const DROPS_AT_ONCE: usize = 256;
 /// The maximum number of agents that one search of a shard finds for deletion.
-const DROPS_PER_SEARCH: usize = 10_000;
+const DROPS_PER_SEARCH: usize = if cfg!(test) { 10 } else { 10_000 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -85,6 +91,7 @@ pub(crate) struct QuotaReporter {
     health: ReportHealth,
     shards: Vec<ShardReporter>,
     next_sweep: Instant,
+    next_turn: Instant,
 }
 
 /// The reporter's state for one shard, during one *tenure*. A tenure is the range of keys that the shard owns, with a
@@ -103,12 +110,26 @@ struct ShardReporter {
     backoff: Backoff,
     not_before: Instant,
     /// The task that deletes agents, if there is one.
-    dropping: JoinSet<()>,
+    dropping: JoinSet<Cursors>,
+}
+
+/// For deleted quotas, the key after which the next search continues. Deleted keys stay in the files for a while, so a
+/// search from the start would get slower with each deletion.
+type Cursors = HashMap<QuotaId, String>;
+
+impl ByteForms for Nodes {
+    fn are_written(&self) -> bool {
+        self.published().writes_forms(QUOTA_BYTES_FORMS)
+    }
+
+    fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), AgentError>> {
+        Box::pin(self.require_forms(QUOTA_BYTES_FORMS, "a limit on the bytes of a quota", timeout))
+    }
 }
 
 impl QuotaReporter {
     pub(crate) fn new(kv: Kv, keyspace: Keyspace<AgentCell>, quotas: Quotas, health: ReportHealth) -> Self {
-        Self { kv, keyspace, quotas, health, shards: Vec::new(), next_sweep: Instant::now() }
+        Self { kv, keyspace, quotas, health, shards: Vec::new(), next_sweep: Instant::now(), next_turn: Instant::now() }
     }
 
     pub(crate) async fn run(mut self) {
@@ -122,6 +143,12 @@ impl QuotaReporter {
             let is_new = self.shards.iter().any(|shard| shard.pending.is_none());
             if is_new || (!self.shards.is_empty() && now >= self.next_sweep) {
                 self.sweep().await;
+            }
+            if now >= self.next_turn {
+                self.next_turn = now + TURN_INTERVAL;
+                if self.quotas.counts_bytes() {
+                    self.shards.iter_mut().for_each(|shard| shard.usage.take_turn());
+                }
             }
             let (mut shards, now) = (std::mem::take(&mut self.shards), Instant::now());
             self.shards = run_blocking(move || {
@@ -210,13 +237,12 @@ impl ShardReporter {
         self.end_agents(keyspace);
         let Some(report) = self.due.take() else { return };
         let mark = report.mark();
-        let reported = match quotas.report(report, self.usage.bases(), TIMEOUT).await {
-            Ok(Reported::NeedsOldFormat) => self.report_in_old_format(quotas).await,
-            reported => reported,
-        };
+        let reported = quotas.report(report, self.usage.bases(), TIMEOUT).await;
+        let is_old_format = matches!(reported, Ok(Reported::NeedsOldFormat));
+        let reported = if is_old_format { self.report_in_old_format(quotas).await } else { reported };
         match reported {
             Ok(Reported::Accepted(pending)) => {
-                self.usage.accepted(mark);
+                self.usage.accepted(mark, is_old_format);
                 (self.pending, self.failing, self.backoff) = (Some(pending), None, BACKOFF);
             }
             Ok(Reported::Refused | Reported::NeedsOldFormat) => {
@@ -270,32 +296,43 @@ impl ShardReporter {
 
     /// Begins to delete the agents of deleted quotas, unless an earlier deletion is still running.
     fn end_agents(&mut self, keyspace: &Keyspace<AgentCell>) {
-        while self.dropping.try_join_next().is_some() {}
+        let cursors = self.dropping.try_join_next().and_then(Result::ok).unwrap_or_default();
         let deleted = self.pending.iter().flat_map(|pending| &pending.deleted);
         let deleted: Vec<_> = deleted.filter(|quota| self.usage.has_agents(quota)).cloned().collect();
         if self.dropping.is_empty() && !deleted.is_empty() {
-            self.dropping.spawn(drop_agents(self.shard.clone(), keyspace.clone(), deleted));
+            self.dropping.spawn(drop_agents(self.shard.clone(), keyspace.clone(), deleted, cursors));
         }
     }
 }
 
-/// Deletes some agents of the `deleted` quotas.
-async fn drop_agents(shard: LedShard<AgentCell>, keyspace: Keyspace<AgentCell>, deleted: Vec<QuotaId>) {
+/// Deletes some agents of each of the `deleted` quotas, and returns the cursors for the next call.
+async fn drop_agents(
+    shard: LedShard<AgentCell>,
+    keyspace: Keyspace<AgentCell>,
+    deleted: Vec<QuotaId>,
+    cursors: Cursors,
+) -> Cursors {
     let search = move || {
         // The copy is cheap, and searching it does not block the shard's commands.
         let copy = shard.read(|shard, _| shard.clone())?;
-        let found = deleted.iter().flat_map(|(incarnation, quota)| {
-            copy.keys_of(quota, *incarnation).map(|key| (key, *incarnation))
-        });
-        Some(found.take(DROPS_PER_SEARCH).collect::<Vec<_>>())
+        // Each quota gets the same share, so that a large one does not delay the others.
+        let (share, mut found, mut next) = (DROPS_PER_SEARCH.div_ceil(deleted.len()), Vec::new(), Cursors::new());
+        for quota @ (incarnation, name) in &deleted {
+            let (prefix, after) = (format!("{name}/"), cursors.get(quota).map(String::as_str));
+            let keys: Vec<String> = copy.keys_of(&prefix, *incarnation, after).take(share).collect();
+            next.extend(keys.get(share - 1).map(|last| (quota.clone(), last.clone())));
+            found.extend(keys.into_iter().map(|key| (key, *incarnation)));
+        }
+        Some((found, next))
     };
-    let found = run_blocking(search).await.unwrap_or_default();
+    let (found, next) = run_blocking(search).await.unwrap_or_default();
     let end = |(key, incarnation): (String, u64)| {
         let dropped = keyspace.command(&key, AgentCommand::Drop { incarnation }).timeout(TIMEOUT).into_future();
-        // Ignore errors. A later search finds the agents that were not deleted.
+        // Ignore errors. If agents are left after the last search, the searches begin again.
         async move { drop(dropped.await) }
     };
     stream::iter(found).for_each_concurrent(DROPS_AT_ONCE, end).await;
+    next
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ pub(crate) const ASK_ANOTHER_NODE: &str = "ask another node, or upgrade the olde
 pub(crate) const SEND_AGAIN: &str = "then send it again";
 pub(crate) const NOT_ALLOWED: &str = "may not send this command (see Agent::allows)";
 pub(crate) const EXISTS: &str = "exists already: use another key, or end the agent first";
+pub(crate) const QUOTA_FULL: &str = "Delete rows or end agents, or raise the limit with `ctl quota put --max-bytes`";
 pub(crate) const REPLY_GONE: &str =
     "the request ran, and its reply is too large to send or is no longer kept: read the state to see the result";
 pub(crate) const TOO_MANY_EFFECTS: &str =
@@ -31,6 +32,8 @@ pub(crate) enum Cause {
     ReplyGone,
     /// The command would give its agent too many undelivered effects.
     TooManyEffects,
+    /// The command would add data to a quota that has reached its byte limit.
+    QuotaFull,
     /// An encoded value exceeds a size limit.
     EncodedSize,
 }
@@ -46,6 +49,7 @@ impl Cause {
             Malformed { reason, .. } if reason.ends_with(EXISTS) => Some(Self::Exists),
             Unknown { reason } if reason == REPLY_GONE => Some(Self::ReplyGone),
             Overloaded { reason, .. } if reason.ends_with(TOO_MANY_EFFECTS) => Some(Self::TooManyEffects),
+            Overloaded { reason, .. } if reason.ends_with(QUOTA_FULL) => Some(Self::QuotaFull),
             TooLarge { reason } | Malformed { reason, .. } | AgentFailed { reason } => {
                 (reason.contains(" bytes") && reason.contains(", and at most ")).then_some(Self::EncodedSize)
             }

@@ -68,6 +68,19 @@ pub(crate) struct Terms {
     pub(crate) incarnation: u64,
     /// The default rate limit, for requests that do not set their own.
     pub(crate) rate: Option<Rate>,
+    pub(crate) room: Room,
+}
+
+/// Whether the agents of a quota may grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Room {
+    /// The terms were read before the upgrade that introduced byte limits was released.
+    Unknown,
+    Left,
+    Full {
+        bytes: u64,
+        max_bytes: u64,
+    },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -174,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    const TERMS: Terms = Terms { incarnation: 7, rate: None };
+    const TERMS: Terms = Terms { incarnation: 7, rate: None, room: Room::Left };
 
     /// A cache whose times are given in ms.
     struct Timed(QuotaCache, Instant);

@@ -4,6 +4,8 @@
 //!
 //! A quota's *incarnation* is a number that distinguishes it from deleted quotas with the same name.
 
+mod byte_limits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -20,10 +22,12 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub(crate) use self::byte_limits::ByteForms;
+pub use self::byte_limits::QuotaBytes;
 use crate::error::cause::{ASK_ANOTHER_NODE, REPLY_GONE, SEND_AGAIN, UPGRADE_FIRST};
 use crate::error::{AgentError, COMMAND_TOKENS};
 use crate::id::check_name;
-use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Terms};
+use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Terms};
 use crate::quotas::reservations::{GrantedSlots, Grants, PoolName, RELEASE_AFTER, Slot};
 use crate::quotas::state::{
     MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
@@ -59,6 +63,7 @@ pub struct Quotas {
 
 struct QuotasInner {
     group: Group<QuotaGroup>,
+    forms: Arc<dyn ByteForms>,
     cache: QuotaCache,
     grants: Grants,
     /// The tasks that request and release slots. A task continues even if its caller stops waiting. All tasks are
@@ -81,6 +86,16 @@ pub struct QuotaLimits {
 impl From<Option<u64>> for QuotaLimits {
     fn from(agents: Option<u64>) -> Self {
         Self { agents, rate: None }
+    }
+}
+
+impl QuotaLimits {
+    /// Returns the limits as the quota group stores them.
+    fn checked(self) -> Result<(Option<u64>, Option<RateLimit>), AgentError> {
+        match self.rate.map(|rate| rate.max_tokens()).filter(|tokens| *tokens < COMMAND_TOKENS) {
+            Some(max_tokens) => Err(AgentError::RateTooSmall { max_tokens }),
+            None => Ok((self.agents, self.rate.map(RateLimit::from))),
+        }
     }
 }
 
@@ -121,22 +136,22 @@ pub(crate) enum Reported {
 }
 
 impl Quotas {
-    pub(crate) fn new(group: Group<QuotaGroup>) -> Self {
+    pub(crate) fn new(group: Group<QuotaGroup>, forms: Arc<dyn ByteForms>) -> Self {
         let (cache, grants, tasks) = (QuotaCache::default(), Grants::default(), Mutex::default());
-        let inner = QuotasInner { group, cache, grants, tasks };
+        let inner = QuotasInner { group, forms, cache, grants, tasks };
         Self { inner: Arc::new(inner) }
     }
 
     /// Creates a quota, or changes its limits. If the new limit is below the current number of agents, the existing
     /// agents stay. Nodes reserve room for new agents in advance. So for up to five seconds after you lower the limit,
-    /// they may still create agents beyond it.
+    /// they may still create agents beyond it. The quota keeps its [byte limit](Self::put_with_max_bytes).
     pub async fn put(&self, quota: &str, limits: impl Into<QuotaLimits>, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
-        let QuotaLimits { agents: limit, rate } = limits.into();
-        if let Some(max_tokens) = rate.map(|rate| rate.max_tokens()).filter(|tokens| *tokens < COMMAND_TOKENS) {
-            return Err(AgentError::RateTooSmall { max_tokens });
-        }
-        let put = QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate: rate.map(RateLimit::from) };
+        let (limit, rate) = limits.into().checked()?;
+        self.store(QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate }, timeout).await
+    }
+
+    async fn store(&self, put: QuotaGroupCommand, timeout: Duration) -> Result<(), AgentError> {
         match self.command(put, timeout).await? {
             QuotaGroupReply::Done => Ok(()),
             other => Err(unexpected(&other)),
@@ -145,7 +160,7 @@ impl Quotas {
 
     /// Deletes a quota with its agents. The call then waits one second for the quota to expire in the nodes' caches.
     /// Once the call has returned, every node refuses commands to the quota's agents. The agents are removed within a
-    /// minute.
+    /// minute, or within minutes if there are millions.
     pub async fn delete(&self, quota: &str, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
         let reply = self.command(QuotaGroupCommand::Delete { quota: quota.to_owned() }, timeout).await?;
@@ -163,11 +178,7 @@ impl Quotas {
 
     /// Reads one quota.
     pub async fn get(&self, quota: &str, timeout: Duration) -> Result<Quota, AgentError> {
-        check_name("quota", quota)?;
-        let entry = self.entry(quota, timeout).await?;
-        let entry = entry.ok_or_else(|| AgentError::QuotaNotFound { quota: quota.to_owned() })?;
-        let rate = entry.rate.and_then(RateLimit::rate);
-        Ok(Quota { name: quota.to_owned(), limit: entry.limit, rate, count: entry.used })
+        Ok(self.get_with_bytes(quota, timeout).await?.0)
     }
 
     /// Lists the names of quotas in sorted order, starting after `after`. Returns at most `min(limit, 1000)` names.
@@ -201,7 +212,7 @@ impl Quotas {
         Ok(found)
     }
 
-    /// Returns the incarnation and the rate limit of a quota. On a cache miss, fetches them from the quota group.
+    /// Returns the terms of a quota. On a cache miss, fetches them from the quota group.
     pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
         match self.cached_terms(quota, CACHE_LEASE) {
             Some(terms) => Ok(terms),
@@ -213,7 +224,7 @@ impl Quotas {
     /// Returns the cached terms if they are younger than `max_age`, and renews them before they expire.
     fn cached_terms(&self, quota: &str, max_age: Duration) -> Option<Terms> {
         let cached = self.inner.cache.get(quota, max_age, Instant::now())?;
-        if cached.needs_renewal {
+        if cached.needs_renewal || (cached.terms.room == Room::Unknown && self.counts_bytes()) {
             self.renew_terms(quota);
         }
         Some(cached.terms)
@@ -260,8 +271,8 @@ impl Quotas {
         timeout: Duration,
     ) -> Result<Terms, AgentError> {
         let began = Instant::now();
-        let query = self.inner.group.query(QuotaGroupQuery::Get { quota: quota.to_owned() });
-        let QuotaGroupAnswer::Quota(Some(entry)) = query.max_age(max_age).timeout(timeout).await? else {
+        let query = self.inner.group.query(self.entry_query(quota));
+        let Some(entry) = entry_in(query.max_age(max_age).timeout(timeout).await?)? else {
             // The quota may have been created a moment ago.
             return self.terms(quota, timeout.saturating_sub(began.elapsed())).await;
         };
@@ -273,11 +284,11 @@ impl Quotas {
     fn renew_terms(&self, quota: &str) {
         let Ok(one_at_a_time) = self.inner.cache.request_lock(quota).try_lock_owned() else { return };
         let (inner, quota, asked) = (Arc::downgrade(&self.inner), quota.to_owned(), Instant::now());
-        let query = self.inner.group.query(QuotaGroupQuery::Get { quota: quota.clone() }).timeout(RENEWAL_TIMEOUT);
+        let query = self.inner.group.query(self.entry_query(&quota)).timeout(RENEWAL_TIMEOUT);
         drop(self.inner.spawn_with_result(async move {
             let _one_at_a_time = one_at_a_time;
             // After a failure, the next query tries again.
-            let Ok(QuotaGroupAnswer::Quota(entry)) = query.await else { return None };
+            let entry = entry_in(query.await.ok()?).ok()?;
             inner.upgrade()?.cache_terms(&quota, entry, asked).ok()
         }));
     }
@@ -478,11 +489,13 @@ impl Quotas {
         }
     }
 
-    async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<QuotaEntry>, AgentError> {
-        match self.query(QuotaGroupQuery::Get { quota: quota.to_owned() }, timeout).await? {
-            QuotaGroupAnswer::Quota(entry) => Ok(entry),
-            other => Err(unexpected(&other)),
-        }
+    async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<Entry>, AgentError> {
+        entry_in(self.query(self.entry_query(quota), timeout).await?)
+    }
+
+    fn entry_query(&self, quota: &str) -> QuotaGroupQuery {
+        let quota = quota.to_owned();
+        if self.counts_bytes() { QuotaGroupQuery::GetSized { quota } } else { QuotaGroupQuery::Get { quota } }
     }
 
     async fn command(&self, command: QuotaGroupCommand, timeout: Duration) -> Result<QuotaGroupReply, AgentError> {
@@ -494,13 +507,27 @@ impl Quotas {
     }
 }
 
-fn terms_of(entry: &QuotaEntry) -> Terms {
-    Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate) }
+/// A quota, with its bytes if the cluster counts them.
+type Entry = (QuotaEntry, Option<QuotaBytes>);
+
+fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, AgentError> {
+    match answer {
+        QuotaGroupAnswer::Quota(entry) => Ok(entry.map(|entry| (entry, None))),
+        QuotaGroupAnswer::Sized(sized) => {
+            Ok(sized.map(|sized| (sized.entry, Some(QuotaBytes { used: sized.bytes, max: sized.max_bytes }))))
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn terms_of((entry, bytes): &Entry) -> Terms {
+    let room = bytes.map_or(Room::Unknown, QuotaBytes::room);
+    Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate), room }
 }
 
 impl QuotasInner {
     /// Updates the cache with the quota group's answer to a request that was sent at the time `asked`.
-    fn cache_terms(&self, quota: &str, entry: Option<QuotaEntry>, asked: Instant) -> Result<Terms, AgentError> {
+    fn cache_terms(&self, quota: &str, entry: Option<Entry>, asked: Instant) -> Result<Terms, AgentError> {
         let Some(entry) = entry else {
             self.cache.forget(quota);
             return Err(AgentError::QuotaNotFound { quota: quota.to_owned() });

@@ -28,6 +28,7 @@
 //! If a shard reports after that expiry that it has no agents of the incarnation, the tombstone marks the shard's
 //! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
+mod byte_limits;
 mod report_pages;
 mod term_changes;
 mod usage_by_hash;
@@ -41,12 +42,14 @@ use raft_kv::{HashRange, KeyHash, Tenure};
 use rafted_value::rkyv::with::Skip;
 use rafted_value::{Context, LogTime, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode};
 
+use self::byte_limits::ByteLimit;
 use self::hash_set::Hashes;
 use self::report_pages::{Collected, PartialReports};
 use self::term_changes::TermChanges;
 use self::usage_by_hash::{Coverage, CoverageChange, common};
 use crate::forms::{QUOTAS, UNPAGED_VERSION};
 
+pub(crate) use self::byte_limits::{AllLimits, SizedEntry};
 pub(crate) use self::report_pages::{QUOTAS_PER_PAGE, ReportMark, ReportPage};
 pub(crate) use self::term_changes::{ChangedTerms, Revision};
 
@@ -93,6 +96,9 @@ rafted_value::messages! {
         /// Snapshots store this field as a second piece, so that the first piece is the same in all versions.
         #[rkyv(with = Skip)]
         partial: PartialReports,
+        /// The byte limit of each quota that has one. Snapshots store the limits in a third piece.
+        #[rkyv(with = Skip)]
+        byte_limits: BTreeMap<String, ByteLimit>,
         /// The quotas that have reservations. This index is rebuilt when a snapshot is read.
         #[rkyv(with = Skip)]
         reserving: BTreeSet<String>,
@@ -118,7 +124,7 @@ rafted_value::messages! {
 
     /// Commands, which change the quotas.
     pub(crate) enum QuotaGroupCommand {
-        /// Creates a quota, or changes its limits; `None` is unlimited.
+        /// Creates a quota, or changes its limits; `None` is unlimited. Keeps its byte limit.
         Put { quota: String, limit: Option<u64>, rate: Option<RateLimit> },
         /// Deletes a quota.
         Delete { quota: String },
@@ -137,6 +143,8 @@ rafted_value::messages! {
         Report(ShardReport),
         /// Adds a page of a report. The box keeps the encoding of the other commands as it is in earlier versions.
         ReportPage(Box<ReportPage>),
+        /// Like `Put`, but also sets or removes the byte limit.
+        PutAll(Box<AllLimits>),
     }
 
     /// The number of agents per quota in one shard, as of one entry of the shard's log.
@@ -164,6 +172,9 @@ rafted_value::messages! {
         pub(crate) used: u64,
         /// Pairs of a reservation id and the number of slots used from that reservation.
         pub(crate) spent: Vec<(u64, u64)>,
+        /// The size of the agents. Earlier versions lack this field, so pages and snapshots store it separately.
+        #[rkyv(with = Skip)]
+        pub(crate) bytes: u64,
     }
 
     /// The reply to a command.
@@ -205,9 +216,11 @@ rafted_value::messages! {
         List { after: Option<String>, limit: u32 },
         /// Asks for the pending work of each of these shards.
         Pending { shards: Vec<Tenure> },
-        /// Asks which quotas were deleted, or got another rate limit, since a revision. Earlier releases fail to decode
+        /// Asks which quotas were deleted, or have got other terms, since a revision. Earlier releases fail to decode
         /// this query. The box keeps the encoding of the other queries as these releases expect it.
         Changes { since: Option<Box<Revision>> },
+        /// Like `Get`, with the bytes. Earlier releases fail to decode this query, too.
+        GetSized { quota: String },
     }
 
     /// The answer to a query.
@@ -216,6 +229,7 @@ rafted_value::messages! {
         Names(Vec<String>),
         Pending(Vec<(Tenure, PendingWork)>),
         Changes(Box<ChangedTerms>),
+        Sized(Option<Box<SizedEntry>>),
     }
 
     /// One quota.
@@ -231,7 +245,7 @@ rafted_value::messages! {
 
 impl Value for QuotaGroup {
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
-    /// Since version 4, reports have pages, and may list only changes.
+    /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes.
     const VERSION: u32 = QUOTAS.newest();
 
     type Command = QuotaGroupCommand;
@@ -256,6 +270,7 @@ impl Value for QuotaGroup {
     fn query_in(&self, context: &Context<'_>, query: QuotaGroupQuery) -> QuotaGroupAnswer {
         match query {
             QuotaGroupQuery::Get { quota } => QuotaGroupAnswer::Quota(self.entry(&quota)),
+            QuotaGroupQuery::GetSized { quota } => QuotaGroupAnswer::Sized(self.sized_entry(&quota).map(Box::new)),
             QuotaGroupQuery::List { after, limit } => QuotaGroupAnswer::Names(self.names(after.as_deref(), limit)),
             QuotaGroupQuery::Pending { shards } => {
                 let pending = |shard: Tenure| (shard, self.pending(shard.range, MAX_PENDING_DELETIONS));
@@ -277,13 +292,15 @@ impl Value for QuotaGroup {
     }
 
     fn downgrade_command(version: u32, command: &QuotaGroupCommand) -> Option<Vec<u8>> {
-        let exists = version == UNPAGED_VERSION && !matches!(command, QuotaGroupCommand::ReportPage(_));
+        let is_new = matches!(command, QuotaGroupCommand::ReportPage(_) | QuotaGroupCommand::PutAll(_));
+        let exists = version == UNPAGED_VERSION && !is_new;
         exists.then(|| Some(encode(command).ok()?.to_vec())).flatten()
     }
 
     fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
         pieces.write(self)?;
-        pieces.write(&self.partial)
+        pieces.write(&self.partial)?;
+        pieces.write(&self.stored_bytes())
     }
 
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
@@ -299,6 +316,7 @@ impl Value for QuotaGroup {
         let mut group: Self = pieces.read()?.ok_or(PieceError::Missing)?;
         if version > UNPAGED_VERSION {
             group.partial = pieces.read()?.ok_or(PieceError::Missing)?;
+            group.restore_bytes(pieces.read()?.ok_or(PieceError::Missing)?);
         }
         group.reserving = group.ledger.quotas().filter(|quota| group.is_reserving(quota)).map(str::to_owned).collect();
         Ok(group)
@@ -325,6 +343,12 @@ impl QuotaGroup {
                     None => drop(self.rates.remove(&quota)),
                 }
                 QuotaGroupReply::Done
+            }
+            QuotaGroupCommand::PutAll(limits) => {
+                let AllLimits { quota, limit, rate, max_bytes } = *limits;
+                let reply = self.run(now, QuotaGroupCommand::Put { quota: quota.clone(), limit, rate });
+                self.limit_bytes(&quota, max_bytes);
+                reply
             }
             QuotaGroupCommand::Delete { quota } => self.delete(&quota),
             QuotaGroupCommand::Grant { quota, range, wanted, holder_time } => {
@@ -353,6 +377,7 @@ impl QuotaGroup {
     fn delete(&mut self, quota: &str) -> QuotaGroupReply {
         let Some(account) = self.ledger.remove(quota) else { return QuotaGroupReply::NotFound };
         self.rates.remove(quota);
+        self.byte_limits.remove(quota);
         self.reserving.remove(quota);
         self.term_changes.record(quota);
         let use_by = account.reservations().map(|(_, reservation)| millis(reservation.use_by())).max().unwrap_or(0);
@@ -418,15 +443,15 @@ impl QuotaGroup {
 
     /// Adds `changes` to the known report of the same tenure.
     fn count_changes(&mut self, changes: ShardReport) {
-        let (tenure, has_emptied) = (changes.tenure, changes.used.iter().any(|used| used.used == 0));
+        let (tenure, has_emptied) = (changes.tenure, changes.used.iter().any(QuotaUse::is_empty));
         let quotas = changes.used.iter().map(|used| used.quota.clone()).collect();
-        self.coverage.change_report(tenure, |known| known.update(changes));
+        self.coverage.update_report(changes);
         if self.coverage.counted_report(tenure.range).is_some_and(|counted| counted.tenure == tenure) {
             self.settle_all(BTreeMap::from([(tenure.range, quotas)]), &[tenure.range]);
         }
         // The entries without agents were needed until now, because they list the slots that ended agents have used.
         if has_emptied {
-            self.coverage.change_report(tenure, |known| known.used.retain(|used| used.used > 0));
+            self.coverage.change_report(tenure, |known| known.used.retain(|used| !used.is_empty()));
         }
     }
 
@@ -453,6 +478,7 @@ impl QuotaGroup {
         for (range, quotas) in quotas {
             for quota in quotas {
                 self.settle(range, &quota);
+                self.check_bytes(&quota);
                 self.index(quota);
             }
             if self.coverage.counted_report(range).is_some() {

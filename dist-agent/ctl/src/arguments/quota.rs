@@ -3,13 +3,14 @@
 use clap::Subcommand;
 use dist_agent_core::Rate;
 use dist_agent_core::node_support::rate;
+use dist_agent_core::node_support::size::size;
 
 /// The subcommands of `ctl quota`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(crate) enum QuotaCommand {
-    /// Lists the quotas, with their limits and their numbers of agents
+    /// Lists the quotas, with their limits, their numbers of agents and their sizes
     List,
-    /// Shows the limits of one quota, and its number of agents
+    /// Shows the limits of one quota, its number of agents and its size
     Get {
         /// The name of the quota to show
         quota: String,
@@ -26,6 +27,10 @@ pub(crate) enum QuotaCommand {
         /// quota has no rate limit, even if it had one before
         #[arg(long, value_name = "RATE", value_parser = rate::read)]
         rate_limit: Option<Rate>,
+        /// Limit the total size of the agents: a size such as 500MiB or 10GiB, a number of bytes, or `unlimited`. If
+        /// you omit this flag, the quota keeps its limit
+        #[arg(long, value_name = "SIZE", value_parser = max_bytes)]
+        max_bytes: Option<Limit>,
     },
     /// Deletes a quota and all its agents
     Delete {
@@ -34,7 +39,7 @@ pub(crate) enum QuotaCommand {
     },
 }
 
-/// How many agents a quota allows; `None` is unlimited.
+/// How many agents or bytes a quota allows; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limit(pub(crate) Option<u64>);
 
@@ -43,6 +48,11 @@ fn limit(given: &str) -> Result<Limit, String> {
         "unlimited" => Ok(Limit(None)),
         number => number.parse().map(|limit| Limit(Some(limit))).map_err(|_| "give a number or `unlimited`".to_owned()),
     }
+}
+
+fn max_bytes(given: &str) -> Result<Limit, String> {
+    let read = limit(given).or_else(|_| size(given).map(|bytes| Limit(Some(bytes))));
+    read.map_err(|error| format!("{error}: give a size such as 500MiB, a number of bytes, or `unlimited`"))
 }
 
 #[cfg(test)]

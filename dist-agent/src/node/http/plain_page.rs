@@ -96,7 +96,7 @@ fn render(node: &str, lists: &Value, gaps: &[String]) -> String {
             "nodes" => &["name", "state", "zone", "address", "http", "replicas", "leads"],
             "groups" => &["name", "state", "leader", "replicas", "term"],
             "shards" => &["keyspace", "group", "lower", "upper", "keys", "bytes", "phase"],
-            _ => &["quota", "limit", "rate_limit", "count"],
+            _ => &["quota", "limit", "rate_limit", "count", "bytes", "max_bytes"],
         };
         // Writing to a string cannot fail.
         let _ = write!(body, "<h2>{title}</h2><pre>{}</pre>", escape(&table::of_json(&first.into(), fields)));

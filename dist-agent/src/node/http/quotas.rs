@@ -1,4 +1,4 @@
-//! The routes for quotas. A quota is a tenant with a limit on its number of agents.
+//! The routes for quotas. A quota is a tenant with limits on the number and the size of its agents.
 
 use std::time::Duration;
 
@@ -10,21 +10,41 @@ use dist_agent_core::error::AgentError;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::rate;
-use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
+use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaBytes, QuotaLimits, Quotas};
 use futures_util::{StreamExt as _, stream};
 
 use super::Shared;
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
 use crate::node::http::answer::Answer;
 
-pub(super) fn limits_of(quota: &Quota) -> Limits {
-    Limits { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show) }
+/// A quota, with its bytes if the cluster counts them.
+pub(super) type SizedQuota = (Quota, Option<QuotaBytes>);
+
+/// Leaves out `max_bytes` unless there is such a limit, because earlier releases refuse a backup with this field.
+pub(super) fn limits_of((quota, bytes): &SizedQuota) -> Limits {
+    let max_bytes = bytes.and_then(|bytes| bytes.max).map(Some);
+    Limits { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show), max_bytes }
 }
 
-pub(super) fn read_limits(given: Limits) -> Result<QuotaLimits, ApiError> {
+/// The limits of a quota, and the new byte limit if that changes.
+pub(super) type GivenLimits = (QuotaLimits, Option<Option<u64>>);
+
+pub(super) fn read_limits(given: Limits) -> Result<GivenLimits, ApiError> {
     let rate = given.rate_limit.map(|given| rate::read(&given)).transpose();
     let rate = rate.map_err(|error| ApiError::invalid(format!("rate_limit {error}")))?;
-    Ok(QuotaLimits { agents: given.limit, rate })
+    Ok((QuotaLimits { agents: given.limit, rate }, given.max_bytes))
+}
+
+pub(super) async fn store_limits(
+    quotas: &Quotas,
+    name: &str,
+    (limits, max_bytes): GivenLimits,
+    timeout: Duration,
+) -> Result<(), AgentError> {
+    match max_bytes {
+        Some(max_bytes) => quotas.put_with_max_bytes(name, limits, max_bytes, timeout).await,
+        None => quotas.put(name, limits, timeout).await,
+    }
 }
 
 pub(super) async fn put(
@@ -36,7 +56,7 @@ pub(super) async fn put(
     let serving = shared.serving()?;
     check_name("quota", &quota)?;
     let limits = read_limits(from_json(&options.json(body).await?)?)?;
-    serving.agents.quotas().put(&quota, limits, options.timeout()).await?;
+    store_limits(serving.agents.quotas(), &quota, limits, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -45,13 +65,14 @@ pub(super) async fn read(
     ApiPath(quota): ApiPath<String>,
     options: Options,
 ) -> Result<Answer<QuotaRow>, ApiError> {
-    let quota = shared.serving()?.agents.quotas().get(&quota, options.timeout()).await?;
+    let quota = shared.serving()?.agents.quotas().get_with_bytes(&quota, options.timeout()).await?;
     Answer::json(&row(&quota))
 }
 
-pub(super) fn row(quota: &Quota) -> QuotaRow {
-    let Limits { limit, rate_limit } = limits_of(quota);
-    QuotaRow { quota: quota.name.clone(), limit, rate_limit, count: quota.count }
+pub(super) fn row(sized @ (quota, bytes): &SizedQuota) -> QuotaRow {
+    let Limits { limit, rate_limit, max_bytes } = limits_of(sized);
+    let (bytes, max_bytes) = (bytes.map(|bytes| bytes.used), max_bytes.flatten());
+    QuotaRow { quota: quota.name.clone(), limit, rate_limit, count: quota.count, bytes, max_bytes }
 }
 
 pub(super) async fn delete(
@@ -95,8 +116,12 @@ pub(super) async fn list(
 }
 
 /// Reads the named quotas. Quotas that were deleted in the meantime are left out.
-pub(super) async fn read_all(quotas: &Quotas, names: &[String], timeout: Duration) -> Result<Vec<Quota>, AgentError> {
-    let reading: Vec<_> = names.iter().map(|name| quotas.get(name, timeout)).collect();
+pub(super) async fn read_all(
+    quotas: &Quotas,
+    names: &[String],
+    timeout: Duration,
+) -> Result<Vec<SizedQuota>, AgentError> {
+    let reading: Vec<_> = names.iter().map(|name| quotas.get_with_bytes(name, timeout)).collect();
     let found: Vec<_> = stream::iter(reading).buffered(QUOTAS_AT_ONCE).collect().await;
     found.into_iter().filter(|quota| !matches!(quota, Err(AgentError::QuotaNotFound { .. }))).collect()
 }
@@ -109,10 +134,11 @@ mod tests {
     #[test]
     fn a_limit_is_a_number_or_null_and_always_there() {
         let read = |text: &str| from_json::<Limits>(text.as_bytes()).and_then(read_limits);
-        assert_eq!(read(r#"{"limit": 100}"#).unwrap(), Some(100).into());
-        assert_eq!(read(r#"{"limit": null, "rate_limit": null}"#).unwrap(), None.into());
+        assert_eq!(read(r#"{"limit": 100}"#).unwrap(), (Some(100).into(), None));
+        assert_eq!(read(r#"{"limit": 1, "max_bytes": null}"#).unwrap().1, Some(None));
+        assert_eq!(read(r#"{"limit": null, "rate_limit": null}"#).unwrap().0, None.into());
         let rate = Rate::new(std::time::Duration::from_millis(100), 30).ok();
-        assert_eq!(read(r#"{"limit": 1, "rate_limit": "100,30"}"#).unwrap(), QuotaLimits { agents: Some(1), rate });
+        assert_eq!(read(r#"{"limit": 1, "rate_limit": "100,30"}"#).unwrap().0, QuotaLimits { agents: Some(1), rate });
         for wrong in [
             "{}",
             r#"{"limit": -1}"#,

@@ -3,15 +3,25 @@
 //! granted in batches, called *reservations*. A quota gets a new *incarnation* number when it is deleted and created
 //! again. The work here grows with the number of changes, not with the number of agents.
 //! This code does no I/O.
+//!
+//! Reports also state each quota's bytes, which almost every command changes. Only a large change is reported
+//! immediately. Quotas with small changes take turns, so that the reports stay small with any number of busy quotas.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 
-use raft_kv::{Tally, Tenure};
+use raft_kv::{KeyCount, Tally, Tenure};
 
 use crate::quotas::state::{PendingWork, QuotaUse, ReportMark, ShardReport};
 
 /// The maximum number of reports with unknown outcomes on which the next report can build.
 const MAX_BASES: usize = 16;
+
+/// If the bytes of a quota in the shard have changed by this much, the change does not wait for its turn.
+const LARGE_CHANGE_BYTES: u64 = 16 << 10;
+
+/// The number of quotas with small changes that one turn adds to the next report.
+const QUOTAS_PER_TURN: usize = 100;
 
 /// The counts of a shard during one tenure, and the quota group's knowledge of them.
 #[derive(Debug, Default)]
@@ -22,8 +32,14 @@ pub(super) struct ShardUsage {
     /// The last report that the quota group has accepted, and later ones with unknown outcomes. If this is empty, the
     /// next report must list all quotas.
     bases: Vec<ReportMark>,
-    /// The quotas that have changed since the last accepted report.
+    /// The quotas that the next report must list.
     changed: BTreeSet<QuotaId>,
+    /// The quotas whose bytes have changed since they were last reported, with the sum of the changes.
+    resized: BTreeMap<QuotaId, i64>,
+    /// The last quota that has had its turn.
+    turn: QuotaId,
+    /// Whether the quota group has a report in the old format, which has no bytes.
+    lacks_bytes: bool,
 }
 
 /// The incarnation and the name of a quota.
@@ -34,19 +50,43 @@ struct QuotaCount {
     /// The number of stored agents, including ended ones that take no slot.
     cells: i64,
     slots: i64,
+    bytes: i64,
 }
 
 impl ShardUsage {
     /// Brings the counts up to date.
     pub(super) fn update(&mut self, tally: Tally) {
-        for ((name, incarnation), change) in tally.changes_since(&self.tally) {
-            let quota = (incarnation, name.to_owned());
-            let count = self.quotas.entry(quota.clone()).or_default();
-            count.cells += i64::from(change.all);
-            count.slots += i64::from(change.active);
+        let earlier = std::mem::take(&mut self.tally);
+        for ((name, incarnation), change) in tally.changes_since(&earlier) {
+            self.add((incarnation, name.to_owned()), change);
+        }
+        let spending = tally.grown_batches_since(&earlier);
+        self.changed.extend(spending.map(|(name, incarnation)| (incarnation, name.to_owned())));
+        self.tally = tally;
+    }
+
+    fn add(&mut self, quota: QuotaId, change: KeyCount) {
+        let count = self.quotas.entry(quota.clone()).or_default();
+        count.cells += i64::from(change.all);
+        count.slots += i64::from(change.active);
+        count.bytes += change.bytes;
+        let unreported = self.resized.entry(quota.clone()).or_default();
+        *unreported += change.bytes;
+        let is_large = unreported.unsigned_abs() >= LARGE_CHANGE_BYTES && !self.lacks_bytes;
+        if change.all != 0 || change.active != 0 || is_large {
             self.changed.insert(quota);
         }
-        self.tally = tally;
+    }
+
+    /// Adds some quotas with small changes to the next report. Call this only if the cluster counts bytes.
+    pub(super) fn take_turn(&mut self) {
+        if self.lacks_bytes {
+            self.start_over();
+        }
+        let waiting = self.resized.range((Excluded(&self.turn), Unbounded)).chain(self.resized.range(..=&self.turn));
+        let next: Vec<QuotaId> = waiting.take(QUOTAS_PER_TURN).map(|(quota, _)| quota.clone()).collect();
+        self.turn = next.last().cloned().unwrap_or_default();
+        self.changed.extend(next);
     }
 
     /// Whether a report on the state at the command `index` would contain new information.
@@ -91,6 +131,7 @@ impl ShardUsage {
             incarnation: *incarnation,
             used: count.slots.unsigned_abs(),
             spent: spent.remove(incarnation).unwrap_or_default(),
+            bytes: count.bytes.unsigned_abs(),
         };
         let mut used: Vec<QuotaUse> = if self.bases.is_empty() {
             self.quotas.iter().map(entry).collect()
@@ -104,9 +145,14 @@ impl ShardUsage {
     }
 
     /// Records that the quota group has accepted the report on the last tally.
-    pub(super) fn accepted(&mut self, report: ReportMark) {
+    pub(super) fn accepted(&mut self, report: ReportMark, is_old_format: bool) {
+        if self.bases.is_empty() {
+            self.lacks_bytes = is_old_format;
+            self.resized.clear();
+        }
         self.bases = vec![report];
         for quota in std::mem::take(&mut self.changed) {
+            self.resized.remove(&quota);
             if !self.has_agents(&quota) {
                 self.quotas.remove(&quota);
             }
@@ -123,5 +169,64 @@ impl ShardUsage {
     /// Makes the next report list all quotas.
     pub(super) fn start_over(&mut self) {
         self.bases.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::HashRange;
+
+    use super::*;
+
+    fn add(usage: &mut ShardUsage, quota: u64, agents: i32, bytes: i64) {
+        let mut change = KeyCount::default();
+        (change.all, change.active, change.bytes) = (agents, agents, bytes);
+        usage.add((quota, "q".to_owned()), change);
+    }
+
+    /// Sends a report if one is due, and returns its bytes by incarnation.
+    fn send(usage: &mut ShardUsage, is_old_format: bool) -> Option<Vec<(u64, u64)>> {
+        let (tenure, pending) = (Tenure { since: 0, range: HashRange::ALL }, PendingWork::default());
+        let report = usage.is_due(1, &pending).then(|| usage.report(tenure, (1, 1), &pending))?;
+        usage.accepted(report.mark(), is_old_format);
+        Some(report.used.iter().map(|used| (used.incarnation, used.bytes)).collect())
+    }
+
+    #[test]
+    fn small_changes_of_busy_quotas_take_turns_and_large_ones_do_not_wait() {
+        let (mut usage, quotas) = (ShardUsage::default(), 1..=10 * QUOTAS_PER_TURN as u64);
+        quotas.clone().for_each(|quota| add(&mut usage, quota, 1, 100));
+        let mut known: BTreeMap<_, _> = send(&mut usage, false).unwrap().into_iter().collect();
+        for (is_busy, least) in [(true, 101), (false, 110)] {
+            for _ in 0..10 {
+                quotas.clone().filter(|_| is_busy).for_each(|quota| add(&mut usage, quota, 0, 1));
+                assert_eq!(send(&mut usage, false), None);
+                usage.take_turn();
+                let listed = send(&mut usage, false).unwrap_or_default();
+                assert!(listed.len() <= QUOTAS_PER_TURN);
+                known.extend(listed);
+            }
+            assert_eq!(known.values().min(), Some(&least));
+        }
+        usage.take_turn();
+        add(&mut usage, 7, 0, LARGE_CHANGE_BYTES.cast_signed() - 1);
+        assert_eq!(send(&mut usage, false), None);
+        add(&mut usage, 7, 0, 1);
+        assert_eq!(send(&mut usage, false), Some(vec![(7, 110 + LARGE_CHANGE_BYTES)]));
+    }
+
+    #[test]
+    fn bytes_cause_no_report_in_the_old_format_and_are_all_reported_after_the_release() {
+        let mut usage = ShardUsage::default();
+        (1..=2).for_each(|quota| add(&mut usage, quota, 1, 100));
+        send(&mut usage, true).unwrap();
+        add(&mut usage, 1, 0, 99_900);
+        assert_eq!(send(&mut usage, true), None);
+        add(&mut usage, 3, 1, 5);
+        assert_eq!(send(&mut usage, false), Some(vec![(3, 5)]));
+        for expected in [Some(vec![(1, 100_000), (2, 100), (3, 5)]), None] {
+            usage.take_turn();
+            assert_eq!(send(&mut usage, false), expected);
+        }
     }
 }

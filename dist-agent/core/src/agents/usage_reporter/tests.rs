@@ -1,4 +1,4 @@
-//! Tests that failing reports are noticed, on one node in virtual time.
+//! Tests that failing reports are noticed, and that deleted quotas lose their agents, on one node in virtual time.
 
 use raft_fleet::Fleet;
 use raft_fleet::batched_comm::Identity;
@@ -74,6 +74,25 @@ async fn failing_reports_are_a_health_problem_until_the_counts_are_right_again()
     fleet.add_group_with_value(GROUP_NAME, 1, &QuotaGroup::first()).await.unwrap();
     until("the problem ends", async || problem().is_none()).await;
     assert_eq!(count().await, Ok(2));
+    agents.shutdown().await;
+    fleet.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_continues_after_its_cursor_and_then_begins_again() {
+    let net = TestNet::new(1);
+    let (fleet, agents) = one_node(&net).await;
+    for key in 10..35 {
+        agents.agent::<Present>(DEFAULT_QUOTA, &key.to_string()).unwrap().command(()).await.unwrap();
+    }
+    let crate::agents::Access::Node { kv, .. } = &agents.inner.access else { panic!() };
+    let shard = kv.led_shards::<AgentCell>(AGENTS_KEYSPACE).remove(0);
+    let quota = (agents.quotas().incarnation(DEFAULT_QUOTA, TIMEOUT).await.unwrap(), DEFAULT_QUOTA.to_owned());
+    let mut cursors = Cursors::from([(quota.clone(), "default/present/12".to_owned())]);
+    for left in [15, 5, 3, 0] {
+        cursors = drop_agents(shard.clone(), agents.inner.keyspace.clone(), vec![quota.clone()], cursors).await;
+        assert_eq!(shard.read(|shard, _| shard.keys_of("default/", quota.0, None).count()), Some(left));
+    }
     agents.shutdown().await;
     fleet.shutdown().await;
 }

@@ -23,6 +23,8 @@ rafted_value::messages! {
         /// that have changed since any of these earlier reports of the same tenure.
         pub(super) bases: Vec<ReportMark>,
         pub(super) report: ShardReport,
+        /// The bytes of each quota in `report`. They move into the report when it is complete.
+        bytes: Vec<u64>,
     }
 
     /// Identifies the state of a shard that a report describes. The index alone would not do, because a shard that is
@@ -59,9 +61,10 @@ impl ShardReport {
     pub(crate) fn into_pages(mut self, id: u64, bases: &[ReportMark], size: usize) -> Vec<ReportPage> {
         let (mut left, mut pages) = (std::mem::take(&mut self.used).into_iter(), Vec::new());
         while pages.is_empty() || left.len() > 0 {
-            let report = Self { used: left.by_ref().take(size).collect(), ..self.clone() };
+            let mut report = Self { used: left.by_ref().take(size).collect(), ..self.clone() };
+            let bytes = report.used.iter_mut().map(|used| std::mem::take(&mut used.bytes)).collect();
             let (offset, is_last) = ((pages.len() * size) as u64, left.len() == 0);
-            pages.push(ReportPage { id, offset, is_last, bases: bases.to_vec(), report });
+            pages.push(ReportPage { id, offset, is_last, bases: bases.to_vec(), report, bytes });
         }
         pages
     }
@@ -115,8 +118,13 @@ impl QuotaUse {
         (&self.quota, self.incarnation)
     }
 
+    /// Whether the shard stores nothing of the quota. An ended agent may have bytes although it takes no slot.
+    pub(super) fn is_empty(&self) -> bool {
+        self.used == 0 && self.bytes == 0
+    }
+
     fn emptied(&self) -> Self {
-        Self { quota: self.quota.clone(), incarnation: self.incarnation, used: 0, spent: Vec::new() }
+        Self { quota: self.quota.clone(), incarnation: self.incarnation, used: 0, spent: Vec::new(), bytes: 0 }
     }
 }
 
@@ -131,11 +139,13 @@ impl PartialReports {
         } else {
             let continues = |begun: &ReportPage| begun.id == page.id && begun.report.used.len() as u64 == page.offset;
             let Some(at) = self.reports.iter().position(continues) else { return Collected::Gap };
-            let mut used = self.reports.remove(at).report.used;
-            used.append(&mut page.report.used);
-            page.report.used = used;
+            let mut begun = self.reports.remove(at);
+            begun.report.used.append(&mut page.report.used);
+            begun.bytes.append(&mut page.bytes);
+            (page.report.used, page.bytes) = (begun.report.used, begun.bytes);
         }
         if page.is_last {
+            page.report.used.iter_mut().zip(page.bytes.drain(..)).for_each(|(used, bytes)| used.bytes = bytes);
             return Collected::Whole(page);
         }
         self.reports.push(page);

@@ -1,6 +1,7 @@
 //! Unit tests of the quota group, and a randomized simulation in which shards split and merge, nodes crash, and reports
 //! arrive late.
 
+mod byte_limits;
 mod formats;
 mod pages;
 
@@ -52,6 +53,7 @@ fn report_since(since: u64, range: HashRange, index: u64, log_time: u64, used: &
         incarnation: *incarnation,
         used: *used,
         spent: spent.to_vec(),
+        bytes: 0,
     };
     let used = used.iter().map(quota_use).collect();
     let tenure = Tenure { since, range };
@@ -509,6 +511,7 @@ impl World {
             incarnation,
             used: agents.len() as u64,
             spent: spent.into_iter().collect(),
+            bytes: 0,
         };
         let used = if agents.is_empty() { Vec::new() } else { vec![used] };
         let tenure = Tenure { since, range: hashes(owned) };

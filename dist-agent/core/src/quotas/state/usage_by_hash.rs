@@ -18,9 +18,11 @@
 
 use std::collections::BTreeMap;
 
+use quota::Incarnation;
 use raft_kv::{HashRange, MAX_SHARDS, Tenure};
+use rafted_value::rkyv::with::Skip;
 
-use super::ShardReport;
+use super::{QuotaUse, ShardReport};
 
 /// The maximum number of waiting reports, which equals the maximum number of shards. If more reports are waiting, some
 /// must come from shards that no longer exist, so the oldest report is dropped.
@@ -34,6 +36,32 @@ rafted_value::messages! {
         counted: BTreeMap<u32, ShardReport>,
         /// The reports that are not counted yet. Each is newer than all counted reports that it overlaps.
         waiting: Vec<ShardReport>,
+        /// These sums are rebuilt when a snapshot is read.
+        #[rkyv(with = Skip)]
+        bytes: ByteSums,
+    }
+}
+
+/// The bytes in all counted reports, by the incarnation and the name of their quota. No sum is 0.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct ByteSums(BTreeMap<(u64, String), u64>);
+
+impl ByteSums {
+    /// Replaces one shard's part of a quota's sum.
+    fn replace(&mut self, of: &QuotaUse, before: u64, after: u64) {
+        if before != after {
+            let quota = (of.incarnation, of.quota.clone());
+            let sum = self.0.remove(&quota).unwrap_or(0).wrapping_sub(before).wrapping_add(after);
+            self.0.extend((sum > 0).then_some((quota, sum)));
+        }
+    }
+
+    fn add(&mut self, report: &ShardReport) {
+        report.used.iter().for_each(|used| self.replace(used, 0, used.bytes));
+    }
+
+    fn subtract(&mut self, report: &ShardReport) {
+        report.used.iter().for_each(|used| self.replace(used, used.bytes, 0));
     }
 }
 
@@ -83,7 +111,37 @@ impl Coverage {
         self.counted.get(&tenure.range.lower().0).into_iter().chain(&self.waiting).find(|known| known.tenure == tenure)
     }
 
-    /// Calls `change` with the report that [`Coverage::report_of`] returns. `change` must keep the tenure.
+    /// Returns the bytes of a quota in all counted reports.
+    pub(super) fn bytes_of(&self, quota: &str, incarnation: u64) -> u64 {
+        self.bytes.0.get(&(incarnation, quota.to_owned())).copied().unwrap_or(0)
+    }
+
+    /// Returns the bytes of each entry of each report, for a snapshot.
+    pub(super) fn reported_bytes(&self) -> Vec<u64> {
+        self.counted.values().chain(&self.waiting).flat_map(|report| &report.used).map(|used| used.bytes).collect()
+    }
+
+    /// Puts the result of [`Coverage::reported_bytes`] back into reports that were just decoded.
+    pub(super) fn restore_bytes(&mut self, reported: Vec<u64>) {
+        let entries = self.counted.values_mut().chain(&mut self.waiting).flat_map(|report| &mut report.used);
+        entries.zip(reported).for_each(|(used, bytes)| used.bytes = bytes);
+        self.counted.values().for_each(|report| self.bytes.add(report));
+    }
+
+    /// Adds `changes` to the known report of the same tenure.
+    pub(super) fn update_report(&mut self, changes: ShardReport) {
+        let tenure = changes.tenure;
+        if let Some(known) = self.counted.get(&tenure.range.lower().0).filter(|known| known.tenure == tenure) {
+            for used in &changes.used {
+                let before = known.used_of(&used.quota, Incarnation(used.incarnation));
+                self.bytes.replace(used, before.map_or(0, |before| before.bytes), used.bytes);
+            }
+        }
+        self.change_report(tenure, |known| known.update(changes));
+    }
+
+    /// Calls `change` with the report that [`Coverage::report_of`] returns. `change` must keep the tenure. The sums of
+    /// bytes are not updated.
     pub(super) fn change_report(&mut self, tenure: Tenure, change: impl FnOnce(&mut ShardReport)) {
         let mut reports = self.counted.get_mut(&tenure.range.lower().0).into_iter().chain(&mut self.waiting);
         if let Some(report) = reports.find(|known| known.tenure == tenure) {
@@ -130,9 +188,13 @@ impl Coverage {
         let now: Vec<ShardReport> = self.waiting.extract_if(.., |report| tenures.contains(&report.tenure)).collect();
         for tenure in tenures {
             let over: Vec<u32> = self.overlapping(tenure.range).map(|old| old.tenure.range.lower().0).collect();
-            change.gone.extend(over.into_iter().filter_map(|lower| self.counted.remove(&lower)));
+            for gone in over.into_iter().filter_map(|lower| self.counted.remove(&lower)) {
+                self.bytes.subtract(&gone);
+                change.gone.push(gone);
+            }
             change.counted.push(tenure.range);
         }
+        now.iter().for_each(|report| self.bytes.add(report));
         self.counted.extend(now.into_iter().map(|report| (report.tenure.range.lower().0, report)));
         let waiting = std::mem::take(&mut self.waiting);
         self.waiting = waiting.into_iter().filter(|report| !self.is_stale(report)).collect();

@@ -2,6 +2,7 @@
 
 use rafted_value::{EncodedValue, Wire};
 
+use super::byte_limits::put_all;
 use super::pages::{listing, nine_quotas, pages, send};
 use super::*;
 use crate::forms::UNPAGED_VERSION;
@@ -40,6 +41,8 @@ fn earlier_releases_mistake_no_new_message_for_one_that_they_know() {
     for since in [None, Some(Box::new(Revision::of(1)))] {
         assert!(decode::<EarlierQuery>(&bytes(&QuotaGroupQuery::Changes { since })).is_err());
     }
+    assert!(decode::<EarlierQuery>(&bytes(&QuotaGroupQuery::GetSized { quota: QUOTA.into() })).is_err());
+    assert_eq!(QuotaGroup::downgrade_command(UNPAGED_VERSION, &put_all(None)), None);
     assert_eq!(QuotaGroup::downgrade_command(UNPAGED_VERSION, &pages(&listing(1, 1, &[]), &[])[0]), None);
 }
 
@@ -53,7 +56,7 @@ fn during_an_upgrade_the_initial_value_has_the_earlier_format() {
     assert_eq!(bytes(&initial), bytes(&Encoded { version: 3, pieces: vec![bytes(&first)] }));
 }
 
-/// The file has three lines: a page, and both pieces of a snapshot that was taken after that page.
+/// The file has five lines: a page, a byte limit, and the pieces of a snapshot that was taken after these commands.
 #[test]
 fn version_4_keeps_its_bytes() {
     let (mut group, base) = (nine_quotas(), listing(1, 10, &[(1, 1), (4, 2)]));
@@ -61,7 +64,8 @@ fn version_4_keeps_its_bytes() {
     let mut report = listing(2, 20, &[(1, 0), (2, 3), (9, 1)]);
     (report.used[1].spent, report.emptied) = (vec![(11, 3)], vec![10]);
     let page = pages(&report, &[base.mark()]).remove(0);
-    let mut written = vec![bytes(&page)];
+    let mut written = vec![bytes(&page), bytes(&put_all(Some(50)))];
+    at(&mut group, 0, put_all(Some(50)));
     at(&mut group, 0, page.clone());
     assert!(group.write_pieces_as(4, &mut PieceWriter::to_list(&mut written)).unwrap());
     let hex = |bytes: &Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();

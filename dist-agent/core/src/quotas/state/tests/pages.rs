@@ -15,7 +15,13 @@ pub(super) fn nine_quotas() -> QuotaGroup {
 
 /// Returns a report with pairs of a quota's number and its usage.
 pub(super) fn listing(index: u64, log_time: u64, used: &[(u64, u64)]) -> ShardReport {
-    let entry = |&(number, used)| QuotaUse { quota: format!("q{number}"), incarnation: number, used, spent: vec![] };
+    let entry = |&(number, used)| QuotaUse {
+        quota: format!("q{number}"),
+        incarnation: number,
+        used,
+        spent: vec![],
+        bytes: 100 * used,
+    };
     ShardReport { tenure: TENURE, index, log_time, used: used.iter().map(entry).collect(), emptied: Vec::new() }
 }
 
@@ -31,7 +37,12 @@ pub(super) fn send(group: &mut QuotaGroup, report: &ShardReport, bases: &[Report
 }
 
 fn counts(group: &QuotaGroup) -> Vec<u64> {
-    (1..=9).map(|number| group.entry(&format!("q{number}")).unwrap().used).collect()
+    let count = |number| {
+        let sized = group.sized_entry(&format!("q{number}")).unwrap();
+        assert_eq!(sized.bytes, 100 * sized.entry.used);
+        sized.entry.used
+    };
+    (1..=9).map(count).collect()
 }
 
 #[test]
@@ -66,6 +77,7 @@ fn a_report_frees_no_slot_before_its_last_page_even_across_a_snapshot() {
     let usage = |group: &QuotaGroup| group.entry("q9").map(|entry| (entry.used, entry.reserved));
     assert_eq!(usage(&group), Some((0, 1)));
     at(&mut group, 0, last);
+    assert_eq!(counts(&group), [1, 1, 0, 0, 0, 0, 0, 0, 1]);
     assert_eq!((usage(&group), group.partial), (Some((1, 0)), PartialReports::default()));
 }
 
