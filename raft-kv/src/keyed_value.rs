@@ -253,6 +253,18 @@ pub trait KeyedValue: Wire + Clone {
         None
     }
 
+    /// Returns a second field of the type [`Rows`], which decisions neither read nor change.
+    #[doc(hidden)]
+    fn side_rows(&self) -> Option<&Rows> {
+        None
+    }
+
+    /// Returns the same field as [`KeyedValue::side_rows`].
+    #[doc(hidden)]
+    fn side_rows_mut(&mut self) -> Option<&mut Rows> {
+        None
+    }
+
     /// Returns the log time at which [`KeyedValue::timeout`] should run, if any. The result must depend on the value
     /// alone.
     fn deadline(&self) -> Option<LogTime> {
@@ -282,6 +294,12 @@ pub trait KeyedValue: Wire + Clone {
     /// `LedShard::with_work`. The result must depend on the value alone.
     fn has_work(&self) -> bool {
         false
+    }
+
+    /// Whether the value must stay in memory despite [`KeyedValue::PARKS`]. The leader finds work only in memory.
+    #[doc(hidden)]
+    fn stays_in_memory(&self) -> bool {
+        self.has_work()
     }
 
     /// Returns the key's *account*, if it has one. An account is a label, such as a tenant's name, under which

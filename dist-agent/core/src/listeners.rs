@@ -6,6 +6,7 @@
 
 pub mod listening;
 pub(crate) mod evicted_messages;
+pub(crate) mod stored_feed;
 pub mod feed;
 
 use raft_kv::written_version;

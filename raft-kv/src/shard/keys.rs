@@ -95,13 +95,14 @@ impl<K: KeyedValue> Record<K> {
 
     fn sizes(&self) -> Sizes {
         let (data, memory) = (self.weight(), self.size.saturating_add(OVERHEAD_BYTES_PER_KEY));
-        let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && !self.value.has_work();
+        let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && !self.value.stays_in_memory();
         Sizes { data, memory, movable: if is_movable { memory + size_of::<K>() as u64 } else { 0 } }
     }
 
     /// The size including the key's rows.
     pub(super) fn weight(&self) -> u64 {
-        self.size.saturating_add(self.value.rows().map_or(0, Rows::memory_bytes))
+        let rows = self.value.rows().into_iter().chain(self.value.side_rows());
+        self.size.saturating_add(rows.map(Rows::memory_bytes).sum())
     }
 
     /// Whether the value has expired ([`KeyedValue::EXPIRES_SINCE`]). `now` is called only if the value can expire.

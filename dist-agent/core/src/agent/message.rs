@@ -21,6 +21,7 @@ use crate::effects::dead_letter::LETTERS_KEPT_FOR;
 use crate::effects::outbox::{Buried, EffectId, Outbox, OutboxEpoch};
 use crate::forms::KEEPS_LETTERS_SINCE;
 use crate::listeners::feed::{Feed, KEPT_AFTER_END};
+use crate::listeners::stored_feed::StoredFeed;
 use crate::versions::stored_state::{HandlerError, StoredState};
 
 pub use super::failed_timeouts::TIMEOUT_RETRY_AFTER;
@@ -65,7 +66,7 @@ rafted_value::messages! {
 
     /// The parts of a cell that most agents do not need. Backups leave them out.
     pub struct Extras {
-        feed: Option<Feed>,
+        feed: Option<StoredFeed>,
         claims: Vec<Claim>,
     }
 
@@ -456,7 +457,7 @@ impl Outgoing {
             (Some(outbox), _) if outbox.must_stay(context) => return Some(Schedule::Idle),
             (Some(_), _) if written_version(context) >= KEEPS_LETTERS_SINCE => LETTERS_KEPT_FOR,
             (_, Some(feed)) => {
-                let age = Duration::from_millis(moment.log_time.as_millis().saturating_sub(feed.told_at));
+                let age = Duration::from_millis(moment.log_time.as_millis().saturating_sub(feed.newest.told_at));
                 KEPT_AFTER_END.checked_sub(age)?
             }
             _ => return None,
@@ -469,17 +470,17 @@ impl Outgoing {
 
 impl Extras {
     /// Returns `None` if there is nothing to store.
-    pub(crate) fn new(feed: Option<Feed>, claims: Vec<Claim>) -> Option<Box<Self>> {
+    pub(crate) fn new(feed: Option<StoredFeed>, claims: Vec<Claim>) -> Option<Box<Self>> {
         (feed.is_some() || !claims.is_empty()).then(|| Box::new(Self { feed, claims }))
     }
 }
 
 impl AgentCell {
-    pub(crate) fn feed(&self) -> Option<&Feed> {
+    pub(crate) fn feed(&self) -> Option<&StoredFeed> {
         self.extras.as_ref()?.feed.as_ref()
     }
 
-    pub(crate) fn feed_mut(&mut self) -> Option<&mut Feed> {
+    pub(crate) fn feed_mut(&mut self) -> Option<&mut StoredFeed> {
         self.extras.as_mut()?.feed.as_mut()
     }
 

@@ -58,6 +58,7 @@ use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::effects::settling;
 use crate::forms::{CELL, LEADER_DECIDES_SINCE, SAVED_VERSION};
 use crate::listeners::feed::{Feed, Position};
+use crate::listeners::stored_feed::StoredFeed;
 use crate::versions::stored_state::HandlerError;
 
 impl KeyedValue for AgentCell {
@@ -137,7 +138,7 @@ impl KeyedValue for AgentCell {
         command: AgentCommand,
     ) -> Outcome<Self, AgentReply> {
         let mut outcome = run(context, current, key, command);
-        keep_evicted_messages(context, key, &mut outcome.next);
+        store_messages(context, key, &mut outcome.next);
         report_new_effects(context, current, key, &outcome.next);
         outcome
     }
@@ -171,10 +172,13 @@ impl KeyedValue for AgentCell {
             AgentQuery::Told { after, .. } => {
                 let Some(feed) = self.feed() else { return AgentAnswer::NotFound { newer: false } };
                 let after = Position { epoch: after.0, number: after.1 };
+                if after == Position::END {
+                    return AgentAnswer::Told(Box::new(Feed::empty_at(feed.newest.end())));
+                }
+                let kept = feed.after(context, key, after);
                 return AgentAnswer::Told(Box::new(match context.environment::<Registry>() {
-                    _ if after == Position::END => Feed::empty_at(feed.end()),
-                    Some(registry) => registry.evicted_messages.after(key, feed, after),
-                    None => feed.after(after),
+                    Some(registry) if kept.begin() != after => registry.evicted_messages.after(key, &kept, after),
+                    _ => kept,
                 }));
             }
             AgentQuery::EffectFailures => {
@@ -225,7 +229,8 @@ impl KeyedValue for AgentCell {
 
     fn size(&self) -> u64 {
         let state = self.state.as_ref().map_or(0, Vec::len);
-        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + self.feed().map_or(0, Feed::bytes)) as u64
+        let feed = self.feed().map_or(0, StoredFeed::bytes);
+        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + feed) as u64
     }
 
     fn rows(&self) -> Option<&Rows> {
@@ -236,13 +241,22 @@ impl KeyedValue for AgentCell {
         Some(&mut self.rows)
     }
 
+    fn side_rows(&self) -> Option<&Rows> {
+        Some(&self.feed()?.rows)
+    }
+
+    fn side_rows_mut(&mut self) -> Option<&mut Rows> {
+        Some(&mut self.feed_mut()?.rows)
+    }
+
     /// The leader carries out waiting effects, and reports dead letters and large agents.
     fn has_work(&self) -> bool {
-        self.may_be_near_limit()
-            || self
-                .outbox
-                .as_ref()
-                .is_some_and(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
+        self.may_be_near_limit() || self.stays_in_memory()
+    }
+
+    /// An idle agent does not grow, so the report of its size can wait for its next command.
+    fn stays_in_memory(&self) -> bool {
+        self.outbox.iter().any(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -270,7 +284,7 @@ impl KeyedValue for AgentCell {
             Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
             _ => Outcome::keep(()),
         };
-        keep_evicted_messages(context, key, &mut outcome.next);
+        store_messages(context, key, &mut outcome.next);
         report_new_effects(context, Some(current), key, &outcome.next);
         outcome
     }
@@ -348,9 +362,10 @@ fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &s
     }
 }
 
-fn keep_evicted_messages(context: &Context<'_>, key: &str, next: &mut Next<AgentCell>) {
+/// Stores the new messages for listeners, and keeps those that they evict for a short time.
+fn store_messages(context: &Context<'_>, key: &str, next: &mut Next<AgentCell>) {
     if let Next::Set(cell) = next
-        && let Some(evicted) = cell.feed_mut().and_then(Feed::take_evicted)
+        && let Some(evicted) = cell.feed_mut().and_then(|feed| feed.apply(context, key))
         && let Some(registry) = context.environment::<Registry>()
     {
         registry.evicted_messages.add(key, evicted);

@@ -182,8 +182,8 @@ pub(crate) fn check_growth(
     if !may_grow && outcome.as_ref().is_ok_and(grows) { Err(HandlerError::WouldGrow) } else { outcome }
 }
 
-/// Copies the agent's *outbox* (its pending effects) and its *feed* (its recent messages to listeners). Moves the
-/// handler's effects and messages into the copies, and returns the copies.
+/// Copies the agent's *outbox* (its pending effects) and the cell's part of its *feed* (its recent messages to
+/// listeners). Moves the handler's effects and messages into the copies, and returns the copies.
 pub(crate) fn take_outgoing(
     context: &Context<'_>,
     cell: Option<&AgentCell>,
@@ -204,10 +204,7 @@ pub(crate) fn take_outgoing(
     let Some(told) = handled.told.take().filter(can_store) else {
         return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
     };
-    let feed = match cell.and_then(AgentCell::feed) {
-        Some(feed) => feed.with(context, &told),
-        None => Feed::new(context).with(context, &told),
-    };
+    let feed = cell.and_then(AgentCell::feed).cloned().unwrap_or_else(|| Feed::new(context).into()).with(context, told);
     Ok(Outgoing { outbox, extras: Extras::new(Some(feed), cell.map_or(&[][..], AgentCell::claims).to_vec()) })
 }
 

@@ -4,9 +4,10 @@
 use raft_kv::{OlderForm, Rows};
 use rafted_value::{WireError, decode, encode_to_vec};
 
-use super::message::{Activation, AgentCell, AgentCommand, Extras, Sender};
+use super::message::{Activation, AgentCell, AgentCommand, Claim, Extras, Sender};
 use super::timers::Schedule;
 use crate::effects::outbox::Outbox;
+use crate::listeners::feed::Feed;
 
 /// The end of a saved cell with rows. A `SavedCell` ends with an `Option`, whose first byte is 0 or 1.
 const WITH_ROWS: &[u8] = b"\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFFrows";
@@ -22,7 +23,13 @@ rafted_value::messages! {
         outbox: Option<Box<Outbox>>,
         name: u64,
         form: u32,
-        extras: Option<Box<Extras>>,
+        extras: Option<Box<ExtrasWithoutRows>>,
+    }
+
+    /// Version 4 of [`Extras`], which contains the whole feed.
+    struct ExtrasWithoutRows {
+        feed: Option<Feed>,
+        claims: Vec<Claim>,
     }
 
     /// An [`AgentCell`] without the fields `name`, `form`, `extras` and `rows`.
@@ -47,6 +54,10 @@ impl AgentCell {
             rows if rows.stamp() == 0 => encode_to_vec(&SavedCell::from(self)),
             rows => Ok([&encode_to_vec(&(self.form, SavedCell::from(self), rows))?, WITH_ROWS].concat()),
         }
+    }
+
+    fn has_rows(&self) -> bool {
+        self.rows.stamp() != 0 || self.feed().is_some_and(|feed| feed.rows.stamp() != 0)
     }
 
     pub(crate) fn has_saved_rows(bytes: &[u8]) -> bool {
@@ -92,7 +103,7 @@ impl OlderForm<AgentCell> for SavedCell {
     }
 
     fn downgrade(value: &AgentCell) -> Option<Self> {
-        (value.rows.stamp() == 0).then(|| value.clone().into())
+        (!value.has_rows()).then(|| value.clone().into())
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {
@@ -119,15 +130,18 @@ impl OlderForm<AgentCell> for CellWithoutRows {
 
     fn upgrade(self) -> AgentCell {
         let Self { activation, version, tick_millis, schedule, state, outbox, name, form, extras } = self;
+        let extras = extras.and_then(|extras| Extras::new(extras.feed.map(Into::into), extras.claims));
         let rows = Rows::default();
         AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows }
     }
 
     fn downgrade(value: &AgentCell) -> Option<Self> {
-        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows } =
+        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, .. } =
             value.clone();
+        let (feed, claims) = (value.feed().map(|feed| feed.newest.clone()), value.claims().to_vec());
+        let extras = extras.map(|_| Box::new(ExtrasWithoutRows { feed, claims }));
         let cell = Self { activation, version, tick_millis, schedule, state, outbox, name, form, extras };
-        (rows.stamp() == 0).then_some(cell)
+        (!value.has_rows()).then_some(cell)
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {

@@ -1,6 +1,7 @@
 //! Compares random operations on an agent's collections with `BTreeMap`s. The test plays Raft: it has real shards and
 //! their real deciders, and keeps the decided commands in a queue. It then loses, repeats and delays these commands,
-//! replaces the leader, restarts shards from snapshots, and moves all keys to a new shard.
+//! replaces the leader, restarts shards from snapshots, and moves all keys to a new shard. The agents' feeds must
+//! survive the same faults.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use rafted_value::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::store::{Operation, Store, StoreCommand, StoreReply};
-use crate::agent::message::{AgentCell, AgentCommand, AgentReply, SlotGrant, UserCommand};
+use crate::agent::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, SlotGrant, UserCommand};
 use crate::agent::module_registry::Registry;
 
-#[crate::agent("store")]
+#[crate::agent("store", tells = String)]
 mod store {
     use crate::{Context, List, Map};
 
@@ -39,6 +40,7 @@ mod store {
         Remove((i8, String)),
         ClearMap,
         Read(i8),
+        Tell(u64),
         Refuse,
         Panic,
         End,
@@ -65,6 +67,7 @@ mod store {
                         seen.extend(self.map.range((from, String::new())..).map(|(_, value)| value));
                         seen.extend([self.list.len(), self.map.len()]);
                     }
+                    Operation::Tell(number) => cx.tell(super::message(number)),
                     Operation::Refuse => return Err(seen),
                     Operation::Panic => std::panic::resume_unwind(Box::new("planned")),
                     Operation::End => cx.end(),
@@ -74,6 +77,13 @@ mod store {
         }
     }
 }
+
+/// Returns a message for listeners. It is larger than any row of a collection.
+fn message(number: u64) -> String {
+    "x".repeat(MIN_MESSAGE_BYTES + 30 * number as usize)
+}
+
+const MIN_MESSAGE_BYTES: usize = 100;
 
 #[derive(Clone, Default)]
 struct Model {
@@ -107,7 +117,7 @@ impl Model {
                 }
                 Operation::Refuse => return Some(StoreReply::__RunRefused(seen)),
                 Operation::Panic => return None,
-                Operation::End => {}
+                Operation::Tell(_) | Operation::End => {}
             }
         }
         *self = if operations.contains(&Operation::End) { Self::default() } else { Self { list, next, map } };
@@ -142,6 +152,7 @@ struct World {
     /// The decided commands with their rounds.
     log: VecDeque<(u64, Request, Command)>,
     models: BTreeMap<&'static str, Model>,
+    feeds: BTreeMap<&'static str, Vec<String>>,
     events: BTreeMap<&'static str, u32>,
 }
 
@@ -151,8 +162,9 @@ impl World {
         registry.register::<Store>().unwrap();
         let (registry, random) = (Arc::new(registry), StdRng::seed_from_u64(seed));
         let leader = DeciderHarness::new().unwrap().with_environment(registry.clone());
-        let (shards, waiting, log, models, events) = Default::default();
-        let mut world = Self { random, registry, shards, workflow: 2, leader, clock: 1, waiting, log, models, events };
+        let (shards, waiting, log, models, feeds, events) = Default::default();
+        let mut world =
+            Self { random, registry, shards, workflow: 2, leader, clock: 1, waiting, log, models, feeds, events };
         world.take(0, Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL });
         world
     }
@@ -171,7 +183,7 @@ impl World {
     fn operation(&mut self) -> Operation {
         let number = self.random.random_range(0..40);
         let key = (self.random.random_range(-2..2), ["", "\0", "a"][number as usize % 3].to_owned());
-        match self.random.random_range(0..100) {
+        match self.random.random_range(0..125) {
             0..15 => Operation::Push(number),
             15..22 => Operation::RemoveItem(number),
             22..30 => Operation::KeepLast(number),
@@ -183,6 +195,7 @@ impl World {
             76..79 => Operation::Refuse,
             79..81 => Operation::Panic,
             81..82 => Operation::End,
+            100.. => Operation::Tell(number),
             _ => Operation::Read(key.0),
         }
     }
@@ -247,12 +260,30 @@ impl World {
                 self.waiting.push(Request { rejected_in: Some(round), ..request });
                 return self.count("stale");
             }
-            AgentReply::Dropped => return drop(self.models.remove(request.key)),
+            AgentReply::Dropped => return drop((self.models.remove(request.key), self.feeds.remove(request.key))),
             other => panic!("{other:?}"),
         };
         let operations = request.operations.unwrap();
         assert_eq!(reply, self.models.entry(request.key).or_default().run(&operations), "{operations:?}");
+        self.check_feed(request.key, if matches!(reply, Some(StoreReply::Run(_))) { &operations } else { &[] });
         self.count(event);
+    }
+
+    fn check_feed(&mut self, key: &'static str, committed: &[Operation]) {
+        let expected = self.feeds.entry(key).or_default();
+        for operation in committed {
+            if let Operation::Tell(number) = operation {
+                expected.push(message(*number));
+            }
+        }
+        let query = AgentQuery::Told { incarnation: 1, after: Box::default() };
+        let found: Vec<String> = match self.shards[0].query(ShardQuery::Get { key: key.into(), query }) {
+            ShardAnswer::Got { answer: AgentAnswer::Told(feed), .. } => {
+                feed.messages().filter_map(|told| crate::listeners::read(&told)).collect()
+            }
+            _ => Vec::new(),
+        };
+        assert!(found == *expected, "{key} has {} messages instead of {}", found.len(), expected.len());
     }
 
     /// The new leader knows nothing of the commands in the log. It loses some, and callers repeat a few.
@@ -331,8 +362,9 @@ impl World {
         }
     }
 
+    /// Returns the rows of collections.
     fn rows(&self) -> impl Iterator<Item = Arc<[u8]>> {
-        self.shards[0].table().range(&[], &[u8::MAX]).map(|(_, row)| row)
+        self.shards[0].table().range(&[], &[u8::MAX]).map(|(_, row)| row).filter(|row| row.len() < MIN_MESSAGE_BYTES)
     }
 
     /// While one key always has a pending command, the leader must still let go of rows that were deleted.
@@ -369,6 +401,19 @@ fn check(seed: u64) {
     assert_eq!(world.rows().count(), expected, "the table has garbage");
     world.check_busy_key();
     assert_eq!(Vec::from_iter(world.events.into_keys()), ["created", "duplicate", "moved", "panic", "ran", "stale"]);
+}
+
+#[test]
+fn messages_make_no_decision_stale() {
+    let mut world = World::new(0);
+    for number in 0..40 {
+        world.send(KEYS[0], Some(vec![Operation::Tell(number)]));
+        world.send(KEYS[0], Some(vec![Operation::Push(1), Operation::Tell(number), Operation::Read(0)]));
+        world.decide();
+        world.apply();
+    }
+    world.settle();
+    assert_eq!(Vec::from_iter(world.events), [("created", 1), ("ran", 79)]);
 }
 
 #[test]

@@ -106,15 +106,16 @@ mod tests {
 
     use super::*;
     use crate::listeners::feed::Told;
+    use crate::listeners::stored_feed::StoredFeed;
 
     /// Sends `count` messages of `bytes` bytes each, seven in a command. A message's format is its number.
     fn burst(kept: &EvictedMessages, count: u32, bytes: usize) -> Feed {
         let context = Context::new(LogTime::from_millis(1), 1, None).with_version(5);
         let messages: Vec<_> = (1..=count).map(|form| Told { form, bytes: vec![0; bytes] }).collect();
         messages.chunks(7).fold(Feed::new(&context), |feed, messages| {
-            let mut feed = feed.with(&context, messages);
-            feed.take_evicted().into_iter().for_each(|part| kept.add("a", part));
-            feed
+            let mut feed = StoredFeed::from(feed).with(&context, messages.into());
+            feed.apply(&context, "a").into_iter().for_each(|part| kept.add("a", part));
+            feed.newest
         })
     }
 

@@ -1,19 +1,16 @@
 //! An agent's *feed*: the latest messages that it has sent to its listeners ([`Outcome::tell`](crate::Outcome::tell)).
-//! The feed is stored with the agent, so a listener can continue on any node and after any election.
+//! It is stored with the agent (`stored_feed.rs`), so a listener can continue on any node and after any election.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use raft_kv::{fingerprint, written_version};
+use raft_kv::fingerprint;
 use rafted_value::Context;
-
-use crate::forms::LARGE_MESSAGES_SINCE;
 
 /// The maximum number of messages in a feed. A new message evicts the oldest one.
 pub(crate) const MAX_KEPT_MESSAGES: u64 = 1_000;
-/// The maximum total size of a feed. Each command copies the feed of its agent, so the feed must stay
-/// small.
+/// The maximum total size of a feed.
 pub(crate) const MAX_KEPT_BYTES: usize = 128 << 10;
 /// The maximum size of one encoded message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
@@ -29,7 +26,7 @@ pub(crate) const KEPT_AFTER_END: Duration = Duration::from_secs(60);
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The size of a record's header, which has the length and the format id of the message.
-const HEAD_BYTES: usize = 2 * size_of::<u32>();
+pub(super) const HEAD_BYTES: usize = 2 * size_of::<u32>();
 
 rafted_value::messages! {
     /// An encoded message.
@@ -51,10 +48,7 @@ rafted_value::messages! {
         /// The log time of the last message, in ms.
         pub(crate) told_at: u64,
         /// One record for each message: a header, and the message. A single buffer is much faster to copy than a list.
-        records: Vec<u8>,
-        /// The records that the current command has pushed out. They are not stored: see `evicted_messages.rs`.
-        #[rkyv(with = rafted_value::rkyv::with::Skip)]
-        evicted: Vec<u8>,
+        pub(super) records: Vec<u8>,
     }
 }
 
@@ -114,33 +108,16 @@ impl Feed {
     }
 
     pub(crate) fn empty_at(Position { epoch, number }: Position) -> Self {
-        Self { epoch, first: number + 1, next: number + 1, told_at: 0, records: Vec::new(), evicted: Vec::new() }
+        Self { epoch, first: number + 1, next: number + 1, told_at: 0, records: Vec::new() }
     }
 
-    /// Returns a copy of this feed with `messages` appended. If the copy is too large, its oldest messages are dropped.
-    pub(crate) fn with(&self, context: &Context<'_>, messages: &[Told]) -> Self {
-        let mut new = Vec::new();
-        messages.iter().for_each(|Told { form, bytes }| add_record(&mut new, *form, bytes));
-        let (mut first, next) = (self.first, self.next + messages.len() as u64);
-        let mut kept = [&self.records[..], &new[..]];
-        let counted = if written_version(context) >= LARGE_MESSAGES_SINCE { SMALL_MESSAGE_BYTES } else { usize::MAX };
-        let weight = |message: &[u8]| HEAD_BYTES + message.len().min(counted);
-        let mut total: usize = kept.into_iter().flat_map(split_records).map(|(_, message)| weight(message)).sum();
-        while next - first > MAX_KEPT_MESSAGES || total > MAX_KEPT_BYTES {
-            let oldest = &mut kept[usize::from(first >= self.next)];
-            let Some((_, message, rest)) = split_record(oldest) else { break };
-            (*oldest, first, total) = (rest, first + 1, total - weight(message));
-        }
-        let evicted = [&self.records[..self.records.len() - kept[0].len()], &new[..new.len() - kept[1].len()]].concat();
-        let told_at = context.log_time().as_millis();
-        Self { epoch: self.epoch, first, next, told_at, records: kept.concat(), evicted }
-    }
-
-    /// Takes the messages that [`Self::with`] has dropped.
-    pub(crate) fn take_evicted(&mut self) -> Option<Self> {
-        let records = std::mem::take(&mut self.evicted);
-        let count = split_records(&records).count() as u64;
-        (count > 0).then(|| Self { first: self.first - count, records, ..Self::empty_at(self.begin()) })
+    /// Appends a message, without regard to the limits.
+    pub(super) fn push(&mut self, form: u32, message: &[u8]) {
+        self.records.reserve(HEAD_BYTES + message.len());
+        // The cast is lossless, because a message has at most `MAX_MESSAGE_BYTES`.
+        self.records.extend((message.len() as u32).to_le_bytes().into_iter().chain(form.to_le_bytes()));
+        self.records.extend_from_slice(message);
+        self.next += 1;
     }
 
     /// Appends the messages of `part` that follow this page, until the page is full. Returns whether the page then
@@ -151,8 +128,7 @@ impl Feed {
             if self.may_continue() {
                 return false;
             }
-            add_record(&mut self.records, form, message);
-            self.next += 1;
+            self.push(form, message);
         }
         true
     }
@@ -172,7 +148,7 @@ impl Feed {
         {
             (first, records) = (first + 1, rest);
         }
-        Self { first, records: records.to_vec(), evicted: Vec::new(), ..*self }
+        Self { first, records: records.to_vec(), ..*self }
     }
 
     /// The position before the oldest message.
@@ -202,14 +178,8 @@ impl Told {
     }
 }
 
-fn add_record(records: &mut Vec<u8>, form: u32, message: &[u8]) {
-    // The cast is lossless, because a message has at most `MAX_MESSAGE_BYTES`.
-    records.extend((message.len() as u32).to_le_bytes().into_iter().chain(form.to_le_bytes()));
-    records.extend_from_slice(message);
-}
-
 /// Returns the format id and the message of each record.
-fn split_records(mut records: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+pub(super) fn split_records(mut records: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         let (form, message, rest) = split_record(records)?;
         records = rest;
@@ -218,7 +188,7 @@ fn split_records(mut records: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 /// Returns the format id and the message of the first record, and the remaining records.
-fn split_record(records: &[u8]) -> Option<(u32, &[u8], &[u8])> {
+pub(super) fn split_record(records: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     let (length, rest) = records.split_first_chunk()?;
     let (form, rest) = rest.split_first_chunk()?;
     let (message, rest) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
@@ -227,47 +197,7 @@ fn split_record(records: &[u8]) -> Option<(u32, &[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use rafted_value::LogTime;
-    use rand::{RngExt as _, SeedableRng as _};
-
     use super::*;
-
-    #[test]
-    fn a_feed_has_the_newest_messages_that_fit_its_limits() {
-        for (seed, max_bytes, version) in [(1, 8, 5), (2, 300, 5), (3, 32 << 10, 5), (4, 200_000, 5), (5, 200_000, 4)] {
-            let context = Context::new(LogTime::from_millis(7), 1, None).with_version(version);
-            let mut random = rand::rngs::StdRng::seed_from_u64(seed);
-            let (mut feed, mut all) = (Feed::new(&context), Vec::new());
-            for round in 0..60 {
-                let count = random.random_range(0..(MAX_KEPT_BYTES / max_bytes * 3).clamp(5, 100));
-                let new: Vec<Told> = (0..count)
-                    .map(|_| Told { form: round, bytes: vec![7; random.random_range(0..=max_bytes)] })
-                    .collect();
-                feed = feed.with(&context, &new);
-                all.extend(new);
-                if let Some(part) = feed.take_evicted() {
-                    assert_eq!(part.end(), feed.begin(), "seed {seed}");
-                    assert!(part.messages().eq(all[part.first as usize - 1..part.next as usize - 1].iter().cloned()));
-                }
-                let mut bytes = 0;
-                let fits = |told: &&Told| {
-                    bytes += if version >= LARGE_MESSAGES_SINCE {
-                        told.size().min(HEAD_BYTES + SMALL_MESSAGE_BYTES)
-                    } else {
-                        told.size()
-                    };
-                    bytes <= MAX_KEPT_BYTES
-                };
-                let kept = all.iter().rev().take(MAX_KEPT_MESSAGES as usize).take_while(fits).count();
-                let evicted = all.len() - kept;
-                assert_eq!((feed.first, feed.end().number), (evicted as u64 + 1, all.len() as u64), "seed {seed}");
-                let seen = random.random_range(0..=all.len());
-                let rest = feed.after(Position { epoch: feed.epoch, number: seen as u64 });
-                assert!(rest.messages().eq(all[seen.max(evicted)..].iter().cloned()), "seed {seed}");
-                assert_eq!(feed.after(Position { epoch: feed.epoch ^ 1, number: seen as u64 }), feed);
-            }
-        }
-    }
 
     #[test]
     fn a_position_is_read_from_its_text() {

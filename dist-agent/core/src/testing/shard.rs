@@ -21,7 +21,7 @@ use crate::effects::outbox::{EffectId, PendingEffect, check_hops};
 use crate::effects::{Effect, FollowUps};
 use crate::error::AgentError;
 use crate::id::AgentId;
-use crate::listeners::feed::{Feed, Position, Told};
+use crate::listeners::feed::{Position, Told};
 
 /// The beginning of the year 2026, in ms. Each test begins at this time, so its results do not depend on when it runs.
 const START: LogTime = LogTime::from_millis(1_767_225_600_000);
@@ -266,8 +266,9 @@ impl TestShard {
             Next::Remove => None,
         };
         if let Some(feed) = next.as_ref().and_then(AgentCell::feed) {
-            let known = self.agents.get(key).and_then(AgentCell::feed).map_or(Position::START, Feed::end);
-            self.told.entry(key.to_owned()).or_default().extend(feed.after(known).messages());
+            let known = self.agents.get(key).and_then(AgentCell::feed).map(|feed| feed.newest.end());
+            let new = feed.after(&self.context(key), key, known.unwrap_or(Position::START));
+            self.told.entry(key.to_owned()).or_default().extend(new.messages());
         }
         let due = |agent: &AgentCell| Some((agent.deadline()?, key.to_owned()));
         if let Some(due) = self.agents.remove(key).as_ref().and_then(due) {
@@ -275,6 +276,9 @@ impl TestShard {
         }
         if let Some(mut agent) = next {
             agent.rows.write_to(&mut self.table, key);
+            if let Some(feed) = agent.feed_mut() {
+                feed.rows.write_to(&mut self.table, key);
+            }
             self.due.extend(due(&agent));
             if agent.outbox.is_some() {
                 self.senders.push_back(key.to_owned());

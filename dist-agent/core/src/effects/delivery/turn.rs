@@ -159,7 +159,7 @@ impl<'a> Sender<'a> {
         let (to_read, key) = (shard.clone(), agent.clone());
         let read =
             move || to_read.read(|shard, context| Some((context.log_time(), shard.value(&key)?.claims().to_vec())));
-        // Stop if the agent was deleted, or has moved to another shard.
+        // Stop if the agent was deleted, has moved to another shard, or is parked and so has no effects to send.
         let (log_time, mut claims) = run_blocking(read).await.flatten().ok_or_else(gone)?;
         // Log time does not advance in a shard without writes. An effect's deadline is computed from the log time. If
         // the log time lags, the deadline may already have passed at the targets. So advance the log time with a tick

@@ -217,6 +217,13 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
+    use crate::listeners::stored_feed::StoredFeed;
+
+    fn tell(context: &Context<'_>, feed: Option<Feed>, messages: &[Told]) -> Feed {
+        let mut feed = StoredFeed::from(feed.unwrap_or_else(|| Feed::new(context))).with(context, messages.into());
+        feed.apply(context, "a");
+        feed.newest
+    }
 
     fn read(feed: Option<&Feed>, after: Position) -> Page {
         Page::new(after, feed.map(|feed| feed.after(after)).as_ref())
@@ -225,7 +232,7 @@ mod tests {
     #[test]
     fn listeners_at_one_position_share_a_page_and_then_read_what_it_lacks() {
         let context = Context::new(LogTime::from_millis(1), 1, None);
-        let feed = Feed::new(&context).with(&context, &[Told { form: 0, bytes: Vec::new() }]);
+        let feed = tell(&context, None, &[Told { form: 0, bytes: Vec::new() }]);
         let (mut pages, copy, now) = (OwnPages::default(), FeedCopy::default(), Instant::now());
         let [first, second] = [(); 2].map(|()| pages.share(read(Some(&feed), Position::START), now));
         assert!(Arc::ptr_eq(&first.page, &second.page) && pages.after(Position::START, now + KEPT_FOR).is_none());
@@ -253,7 +260,7 @@ mod tests {
                         let numbers = told..told + random.random_range(1..200);
                         told = numbers.end;
                         let new: Vec<_> = numbers.map(|form| Told { form, bytes: Vec::new() }).collect();
-                        feed = Some(feed.unwrap_or_else(|| Feed::new(&context)).with(&context, &new));
+                        feed = Some(tell(&context, feed, &new));
                     }
                     14..28 => {
                         on_its_way.take().into_iter().for_each(|page| copy.add(page, now));
