@@ -66,6 +66,11 @@ pub fn memory_of(process: u32) -> Option<u64> {
     parse_memory(&std::fs::read_to_string(format!("/proc/{process}/status")).ok()?, "VmRSS:")
 }
 
+/// Like [`memory_of`], but without the pages of files, which the system can drop at any time.
+pub fn anonymous_memory_of(process: u32) -> Option<u64> {
+    parse_memory(&std::fs::read_to_string(format!("/proc/{process}/status")).ok()?, "RssAnon:")
+}
+
 /// Parses `VmHWM:     1234 kB`.
 fn parse_peak(text: &str) -> Option<u64> {
     parse_memory(text, "VmHWM:")

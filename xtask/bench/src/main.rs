@@ -14,6 +14,7 @@
 //!      |---> zones (rows) --> cluster, whose nodes are connected through relay or tcp_relay
 //!      |---> growth (rows) --> agent_nodes, each limited by cpu_shares
 //!      |---> tenfold (rows) --> cluster, which gets its requests from this process; agent_nodes; zones
+//!      |---> disk (rows) --> nodes of any program, in cgroups, which get their requests from this process
 //!      |---> quota (rows), in this process
 //!      |---> raft_fleet (rows) --> nodes of fleets, as `peer fleet server`
 //!      |---> workers (rows) --> nodes with live workers, as `peer workers server`
@@ -25,6 +26,7 @@
 //! With `--profile`, the module `profile` samples the processes of each round, and draws flame graphs. The result table
 //! is then not printed.
 
+mod disk;
 mod tenfold;
 mod zones;
 mod growth;
@@ -43,6 +45,7 @@ mod agent_nodes;
 mod cluster;
 mod tcp_relay;
 mod cpu_shares;
+mod cgroups;
 mod databases;
 mod child;
 mod protocols;
@@ -174,6 +177,10 @@ fn measure(options: &Options) -> Result<ExitCode> {
     }
     if options.measures(Layer::Tenfold) {
         rows.extend(tenfold::measure(options)?);
+    }
+    // This layer needs many gigabytes of disk space, so it runs only if it is named.
+    if options.layer == Some(Layer::Disk) {
+        rows.extend(disk::measure(options)?);
     }
     if let (true, Some(only)) = (rows.is_empty(), &options.only) {
         eprintln!("no row is named {only:?}; a trailing `*` matches any suffix, as in \"idle-*\"");

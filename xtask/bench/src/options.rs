@@ -18,7 +18,7 @@ const MAX_LOSS_PERCENT: f64 = 20.0;
 
 #[derive(clap::Args, Clone)]
 pub struct Options {
-    /// The layers to measure [default: all]
+    /// The layers to measure [default: all except `disk`]
     pub layer: Option<Layer>,
     /// Writes the rows of the result table to this file, as a JSON array
     #[arg(long, value_name = "FILE")]
@@ -59,6 +59,8 @@ pub struct Options {
     pub per_node: PerNode,
     #[command(flatten)]
     pub tenfold: Tenfold,
+    #[command(flatten)]
+    pub disk: Disk,
 }
 
 /// The simulated network of the layer `zones`.
@@ -98,7 +100,8 @@ pub struct PerNode {
 #[derive(clap::Args, Clone)]
 #[command(next_help_heading = "The layer `tenfold`")]
 pub struct Tenfold {
-    /// Scales the numbers of listeners, tenants, agents, values and calls, in percent. Use 1 for a quick trial
+    /// Scales the numbers of listeners, tenants, agents, values and calls, in percent, and also the data of the layer
+    /// `disk`. Use 1 for a quick trial
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub size: u64,
     /// The time after which a load fails, in seconds. Each of its two sizes has this much time
@@ -110,6 +113,44 @@ pub struct Tenfold {
     /// The commit whose Python and TypeScript clients are the baseline
     #[arg(long, value_name = "COMMIT", default_value = "bed0190d")]
     pub earlier_clients: String,
+}
+
+/// The programs and the phases of the layer `disk`.
+#[derive(clap::Args, Clone)]
+#[command(next_help_heading = "The layer `disk`")]
+pub struct Disk {
+    /// Runs only these phases, after loading the data that they need [default: all]
+    #[arg(long, value_name = "PHASE,…", value_delimiter = ',')]
+    pub phases: Vec<Phase>,
+    /// The `dist-agent` program to measure [default: the node that is built into the benchmarks]
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// The `dist-agent` program of an earlier release: the baseline of the counters, and the start of the upgrade
+    #[arg(long, value_name = "FILE")]
+    pub old_program: Option<PathBuf>,
+    /// The nodes' --max-memory. With 1MiB, even the data of a quick trial leaves memory [default: the nodes' own]
+    #[arg(long, value_name = "SIZE")]
+    pub max_memory: Option<String>,
+    /// The time after which a phase fails, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
+    pub phase_limit: u64,
+}
+
+/// The phases of the layer `disk`, in the order in which they run.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Phase {
+    Restart,
+    Timers,
+    Idle,
+    Counters,
+    Spread,
+    Split,
+    Replace,
+    Backup,
+    Check,
+    Delete,
+    Restore,
+    Upgrade,
 }
 
 impl Network {
@@ -148,6 +189,7 @@ pub enum Layer {
     Zones,
     Growth,
     Tenfold,
+    Disk,
 }
 
 impl Options {
@@ -169,6 +211,18 @@ impl Options {
             if !earlier.is_file() {
                 return Some(format!("--earlier {given}: no such file; pass a copy of `target/release/bench`"));
             }
+        }
+        if self.layer == Some(Layer::Disk) && (self.profile || self.only.is_some()) {
+            return Some("the layer `disk` has neither --profile nor --only; select its rows with --phases".to_owned());
+        }
+        let Disk { phases, program, old_program, max_memory, .. } = &self.disk;
+        let is_for_disk = !phases.is_empty() || program.is_some() || old_program.is_some() || max_memory.is_some();
+        if is_for_disk && self.layer != Some(Layer::Disk) {
+            let flags = "--phases, --program, --old-program and --max-memory";
+            return Some(format!("only the layer `disk` uses {flags}; name that layer"));
+        }
+        if let Some(missing) = program.iter().chain(old_program).find(|file| !file.is_file()) {
+            return Some(format!("{}: no such file; pass the path of a `dist-agent` program", missing.display()));
         }
         if self.profile && self.layer == Some(Layer::Tenfold) {
             return Some("--profile: the layer `tenfold` draws no flame graphs; name another layer".to_owned());

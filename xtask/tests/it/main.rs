@@ -17,7 +17,7 @@ fn error_of(output: &Output) -> String {
 
 #[test]
 fn wrong_use_exits_with_2_and_says_what_to_do() {
-    let cases: [(&[&str], &str); 11] = [
+    let cases: [(&[&str], &str); 13] = [
         (&[], "Usage"),
         (&["clusters"], "cluster"),
         (&["cluster", "--nodez", "3"], "--nodes"),
@@ -28,6 +28,8 @@ fn wrong_use_exits_with_2_and_says_what_to_do() {
         (&["chaos", "--nodes", "3"], "4..=99"),
         (&["upgrade"], "<OLD_PROGRAM>"),
         (&["bench", "--seconds", "0"], "between 0.1 and 600"),
+        (&["bench", "--phases", "split"], "only the layer `disk`"),
+        (&["bench", "disk", "--old-program", "/does/not/exist"], "no such file"),
         (&["dist", "--crates", "--check"], "cannot be used with"),
     ];
     for (arguments, expected) in cases {
@@ -56,6 +58,16 @@ fn a_port_in_use_is_reported_before_anything_is_built() {
     assert_eq!(output.status.code(), Some(1));
     let error = error_of(&output);
     assert!(error.contains(&port) && error.contains("--http-port 0"), "{error}");
+}
+
+#[test]
+fn the_libraries_need_the_storage_engine_only_with_the_feature_disk() {
+    // `dist-agent` depends on all other libraries.
+    for (features, has_engine) in [("workers", false), ("disk", true), ("node", true)] {
+        let arguments = ["tree", "--offline", "-p", "dist-agent", "--features", features, "--edges", "normal,build"];
+        let tree = String::from_utf8(Command::new(env!("CARGO")).args(arguments).output().unwrap().stdout).unwrap();
+        assert_eq!((tree.contains(" openraft v"), tree.contains(" lsm-tree v")), (true, has_engine), "{features}");
+    }
 }
 
 #[test]
