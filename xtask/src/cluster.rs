@@ -85,6 +85,10 @@ pub struct ChaosOptions {
     /// The number of shards in the test's keyspace; each shard is a Raft group
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=4_096))]
     shards: u64,
+    /// The nodes' --max-memory. With 1MiB, agents and keys leave memory after each command. The nodes get several sizes
+    /// in turn, so `1MiB,1GiB` mixes both kinds of nodes [default: the nodes' own]
+    #[arg(long, value_name = "SIZE,…", value_delimiter = ',')]
+    max_memory: Vec<String>,
     /// Build the node in debug mode instead of release mode
     #[arg(long)]
     debug: bool,
@@ -181,7 +185,7 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     let machines = Machines::new(&directory);
     let machines = machines.inspect_err(|error| println!("skipped: clock skew and full disks ({error:#})")).ok();
     let sink = chaos::Sink::start()?;
-    let environment = Some(environment(machines.clone(), sink.setting()));
+    let environment = Some(environment(machines.clone(), sink.setting(), options.max_memory.clone()));
     let setup = Setup { program, directory: directory.clone(), memory: false, flags, environment };
     let mut nodes = Nodes::new(setup, &addresses, founders);
     let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
@@ -195,6 +199,7 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
         sink: &sink,
         upgrade_to,
         directory: &directory,
+        max_memory: &options.max_memory,
         shards: options.shards,
         founders,
         seed,
@@ -208,15 +213,19 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     if let Some(old) = &options.upgrade_from {
         repeat.push_str(&format!(" --upgrade-from {}", old.display()));
     }
+    if !options.max_memory.is_empty() {
+        repeat.push_str(&format!(" --max-memory {}", options.max_memory.join(",")));
+    }
     result.with_context(|| format!("the test failed (to repeat it: cargo xtask chaos {repeat})"))
 }
 
 /// Returns the environment variables of each node. Some of them let the test shift the node's clock and make its disk
 /// appear full. Another holds the address of the test's *sink*, an HTTP server to which agents send data. That address
 /// is not passed as a flag, because an old executable would refuse an unknown flag.
-fn environment(machines: Option<Machines>, sink: String) -> Environment {
+fn environment(machines: Option<Machines>, sink: String, max_memory: Vec<String>) -> Environment {
     Arc::new(move |node| {
         let own = machines.iter().flat_map(|machines| machines.environment(node));
+        let own = own.chain(chaos::memory::variable(&max_memory, node));
         own.chain([("DIST_AGENT_SINK".to_owned(), sink.clone())]).collect()
     })
 }

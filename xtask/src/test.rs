@@ -189,11 +189,13 @@ fn program(words: &[&str]) -> Command {
 
 /// Runs `cargo xtask cluster` with the node executable that was built together with the tests. Returns the exit code.
 fn run_cluster(xtask: &Path, arguments: &[&str]) -> Result<i32> {
-    println!("cargo xtask cluster {}", arguments.join(" "));
+    // With so little memory, the nodes move each key to its shard's table, so the faults hit that code, too.
+    let (variable, size) = ("DIST_AGENT_MAX_MEMORY", "1MiB");
+    println!("{variable}={size} cargo xtask cluster {}", arguments.join(" "));
     let node = node()?;
     let mut cluster = Command::new(xtask);
     cluster.arg("cluster").args(arguments).arg("--program").arg(node).current_dir(workspace::root());
-    let status = cluster.stdin(Stdio::null()).status().context("cannot run xtask")?;
+    let status = cluster.env(variable, size).stdin(Stdio::null()).status().context("cannot run xtask")?;
     status.code().with_context(|| format!("the cluster ended with {status}"))
 }
 

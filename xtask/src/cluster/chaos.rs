@@ -22,6 +22,7 @@ mod workloads;
 
 mod backup;
 mod health;
+pub mod memory;
 mod statistics;
 mod usage;
 
@@ -81,6 +82,8 @@ pub struct Plan<'a> {
     /// The new executable, if `nodes` start with an old one.
     pub upgrade_to: Option<&'a Path>,
     pub directory: &'a Path,
+    /// The values of `--max-memory`, which the nodes get in turn. If this is empty, they use their default.
+    pub max_memory: &'a [String],
     /// The number of shards of the clients' keyspace. Each shard is a Raft group.
     pub shards: u64,
     /// The number of nodes in the cluster at the start. Nodes join and leave during the test, but at the end, the
@@ -115,6 +118,7 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
         program: plan.upgrade_to.unwrap_or(plan.nodes.program()).to_owned(),
         http: plan.nodes.http(),
         directory: plan.directory.join("restored"),
+        max_memory: plan.max_memory.to_vec(),
     };
     let run = Run::new(client, &tally, plan.sink, backup, plan.seed, plan.upgrade_to.is_some());
     workloads::warm_up(&run)?;
@@ -166,8 +170,10 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
     counting::run_all(clients?, Counting::round)?;
     health::settle(client, &members, groups)?;
     let after = usage::of(plan.nodes, &members, plan.directory);
+    // Read the metrics first, because the comparison of the replicas restarts nodes.
+    let parked = if plan.max_memory.is_empty() { Ok(()) } else { memory::check(client, &members) };
     replicas::compare(plan.nodes, client, &run.replicated.lock())?;
-    report((client, &tally), &injected, (&before, &after), plan.relays)
+    report((client, &tally), &injected, (&before, &after), plan.relays).and(parked)
 }
 
 /// Bootstraps a cluster of `members`, and creates the quotas and keyspaces that the clients use.

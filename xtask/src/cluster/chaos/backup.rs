@@ -1,6 +1,6 @@
 //! Takes a backup of the cluster under test, and restores it into an empty cluster.
 
-use std::{net::SocketAddr, path::PathBuf, process::Command};
+use std::{net::SocketAddr, path::PathBuf, process::Command, sync::Arc};
 
 use anyhow::{Context, Result, ensure};
 
@@ -8,9 +8,10 @@ use super::super::{
     client::Client,
     command::NodeSelection,
     counting::KEYSPACE,
-    nodes::{Nodes, Setup},
+    nodes::{Environment, Nodes, Setup},
     ports, signals,
 };
+use super::memory;
 
 const RESTORED_NODES: usize = 3;
 
@@ -22,6 +23,8 @@ pub struct Backup {
     pub http: Vec<(String, SocketAddr)>,
     /// The directory for the backup, and for the data and logs of the restored cluster.
     pub directory: PathBuf,
+    /// The values of `--max-memory` for the restored cluster.
+    pub max_memory: Vec<String>,
 }
 
 impl Backup {
@@ -35,7 +38,9 @@ impl Backup {
     /// sinks, so it cannot disturb other workloads.
     pub fn with_restored<T>(&self, check: impl FnOnce(&Client) -> Result<T>) -> Result<T> {
         let (program, directory) = (self.program.clone(), self.directory.clone());
-        let setup = Setup { program, directory, memory: false, flags: Vec::new(), environment: None };
+        let sizes = self.max_memory.clone();
+        let environment: Environment = Arc::new(move |node| Vec::from_iter(memory::variable(&sizes, node)));
+        let setup = Setup { program, directory, memory: false, flags: Vec::new(), environment: Some(environment) };
         let mut nodes = Nodes::new(setup, &ports::addresses(RESTORED_NODES, None, None)?, RESTORED_NODES);
         let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
         let restored = nodes.start(&NodeSelection::All, &client).and_then(|()| self.ctl(&nodes.http(), &["restore"]));
