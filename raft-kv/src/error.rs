@@ -143,7 +143,7 @@ pub enum KvError {
     /// attempt did not run the command, but an earlier attempt may have.
     #[error(
         "serial {serial} of {client} is too old: a key remembers only a client's {WINDOW} highest serials, and only \
-         for {hours} h; use a new serial",
+         for {hours} h unless the request asks for longer; use a new serial",
         hours = KEPT_FOR.as_secs() / 3_600
     )]
     SerialTooOld {
@@ -171,9 +171,9 @@ pub enum KvError {
     },
     /// The command did not run: the key already remembers the maximum number of clients and request names.
     #[error(
-        "nothing happened: the key already remembers the maximum number of clients ({MAX_CLIENTS_PER_KEY}) or \
-         request names ({MAX_REQUEST_NAMES_PER_KEY}; fewer while an upgrade can be rolled back); retry when some have \
-         expired, and set a shorter retention time for requests"
+        "nothing happened: the key already remembers the maximum number of clients ({MAX_CLIENTS_PER_KEY}) or, \
+         while an upgrade can be rolled back, of request names (up to {MAX_REQUEST_NAMES_PER_KEY}); retry when some \
+         have expired, and set a shorter retention time for requests"
     )]
     TooManyClients,
 }

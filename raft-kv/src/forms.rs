@@ -4,8 +4,10 @@
 use rafted_value::VersionByForms;
 
 /// The value that lists the keyspaces.
-pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 5]);
+pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 6]);
 pub(crate) const FIRST_RELEASE_VERSION: u32 = KEYSPACES.at(1);
+/// From these forms on, a split can move its lower part, and former default policies are replaced.
+pub(crate) const LARGE_SHARDS_FORMS: u32 = 4;
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.
@@ -24,3 +26,5 @@ pub(crate) const DECISIONS_SINCE: u32 = SHARD.at(3);
 pub(crate) const SEQUENCES_SINCE: u32 = SHARD.at(4);
 /// Rows can be moved and staged (`rows.rs`), and keys can be parked (`parking.rs`).
 pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);
+/// Receipts are rows (`receipt_rows.rs`). Requests can be kept for more than a day, and restored from a backup.
+pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);

@@ -33,6 +33,8 @@ mod copying;
 mod decisions;
 mod timeouts;
 mod sequences;
+mod saved_requests;
+mod remembering;
 mod moving_rows;
 mod row_store;
 mod parking;
@@ -40,6 +42,7 @@ mod cells;
 mod load;
 mod changes;
 mod named_requests;
+mod receipt_rows;
 mod receipts;
 mod keys;
 mod tally;
@@ -74,11 +77,12 @@ use self::load::QueryLoads;
 use self::named_requests::Rules;
 use self::ownership::{Owner, Ownership};
 use self::parking::Parking;
-use self::receipts::{NameHash, hash_name};
+use self::receipt_rows::ReceiptRows;
 use self::row_store::RowUpdate;
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::forms::{
-    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, RECEIPTS_SINCE, ROWS_SINCE, SEQUENCES_SINCE, SHARD, SHARED_ENTRIES_SINCE,
+    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, ROWS_SINCE, SEQUENCES_SINCE, SHARD,
+    SHARED_ENTRIES_SINCE,
 };
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next, Outcome};
@@ -89,15 +93,15 @@ pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub use self::forwarding::Destination;
 pub use self::idempotency::{
-    KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY, MIN_KEPT_FOR,
-    PROGRAM, TEXT, WINDOW,
+    KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
+    MIN_KEPT_FOR, PROGRAM, TEXT, WINDOW,
 };
 pub use self::message::{
     Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition,
     PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
     ShardStats, StepTaken, Ticked, VersionedReply,
 };
-pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace, StagedRows};
+pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace, RequestCursor, RequestPage, StagedRows};
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub use self::sequences::Position;
@@ -116,10 +120,11 @@ pub struct Shard<K: KeyedValue> {
     cells: Cells<K>,
     /// The keys that this shard has received so far as the target of a move.
     received: Cells<K>,
-    /// The rows of the keys in `cells` and `received`, and the parked keys.
+    /// The rows of the keys in `cells` and `received`, their receipts, and the parked keys.
     table: Table,
     /// The rows of `Space::Garbage`. They stay in memory, because each command with rows reads them.
     garbage_rows: Table,
+    receipts: ReceiptRows,
     parking: Parking,
     /// The log time, in µs, up to which writers have used the rate that a move allows them (`moving_rows.rs`).
     rate_used_until: u64,
@@ -169,6 +174,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             received: Cells::default(),
             table: Table::default(),
             garbage_rows: Table::default(),
+            receipts: ReceiptRows::default(),
             parking: Parking::default(),
             rate_used_until: 0,
             partial: None,
@@ -208,6 +214,7 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn command_in(&mut self, context: &Context<'_>, command: Self::Command) -> Self::Reply {
         self.cells.clock.advance(context);
+        self.receipts.is_in_use |= context.written_version().unwrap_or(0) >> SCHEMA_BITS >= RECEIPT_ROWS_SINCE;
         let is_tick = matches!(command, ShardCommand::Tick { .. } | ShardCommand::Timeouts { .. });
         if self.checkpoints.needs_cleaning(context.log_time()) {
             self.checkpoints.clean(context.log_time(), is_tick);
@@ -215,18 +222,22 @@ impl<K: KeyedValue> Value for Shard<K> {
         let is_paused = self.checkpoints.is_paused();
         match command {
             _ if is_paused && is_tick => ShardReply::Ticked(Ticked { more: true, ..Ticked::default() }),
-            ShardCommand::Run(_) | ShardCommand::RemovePrefix { .. } | ShardCommand::ForgetClient { .. }
+            ShardCommand::Run(_)
+            | ShardCommand::RemovePrefix { .. }
+            | ShardCommand::ForgetClient { .. }
+            | ShardCommand::RestoreRequests(_)
                 if is_paused =>
             {
                 ShardReply::Moved { wait: true, to: None }
             }
             ShardCommand::StageRows(page) => self.stage_rows(context, *page),
+            ShardCommand::RestoreRequests(page) => self.restore_requests(context, &page),
             ShardCommand::Pause { id } => self.pause(context, id),
             ShardCommand::Resume { id, keep_ms } => self.resume(context, id, keep_ms),
             ShardCommand::Run(run) if run.is_in_sequence() => self.run_in_sequence(context, run),
             ShardCommand::Run(mut run) => {
                 let retention = run.once.as_mut().map_or(Retention::FirstRelease, Once::take_retention);
-                self.run(context, run, Rules::new(retention, has_receipts(context)), &mut false)
+                self.run(context, run, self.rules(context, retention), &mut false)
             }
             ShardCommand::Tick { limit } => self.tick(context, limit),
             ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(context, &prefix, limit),
@@ -247,6 +258,10 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn long_query(&self, context: &Context<'_>, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
         let ShardQuery::ScanPrefix(scan) = query else { return None };
         self.scan_prefix_later(context, scan)
+    }
+
+    fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
+        self.get_later(context, query)
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
@@ -278,6 +293,11 @@ impl<K: KeyedValue> Value for Shard<K> {
         let has_rows =
             matches!(command, ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }));
         if has_rows && version >> SCHEMA_BITS < ROWS_SINCE {
+            return None;
+        }
+        let needs_receipt_rows = matches!(command, ShardCommand::RestoreRequests(_))
+            || matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.is_kept_long());
+        if needs_receipt_rows && version >> SCHEMA_BITS < RECEIPT_ROWS_SINCE {
             return None;
         }
         let has_retention = matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.has_retention());
@@ -357,7 +377,7 @@ impl<K: KeyedValue> Shard<K> {
     pub fn stats(&self) -> ShardStats {
         let (keys, bytes) = self.cells.totals();
         let (phase, noted) = (self.ownership.phase().clone(), self.changed.len() as u64);
-        ShardStats { keys, bytes, load: self.load, phase, noted }
+        ShardStats { keys, bytes: bytes.saturating_add(self.receipts.bytes()), load: self.load, phase, noted }
     }
 
     /// Estimates the memory that this replica needs for its keys and their idempotency records, in bytes. Includes the
@@ -371,8 +391,10 @@ impl<K: KeyedValue> Shard<K> {
     pub(crate) fn memory(&self) -> ShardMemory {
         ShardMemory {
             bytes: self.memory_bytes(),
-            idempotency_bytes: self.cells.request_bytes() + self.received.request_bytes(),
-            first_expiry: self.cells.first_request_expiry(),
+            idempotency_bytes: self.cells.request_bytes()
+                + self.received.request_bytes()
+                + self.receipts.memory_bytes(&self.table),
+            first_expiry: self.cells.first_request_expiry().into_iter().chain(self.receipts.first_expiry()).min(),
         }
     }
 
@@ -460,6 +482,7 @@ impl<K: KeyedValue> Shard<K> {
         let earlier = LogTime::from_millis(now.as_millis().saturating_sub(CLEANED_AFTER.as_millis() as u64));
         self.checkpoints.needs_cleaning(now)
             || self.has_garbage(now)
+            || self.receipts.is_overdue(CLEANED_AFTER, now)
             || self.has_expired_parked_clients(earlier)
             || (has_receipts(context) && self.cells.has_expired_requests(earlier))
     }
@@ -479,18 +502,20 @@ impl<K: KeyedValue> Shard<K> {
         }
         let now = context.log_time();
         self.wake(hash, &key);
+        let has_rows = |value: &K| value.rows().into_iter().chain(value.side_rows()).find_map(Rows::identity).is_some();
         if self.is_throttled(hash, now)
-            && self.value(&key).is_none_or(|value| value.rows().and_then(Rows::identity).is_some())
+            && (once.as_ref().is_some_and(|once| rules.gives_receipt(once)) || self.value(&key).is_none_or(has_rows))
         {
             return ShardReply::Moved { wait: true, to: None };
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
+        let mut slot = None;
         if let Some(once) = &once {
             self.wake_clients(hash, &key);
-            match self.cells.check(hash, &key, once, rules, now) {
-                Verdict::Run => {}
-                Verdict::Ran(kept) => return repeat_reply(&kept),
-                Verdict::Refused(refused) => return ShardReply::Refused(refused),
+            match self.check_request(&self.cells, (hash, &key), once, (rules, now)) {
+                (Verdict::Run, found) => slot = found,
+                (Verdict::Ran(kept), _) => return repeat_reply(&kept),
+                (Verdict::Refused(refused), _) => return ShardReply::Refused(refused),
             }
         }
         self.remove_if_expired(context, hash, &key);
@@ -500,8 +525,7 @@ impl<K: KeyedValue> Shard<K> {
         {
             if let Some(once) = once {
                 let kept = KeptReply::PreconditionFailed { version: found };
-                let receipt = self.cells.record(hash, &key, once, kept, rules, now);
-                self.mark_receipt_changed(hash, &key, receipt);
+                self.record_request((hash, &key), (once, slot), kept, (rules, now));
                 self.mark_changed(hash, &key);
             }
             return ShardReply::Refused(Refused::PreconditionFailed { version: found });
@@ -536,8 +560,7 @@ impl<K: KeyedValue> Shard<K> {
         if let Some(once) = once
             && ran
         {
-            let receipt = self.cells.record(hash, &key, once, to_kept_reply(&reply, version), rules, now);
-            self.mark_receipt_changed(hash, &key, receipt);
+            self.record_request((hash, &key), (once, slot), to_kept_reply(&reply, version), (rules, now));
         }
         ShardReply::Ran(VersionedReply { reply, version, repeated: false })
     }
@@ -572,41 +595,11 @@ impl<K: KeyedValue> Shard<K> {
         context.tell_hook(KeyTransition { key: key.to_owned(), before, after }, bytes);
     }
 
-    /// Makes the key forget the named requests of `client`. The client must not send these requests again, because they
-    /// would run a second time. Does nothing unless the log time is later than `after`.
-    fn forget_client(&mut self, context: &Context<'_>, key: &str, client: &str, after: u64) -> ShardReply<K::Reply> {
-        let hash = KeyHash::of(key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        self.wake_clients(hash, key);
-        let is_past = context.log_time().as_millis() > after;
-        let is_known = is_past && self.cells.forget_client(hash, key, client);
-        if is_known {
-            self.mark_changed(hash, key);
-        }
-        let receipt = Some(hash_name(client)).filter(|name| is_past && self.cells.receipt_of(key, *name).is_some());
-        if let Some(name) = receipt {
-            self.cells.remove_receipt(key, name);
-        }
-        self.mark_receipt_changed(hash, key, receipt);
-        ShardReply::Forgot(is_known || receipt.is_some())
-    }
-
     /// If the key's range is being copied to another shard, marks the key as changed, so that the next round copies it
     /// again.
     fn mark_changed(&mut self, hash: KeyHash, key: &str) {
         if self.is_copying(hash) {
             self.changed.keys.insert(Key::new(key));
-        }
-    }
-
-    /// Like [`Self::mark_changed`], but for one receipt of the key (`receipts.rs`).
-    fn mark_receipt_changed(&mut self, hash: KeyHash, key: &str, receipt: Option<NameHash>) {
-        if let Some(name) = receipt
-            && self.is_copying(hash)
-        {
-            self.changed.receipts.insert((Key::new(key), name));
         }
     }
 

@@ -116,7 +116,7 @@ fn header(header: Header) -> Value {
     let millis = |min: u64, max: u128| json!({"type": "integer", "format": "int64", "minimum": min, "maximum": max});
     let schema = match header {
         Header::Timeout => millis(1, 3_600_000),
-        Header::Keep => millis(60_000, 86_400_000),
+        Header::Keep => millis(60_000, 7_776_000_000),
         Header::MaxAge => millis(0, HIGHEST_MAX_AGE.as_millis()),
         Header::ExpiresIn => millis(1_000, 315_360_000_000),
         Header::IdempotencyKey => json!({"type": "string", "pattern": "^[ -~]{1,257}$"}),

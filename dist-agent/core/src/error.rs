@@ -6,7 +6,7 @@ pub(crate) mod cause;
 use std::time::Duration;
 
 use dist_agent_api::Code;
-use raft_kv::limits::{MAX_REQUEST_NAME_BYTES, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
+use raft_kv::limits::{MAX_KEPT_FOR, MAX_REQUEST_NAME_BYTES, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use raft_kv::request::{CommandRequest, Request};
 use raft_kv::{KeyedValue, Keyspace, TEXT, is_request_name};
 
@@ -81,7 +81,8 @@ pub enum AgentError {
         reason: String,
     },
     /// The shard is overloaded. This error also occurs if a new agent cannot be created right now, because other
-    /// processes have temporarily reserved all remaining room in the quota. Nothing happened.
+    /// processes have temporarily reserved all remaining room in the quota, or if a command would add data to a quota
+    /// that has reached its byte limit. Nothing happened.
     #[error("{reason}; retry in {retry_after:?}")]
     Overloaded {
         /// Why the request was refused now.
@@ -155,7 +156,7 @@ impl AgentError {
             (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,
             (Self::UnknownModule { .. }, _) => Code::UnknownModule,
             (Self::QuotaNotFound { .. }, _) => Code::QuotaNotFound,
-            (Self::QuotaLimitReached { .. }, _) => Code::QuotaLimitReached,
+            (Self::QuotaLimitReached { .. }, _) | (_, Some(Cause::QuotaFull)) => Code::QuotaLimitReached,
             (Self::AgentNotFound { .. }, _) => Code::AgentNotFound,
             (Self::AgentFailed { .. }, _) => Code::AgentFailed,
             (Self::TooLarge { .. }, _) => Code::TooLarge,
@@ -231,12 +232,15 @@ impl IdempotencyKey {
         Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR, keeps_refusals: false })
     }
 
-    /// Sets how long an agent remembers the request: 1 minute to 24 hours, measured on the cluster's clock (log time).
+    /// Sets how long an agent remembers the request: 1 minute to 90 days, measured on the cluster's clock (log time).
     /// Default: 24 hours. If the request is sent again after that time, it runs again.
+    ///
+    /// While the cluster can be rolled back to a release that allows only 24 hours, a request with a longer time fails
+    /// with the code `upgrade_pending`.
     pub fn keep_for(self, keep: Duration) -> Result<Self, ConfigError> {
-        if !(MIN_KEPT_FOR..=REPLIES_KEPT_FOR).contains(&keep) {
+        if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
             let given = format!("{keep:?}");
-            return Err(ConfigError { setting: "keep_for", given, allowed: "1 minute to 24 hours" });
+            return Err(ConfigError { setting: "keep_for", given, allowed: "1 minute to 90 days" });
         }
         Ok(Self { keep, ..self })
     }
@@ -256,6 +260,11 @@ impl IdempotencyKey {
     /// The serial number that the client gave the request; 0 if the key has no serial number.
     pub fn serial(&self) -> u64 {
         self.serial
+    }
+
+    /// Whether the key is kept for longer than earlier releases allow.
+    pub(crate) fn is_kept_long(&self) -> bool {
+        self.keep > REPLIES_KEPT_FOR
     }
 
     /// Attaches this idempotency key to a command for an agent or for a value in a keyspace.

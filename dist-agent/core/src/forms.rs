@@ -22,7 +22,7 @@ pub(crate) const KEEPS_LETTERS_SINCE: u32 = CELL.at(3);
 pub(crate) const LOSSLESS_SINCE: u32 = CELL.at(LOSSLESS_FORMS);
 /// Messages for listeners may be large.
 pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
-/// An agent can have rows, and its effects can have follow-ups.
+/// An agent and its feed can have rows, and its effects can have follow-ups.
 pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
 
 /// The value of a plain key.
@@ -32,7 +32,7 @@ pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
 pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4]);
-/// This version lacks `ReportPage` and `partial`.
+/// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
 pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
 
 /// Commands name their caller. Agents have listeners. A node can claim an effect. A sink can answer an agent. Dead
@@ -54,8 +54,12 @@ pub(crate) const BUDGET_FORMS: u32 = 3;
 pub(crate) const WIDE_BUDGET_FORMS: u32 = 4;
 /// Refused effects become dead letters, and single effects can be changed.
 pub const LOSSLESS_FORMS: u32 = 4;
+/// Quotas count and limit the bytes of their agents.
+pub(crate) const QUOTA_BYTES_FORMS: u32 = 4;
 /// Agents with methods can run.
 pub const ROWS_FORMS: u32 = 4;
+/// Idempotency keys can be kept for more than a day, and backups contain them.
+pub const LASTING_KEYS_FORMS: u32 = 4;
 
 #[cfg(test)]
 #[cfg(feature = "node")]

@@ -1,9 +1,11 @@
 //! `ctl backup`: saves all user data to a file, block by block.
 
+mod progress;
+
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -16,9 +18,9 @@ use dist_agent_core::agents::{self, MAX_RESTORED_BYTES};
 use dist_agent_core::node_support::backup::{self, Block};
 use dist_agent_core::node_support::text_file::FileError;
 use dist_agent_dev::signals;
-use serde::Serialize;
 use serde_json::json;
 
+pub(super) use self::progress::{Counts, Progress};
 use super::requests::Answered;
 use super::{Answer, Client, CtlError};
 
@@ -36,17 +38,8 @@ const MAX_UNSYNCED_BYTES: usize = 2 << 20;
 /// The pause before each retry.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How often the progress is printed.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The number of items of each kind.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(super) struct Counts {
-    quotas: u64,
-    keyspaces: u64,
-    keys: u64,
-    agents: u64,
-}
+/// An error that a node has sent is printed once its retries have taken this long.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 /// The options of a backup.
 #[derive(Debug, Clone, Copy)]
@@ -63,6 +56,8 @@ struct Saved {
     /// The time of the backup in ms since 1970, if all shards were saved as of the same moment.
     moment: Option<u64>,
     counts: Counts,
+    /// The number of idempotency keys, if the cluster can save them. All numbered keys of one client count as one.
+    requests: Option<u64>,
     /// The agents that are too large to be restored, each with the reason.
     too_large: Vec<String>,
 }
@@ -73,12 +68,15 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
     let output = own_output(file).map_err(failed)?;
     let is_output = output.is_some();
     let stream = if is_output { output } else { stream(file).map_err(failed)? };
-    let Saved { moment, counts, too_large } = match stream {
+    let Saved { moment, counts, requests, too_large } = match stream {
         Some(stream) => write(client, file, stream, wanted)?,
         None => replace(client, &resolve_links(file), wanted)?,
     };
     let (name, moment, without) = (file.display().to_string(), moment.map(time_text), wanted.without);
-    let json = json!({"file": name, "saved": counts, "too_large": too_large, "without": without, "moment": moment});
+    let json = json!({
+        "file": name, "saved": counts, "too_large": too_large, "without": without, "moment": moment,
+        "idempotency_keys": requests,
+    });
     let mut text = format!("{} are in {name}", counts.text());
     text += &match (moment, wanted.pauses) {
         (Some(time), _) => format!(", as they were at {time}\n"),
@@ -89,6 +87,9 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
                 .to_owned()
         }
     };
+    if requests.is_none() && counts.keyspaces > 0 {
+        text += "idempotency keys are left out until the cluster has finished its upgrade: see `ctl upgrade status`\n";
+    }
     if !without.is_empty() {
         text += &format!("left out because of --without: {}\n", without.join(", "));
     }
@@ -168,19 +169,27 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
     let mut out = BufWriter::new(out);
     out.write_all(&backup::head()).map_err(failed)?;
     let (mut saved, mut progress) = (Saved::default(), Progress::new("saved"));
-    let get = |cursor: Option<&str>, moment: bool| {
+    let get = |cursor: Option<&str>, (moment, idempotency): (bool, bool)| {
         let without = Some(wanted.without.join(",")).filter(|names| !names.is_empty());
-        let call = routes::BACKUP.at(&[]).query(&BackupQuery { cursor: cursor.map(str::to_owned), without, moment });
+        let call = routes::BACKUP.at(&[]).query(&BackupQuery {
+            cursor: cursor.map(str::to_owned),
+            without,
+            moment,
+            idempotency,
+        });
         retry_for(RETRY_TIMEOUT, || client.send(Request::of(&call)))
     };
-    let mut answered = match get(None, wanted.pauses) {
-        // Older nodes refuse the parameter `moment`, so try again without it.
-        Err(CtlError::Refused { code: Some(Code::InvalidRequest), .. }) if wanted.pauses => get(None, false)?,
-        answered => answered?,
-    };
+    let mut first = get(None, (wanted.pauses, true));
+    // Older nodes refuse the parameters that they do not know.
+    for fewer in [(wanted.pauses, false), (false, false)] {
+        if let Err(CtlError::Refused { code: Some(Code::InvalidRequest), .. }) = first {
+            first = get(None, fewer);
+        }
+    }
+    let mut answered = first?;
     let mut unsynced_bytes = 0;
     loop {
-        let Answered { headers, body, .. } = answered;
+        let Answered { headers, mut body, .. } = answered;
         let block = Block::from_bytes(&body).map_err(|error| file_error(Path::new("a node's answer"), &error))?;
         if let Block::Moment { time } = block {
             saved.moment = Some(time);
@@ -189,8 +198,15 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
             let large = agents.iter().filter(|(_, cell)| cell.is_empty() || cell.len() > MAX_RESTORED_BYTES);
             saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
         }
+        if let Block::Requests { requests, .. } = &block {
+            *saved.requests.get_or_insert(0) += requests.iter().count() as u64;
+            // Leave out an empty block, so that older programs can read a backup without idempotency keys.
+            if requests.0.is_empty() {
+                body.clear();
+            }
+        }
         saved.counts.add(&block, None);
-        progress.print_if_due(&block, &saved.counts);
+        progress.add(&block, body.len());
         out.write_all(&body).map_err(failed)?;
         unsynced_bytes += body.len();
         if unsynced_bytes >= MAX_UNSYNCED_BYTES {
@@ -203,7 +219,7 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
         let next = headers.get(NEXT_CURSOR).and_then(|next| next.to_str().ok());
         let next =
             next.ok_or_else(|| file_error(Path::new("a node's answer"), &"the next block's cursor is missing"))?;
-        answered = get(Some(next), false)?;
+        answered = get(Some(next), (false, false))?;
     }
     let file = out.into_inner().map_err(|error| failed(error.into_error()))?;
     sync(&file).map_err(failed)?;
@@ -218,15 +234,26 @@ fn sync(file: &File) -> io::Result<()> {
     }
 }
 
-/// Retries a request after temporary errors, for up to `timeout`. It is safe to fetch or send a block again,
-/// even if the outcome of the last attempt is unknown.
+/// Retries a request after temporary errors, for up to `timeout` from the first error. It is safe to fetch or send a
+/// block again, even if the outcome of the last attempt is unknown.
 pub(super) fn retry_for<T>(timeout: Duration, mut send: impl FnMut() -> Result<T, CtlError>) -> Result<T, CtlError> {
-    let since = Instant::now();
+    let (mut since, mut is_reported) = (None, false);
     loop {
-        match send() {
-            Err(error) if is_temporary(&error) && since.elapsed() < timeout => thread::sleep(PAUSE),
+        let error = match send() {
+            Err(error) if is_temporary(&error) => error,
             result => return result,
+        };
+        let waited = since.get_or_insert_with(Instant::now).elapsed();
+        if waited >= timeout {
+            return Err(error);
         }
+        if !is_reported && (waited >= REPORT_AFTER || matches!(error, CtlError::NoNode { answered: false, .. })) {
+            // On a terminal, a progress bar may occupy the current line.
+            let start = if io::stderr().is_terminal() { "\n" } else { "" };
+            eprintln!("{start}retrying for up to {timeout:?} after this error: {error}");
+            is_reported = true;
+        }
+        thread::sleep(PAUSE);
     }
 }
 
@@ -248,74 +275,12 @@ pub(super) fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> CtlErro
     FileError::new(path, reason).into()
 }
 
-/// Prints the progress on standard error from time to time.
-pub(super) struct Progress {
-    what: &'static str,
-    printed_at: Instant,
-    /// The rows of the large agent that is in progress.
-    rows: usize,
-}
-
-impl Progress {
-    pub(super) fn new(what: &'static str) -> Self {
-        Self { what, printed_at: Instant::now(), rows: 0 }
-    }
-
-    pub(super) fn print_if_due(&mut self, block: &Block, counts: &Counts) {
-        let line = self.line_after(block, counts);
-        if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            eprintln!("{line}");
-            self.printed_at = Instant::now();
-        }
-    }
-
-    fn line_after(&mut self, block: &Block, counts: &Counts) -> String {
-        let line = format!("{} so far: {}", self.what, counts.text());
-        let Block::Rows { agent, rows, .. } = block else {
-            self.rows = 0;
-            return line;
-        };
-        self.rows += rows.iter().count();
-        format!("{line}; now at row {} of {agent:?}", self.rows)
-    }
-}
-
-impl Counts {
-    /// Adds `count` to the counter for the block's kind of items. If `count` is `None`, adds the number of items in the
-    /// block.
-    pub(super) fn add(&mut self, block: &Block, count: Option<u64>) {
-        let all = |length: usize| count.unwrap_or(length as u64);
-        match block {
-            Block::Quotas(quotas) => self.quotas += all(quotas.len()),
-            Block::Keyspace { .. } => self.keyspaces += all(1),
-            Block::Keys { keys, .. } => self.keys += all(keys.len()),
-            Block::ExpiringKeys { keys, .. } => self.keys += all(keys.len()),
-            Block::Agents { agents, .. } => self.agents += all(agents.len()),
-            Block::Rows { .. } | Block::Moment { .. } | Block::End => {}
-        }
-    }
-
-    pub(super) fn text(&self) -> String {
-        let Self { quotas, keyspaces, keys, agents } = self;
-        format!("{quotas} quotas, {keyspaces} keyspaces, {keys} keys and {agents} agents")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dist_agent_client::{Kind, Problem};
 
     use super::super::requests::failed;
     use super::*;
-
-    #[test]
-    fn the_progress_counts_the_rows_of_a_large_agent() {
-        let one_row = raft_kv::RowBatch(b"\x01\0\x02\0\0\0kv".to_vec());
-        let (rows, mut progress) = (Block::Rows { agent: "a".into(), stamp: 1, rows: one_row }, Progress::new("saved"));
-        for (block, part) in [(&rows, "row 1 of"), (&rows, "row 2 of"), (&Block::End, "agents"), (&rows, "row 1 of")] {
-            assert!(progress.line_after(block, &Counts::default()).contains(part), "{part}");
-        }
-    }
 
     #[test]
     fn a_backup_is_retried_if_the_shards_could_not_be_paused() {

@@ -7,6 +7,7 @@ use dist_agent_client::Request;
 use serde_json::json;
 
 use super::{Answer, Client, CtlError};
+use crate::arguments::OnceArgs;
 use crate::arguments::{DeadLetterArgs, EffectArgs};
 use crate::table::{render, table};
 
@@ -58,7 +59,9 @@ fn listed(dead: &[EffectRow], waiting: &[EffectRow]) -> String {
 }
 
 fn change_one<A: Body>(client: &Client, call: &Call<(), (), A>, names_letter: bool) -> Result<A, CtlError> {
-    Ok(call.answer(&client.once(Request::of(call), None).map_err(|error| without_key(error, names_letter))?.body)?)
+    Ok(call.answer(
+        &client.once(Request::of(call), &OnceArgs::default()).map_err(|error| without_key(error, names_letter))?.body,
+    )?)
 }
 
 fn shortened(text: &str) -> String {

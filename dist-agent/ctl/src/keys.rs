@@ -37,13 +37,13 @@ pub(super) fn put(
     once: &OnceArgs,
 ) -> Result<Answer, CtlError> {
     let call = routes::PUT_KEY.at(&[keyspace, key]).bytes(input::value(value)?);
-    let (request, given) = (Request::of(&call), once.idempotency_key.as_ref());
+    let request = Request::of(&call);
     let Some(lifetime) = expires else {
-        client.once(request, given)?;
+        client.once(request, once)?;
         return Ok(Answer::message(format!("{key} is stored")));
     };
     let millis = lifetime.as_millis().to_string();
-    let answered = client.once(request.with(Header::ExpiresIn.name(), &millis), given)?;
+    let answered = client.once(request.with(Header::ExpiresIn.name(), &millis), once)?;
     if answered.header(Header::ExpiresIn.name()) != Some(&millis) {
         return Err(CtlError::NoExpiry(key.to_owned()));
     }
@@ -51,7 +51,7 @@ pub(super) fn put(
 }
 
 pub(super) fn delete(client: &Client, keyspace: &str, key: &str, once: &OnceArgs) -> Result<Answer, CtlError> {
-    client.once(Request::of(&routes::DELETE_KEY.at(&[keyspace, key])), once.idempotency_key.as_ref())?;
+    client.once(Request::of(&routes::DELETE_KEY.at(&[keyspace, key])), once)?;
     Ok(Answer::message(format!("{key} has no value now")))
 }
 
@@ -101,7 +101,8 @@ mod tests {
         });
         let timeout = Duration::from_secs(10);
         let client = Client::new(vec![address], timeout, timeout, &CredentialArgs::default()).unwrap();
-        let (value, once) = (ValueArgs { value: Some("".into()), file: None }, OnceArgs { idempotency_key: None });
+        let (value, once) =
+            (ValueArgs { value: Some("".into()), file: None }, OnceArgs { idempotency_key: None, keep: None });
         let error = put(&client, ("locks", "printer"), &value, Some(timeout), &once).err();
         assert!(matches!(error, Some(CtlError::NoExpiry(_))), "{error:?}");
     }

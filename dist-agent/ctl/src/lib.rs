@@ -19,6 +19,7 @@ mod recovery;
 mod redundancy;
 mod top;
 mod upgrade;
+mod status_line;
 mod requests;
 pub mod table;
 pub mod arguments;

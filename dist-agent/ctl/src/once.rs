@@ -13,12 +13,14 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use dist_agent_api::headers::Header;
 use dist_agent_client::{Problem, Request};
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::node_support::own_name::own_name;
 
 use super::requests::{Answered, failed};
 use super::{Client, CtlError};
+use crate::arguments::OnceArgs;
 
 /// How long `ctl` waits for an answer before it prints the idempotency key. A user who interrupts `ctl` can then safely
 /// retry the request with that key.
@@ -30,8 +32,12 @@ const PROCESS_BITS: u32 = 22;
 
 impl Client {
     /// Sends a request with an idempotency key, and retries it on one node after another. The request runs only once.
-    pub(super) fn once(&self, request: Request<'_>, given: Option<&IdempotencyKey>) -> Result<Answered, CtlError> {
-        let began = Instant::now();
+    pub(super) fn once(&self, request: Request<'_>, once: &OnceArgs) -> Result<Answered, CtlError> {
+        let (began, given) = (Instant::now(), once.idempotency_key.as_ref());
+        let request = match once.keep {
+            Some(keep) => request.with(Header::Keep.name(), keep.as_millis().to_string()),
+            None => request,
+        };
         self.reach_in_time()?;
         let key = given.cloned().unwrap_or_else(own_key);
         match self.send_once(request.clone(), &key, began) {
@@ -138,7 +144,10 @@ mod tests {
 
     fn run(answers: &[&'static str], given: Option<&IdempotencyKey>) -> (Result<String, String>, Vec<String>) {
         let (client, keys) = node(answers.to_vec());
-        let answered = client.once(Request::post("/v1/agents/q/m/k/command", b"1"), given);
+        let answered = client.once(
+            Request::post("/v1/agents/q/m/k/command", b"1"),
+            &OnceArgs { idempotency_key: given.cloned(), keep: None },
+        );
         let answered = answered.map(|answered| String::from_utf8(answered.body).unwrap());
         (answered.map_err(|error| error.to_string()), keys.try_iter().collect())
     }
@@ -176,7 +185,8 @@ mod tests {
         let client = Client::new(urls, REQUEST_TIMEOUT, timeout, &CredentialArgs::default()).unwrap();
         let started = Instant::now();
         let path = "/v1/agents/q/m/k/command";
-        let error = client.once(Request::post(path, b"1"), None).unwrap_err();
+        let error =
+            client.once(Request::post(path, b"1"), &OnceArgs { idempotency_key: None, keep: None }).unwrap_err();
         assert!(matches!(error, CtlError::NoNode { .. }), "the error must say that no node answered: {error}");
         assert!(started.elapsed() < REQUEST_TIMEOUT, "{:?}", started.elapsed());
     }

@@ -8,24 +8,48 @@
 //! letters*, which an operator can send or drop later.
 
 pub(super) mod offline;
+mod releasing;
 mod row_check;
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
 use std::path::Path;
 
-use dist_agent_api::bodies::{MAX_RELEASED_AT_ONCE, Release, RestoreQuery};
-use dist_agent_api::{Code, routes};
-use dist_agent_core::agents;
-use dist_agent_core::id::AgentId;
+use dist_agent_api::bodies::RestoreQuery;
+use dist_agent_api::routes;
 use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
 use dist_agent_dev::signals;
 use serde_json::json;
 
+use self::releasing::{Held, Source, Targets};
 use self::row_check::RowCheck;
 use super::backup::{Counts, Progress, file_error, retry_for, time_text};
 use super::{Answer, Client, CtlError};
+
+/// Further items that cannot be restored are only counted.
+const MAX_NAMED_FAILURES: usize = 1_000;
+
+/// The items that cannot be restored, each with the reason.
+#[derive(Debug, Default)]
+struct Failures {
+    named: Vec<String>,
+    count: usize,
+}
+
+impl Failures {
+    fn extend(&mut self, failures: impl IntoIterator<Item = String>) {
+        for failure in failures {
+            self.count += 1;
+            self.named.extend((self.count <= MAX_NAMED_FAILURES).then_some(failure));
+        }
+    }
+
+    fn into_list(mut self) -> Vec<String> {
+        let more = self.count - self.named.len();
+        self.named.extend((more > 0).then(|| format!("and {more} more")));
+        self.named
+    }
+}
 
 /// The sum of the nodes' answers to the blocks of a backup.
 #[derive(Debug, Default)]
@@ -37,22 +61,18 @@ struct Totals {
     kept: Counts,
     /// The number of keys that have expired since the backup.
     expired: u64,
-    /// The items that cannot be restored, each with the reason.
-    failed: Vec<String>,
+    failed: Failures,
     /// The number of agents that already existed, and differed from the backup.
     changed: u64,
     /// The agents whose timers and effects wait for the second pass.
-    held: Vec<String>,
+    held: Held,
 }
 
 /// The results of reading the whole file before anything is sent.
 #[derive(Debug, Default)]
 struct Survey {
     moment: Option<u64>,
-    /// The saved agents that must still send commands to other agents.
-    senders: HashSet<String>,
-    /// The agents to which the `senders` must still send commands.
-    targets: HashSet<String>,
+    targets: Targets,
 }
 
 /// Checks which parts of a backup the cluster can restore. Nothing is written.
@@ -62,7 +82,7 @@ pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> 
 
 /// The answer of a check or a dry run.
 fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals) -> Answer {
-    let moment = moment.map(time_text);
+    let (moment, failed) = (moment.map(time_text), failed.into_list());
     let json = json!({"restorable": restorable, "expired": expired, "failed": failed, "moment": moment});
     let when = moment.map(|time| format!(", as they were at {time}")).unwrap_or_default();
     let text = format!("{} can be restored{when}\n{}", restorable.text(), expired_text(expired));
@@ -74,12 +94,14 @@ fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals)
 /// kept, or overwritten with the same data.
 pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
     let mut survey = survey(file)?;
+    let has_senders = !survey.targets.is_empty();
     let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
     signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
     let totals = send_all(client, file, &mut survey, RestoreQuery { replace, ..RestoreQuery::default() })?;
-    let is_as_saved = release(client, &totals, &survey).map_err(|error| CtlError::Unfinished(Box::new(error)))?;
-    let Totals { moment, restored, kept, expired, failed, held, .. } = totals;
-    let effects_sent = held.iter().any(|agent| survey.senders.contains(agent)).then_some(is_as_saved);
+    let Totals { moment, restored, kept, expired, failed, held, changed } = totals;
+    let released = held.release(client, Source(file, moment), survey.targets, changed == 0 && failed.count == 0);
+    let is_as_saved = released.map_err(|error| CtlError::Unfinished(Box::new(error)))?;
+    let (effects_sent, failed) = (held.has_senders.then_some(is_as_saved), failed.into_list());
     let json = json!({
         "restored": restored, "kept": kept, "expired": expired, "failed": failed,
         "moment": moment.map(time_text), "effects_sent": effects_sent,
@@ -91,7 +113,7 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
     let not_sent_because = match effects_sent {
         Some(false) if !failed.is_empty() => Some("not everything is restored"),
         Some(false) => Some("the cluster had agents that differ from the backup"),
-        None if moment.is_none() && !survey.senders.is_empty() => Some("the backup does not belong to one moment"),
+        None if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         _ => None,
     };
     if let Some(reason) = not_sent_because {
@@ -105,30 +127,6 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
     Ok(Answer { json, text, failure })
 }
 
-/// Releases the held agents (the second pass). Returns whether the saved effects are sent.
-fn release(client: &Client, totals: &Totals, survey: &Survey) -> Result<bool, CtlError> {
-    let mut send_effects = !totals.held.is_empty() && totals.changed == 0 && totals.failed.is_empty();
-    // By now, `targets` holds only those recipients of saved effects that are missing from the backup. If such a
-    // recipient exists in the cluster, a saved effect may already have run and created it.
-    for target in survey.targets.iter().filter_map(|target| AgentId::from_stored(target).ok()) {
-        send_effects = send_effects && !exists(client, &target)?;
-    }
-    for agents in totals.held.chunks(MAX_RELEASED_AT_ONCE) {
-        let call = routes::RELEASE_AGENTS.at(&[]).json(&Release { agents: agents.to_vec(), send_effects });
-        retry_for(client.timeout, || client.ask(&call))?;
-    }
-    Ok(send_effects)
-}
-
-fn exists(client: &Client, id: &AgentId) -> Result<bool, CtlError> {
-    match retry_for(client.timeout, || client.ask(&routes::AGENT.at(&[id.quota(), id.module(), id.key()]))) {
-        Ok(agent) => Ok(agent.body.version.is_some()),
-        Err(CtlError::Refused { code: Some(Code::TooLarge), .. }) => Ok(true),
-        Err(CtlError::Refused { code: Some(Code::QuotaNotFound | Code::UnknownModule), .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
 fn expired_text(keys: u64) -> String {
     if keys == 0 { String::new() } else { format!("{keys} keys have expired since the backup, and are left out\n") }
 }
@@ -139,16 +137,10 @@ fn survey(file: &Path) -> Result<Survey, CtlError> {
         return Err(file_error(file, &"it is a pipe or device, but a restore reads twice: save it in a regular file"));
     }
     let mut survey = Survey::default();
-    for_each_block(file, |block, _| {
+    for_each_block(file, "verified", |block, _| {
         match block {
             Block::Moment { time } => survey.moment = Some(*time),
-            Block::Agents { agents, .. } => {
-                for (key, cell) in agents {
-                    let targets = agents::targets_of(cell);
-                    survey.senders.extend((!targets.is_empty()).then(|| key.clone()));
-                    survey.targets.extend(targets);
-                }
-            }
+            Block::Agents { agents, .. } => survey.targets.add(agents),
             _ => {}
         }
         Ok(())
@@ -159,15 +151,13 @@ fn survey(file: &Path) -> Result<Survey, CtlError> {
 /// Sends each block to a node. Removes the backup's agents from `survey.targets`.
 fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQuery) -> Result<Totals, CtlError> {
     let done = if query.check { "checked" } else { "restored" };
-    let (mut totals, mut progress) = (Totals { moment: survey.moment, ..Totals::default() }, Progress::new(done));
+    let mut totals = Totals { moment: survey.moment, ..Totals::default() };
     let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
     let mut rows = RowCheck::default();
-    let sent = for_each_block(file, |block, bytes| {
+    let sent = for_each_block(file, done, |block, bytes| {
         if let Block::Agents { agents, .. } = block {
             may_hold = query.hold && !query.check;
-            for (key, _) in agents {
-                survey.targets.remove(key);
-            }
+            survey.targets.remove(agents);
         }
         let call = routes::RESTORE.at(&[]).query(&query).bytes(bytes.to_vec());
         let mut answer = retry_for(client.timeout, || client.ask(&call))?.body;
@@ -180,8 +170,9 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
         totals.expired += answer.expired;
         totals.changed += answer.changed;
         totals.failed.extend(answer.failed);
-        totals.held.extend(answer.held);
-        progress.print_if_due(block, &totals.restored);
+        if let Block::Agents { agents, .. } = block {
+            totals.held.add(agents, answer.held);
+        }
         Ok(())
     });
     match sent {
@@ -192,10 +183,14 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
 }
 
 /// Reads a backup file, and calls `take` for each block except the end marker. An error about a block includes the
-/// block's byte offset.
-fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(), CtlError>) -> Result<(), CtlError> {
+/// block's byte offset. `what` names this pass in the progress bar.
+fn for_each_block(
+    file: &Path,
+    what: &'static str,
+    mut take: impl FnMut(&Block, &[u8]) -> Result<(), CtlError>,
+) -> Result<(), CtlError> {
     let mut input = BufReader::new(File::open(file).map_err(|error| file_error(file, &error))?);
-    let mut at = 0;
+    let (mut at, mut progress) = (0, Progress::reading(what, file));
     let wrong = |at: usize, error: &dyn std::fmt::Display| file_error(file, &format!("from byte {at} on, {error}"));
     let mut bytes = Vec::new();
     input.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut bytes).map_err(|error| file_error(file, &error))?;
@@ -217,6 +212,7 @@ fn for_each_block(file: &Path, mut take: impl FnMut(&Block, &[u8]) -> Result<(),
             return check_rest(input, at + bytes.len()).map_err(|error| file_error(file, &error));
         }
         take(&block, &bytes)?;
+        progress.add(&block, bytes.len());
     }
 }
 
@@ -244,7 +240,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (file, mut count) = (directory.path().join("backup"), 0);
         fs::write(&file, bytes).unwrap();
-        let read = for_each_block(&file, |_, _| {
+        let read = for_each_block(&file, "read", |_, _| {
             count += 1;
             Ok(())
         });

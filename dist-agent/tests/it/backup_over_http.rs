@@ -1,6 +1,7 @@
 //! Tests saving the data of a cluster to a file, and restoring it in another cluster.
 
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::os::unix::fs::{FileTypeExt as _, symlink};
 use std::os::unix::process::ExitStatusExt as _;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, Process, example, program, run_command, until};
+use crate::support::{Client, Cluster, Process, example, program, run_command, until, without_bytes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -95,7 +96,7 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     client.post(&agent("few", "counter/7/command"), "{\"add\": 1}").expect_error(429, "quota_limit_reached");
     let fired = || client.post(&agent("many", "timer/t/query"), "\"fired\"").expect(200).json();
     until(TIMEOUT, "the restored timer fires", || (fired() == json!({"answer": ["later"]})).then_some(()));
-    assert_eq!(pay(client), 2, "a backup has no idempotency keys, so a retry runs again");
+    assert_eq!(pay(client), 1, "a retry does not run again");
 
     // Restore again, as after an interruption: newer values are kept, and missing keys are restored.
     client.put("/v1/kv/demo/k%2F1", "newer").expect(204);
@@ -112,9 +113,64 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     assert_eq!((code, &answer["restored"]), (0, &all), "{error}");
     assert!(client.get("/v1/kv/demo/k%2F1").body == value(1));
     assert_eq!(client.get("/v1/quotas/few").json()["limit"], 7);
-    // This cluster still knows the key. So the retry gets the old reply, although the restore has undone the command.
-    assert_eq!(pay(client), 2);
+    assert_eq!(pay(client), 1);
     assert_eq!(client.post(&agent("many", "counter/paid/query"), "\"get\"").json(), json!({"answer": 1}));
+}
+
+#[test]
+#[ignore = "long"]
+fn no_request_runs_again_after_a_restore_even_if_its_agent_or_key_was_removed() {
+    let cluster = Cluster::start(1, true, &[]);
+    let (client, file) = (cluster.client(0), cluster.directory().join("backup"));
+    put_keyspace(client, "demo", r#"{"max_shards": 1}"#);
+    let send_all = |client: &Client| {
+        for (target, name) in (0..6).flat_map(|target| ["order/1", "web:0", "web:7"].map(|name| (target, name))) {
+            let headers = [("Idempotency-Key", name), ("Idempotency-Keep-Ms", "7776000000")];
+            client
+                .send("POST", &format!("/v1/agents/default/counter/{target}/command"), &headers, Some(br#"{"add": 1}"#))
+                .expect(200);
+            client.send("PUT", &format!("/v1/kv/demo/{target}"), &headers, Some(b"first")).expect(204);
+        }
+        assert_eq!(ctl(client, &["put", "demo", "0", "v", "--idempotency-key", "ctl", "--keep", "90d"]).0, 0);
+    };
+    send_all(client);
+    client.delete("/v1/agents/default/counter/0").expect(204);
+    (0..6).for_each(|target| drop(client.delete(&format!("/v1/kv/demo/{target}")).expect(204)));
+    let path = file.to_str().unwrap();
+    for backup in [&["backup", path][..], &["backup", path, "--no-pause"]] {
+        assert_eq!(ctl(client, backup).1["idempotency_keys"], 37);
+        let other = Cluster::start(1, true, &[]);
+        let client = other.client(0);
+        put_keyspace(client, "demo", r#"{"min_shards": 4}"#);
+        let (code, _, error) = ctl(client, &["restore", path]);
+        assert_eq!(code, 0, "{error}");
+        send_all(client);
+        for target in 0..6 {
+            client.get(&format!("/v1/kv/demo/{target}")).expect(404);
+            let count = client.post(&format!("/v1/agents/default/counter/{target}/query"), "\"get\"").json();
+            assert_eq!(count["answer"], json!((target > 0).then_some(3)));
+        }
+    }
+
+    // An older `ctl` does not ask for idempotency keys, and knows only the kinds of blocks up to 7.
+    let mut next = Some("moment=true".to_owned());
+    while let Some(query) = next {
+        let block = client.get(&format!("/v1/backup?{query}")).expect(200);
+        assert!(block.body[8] <= 7);
+        next = block.header("next-cursor").map(|cursor| format!("cursor={cursor}"));
+    }
+}
+
+#[test]
+fn a_backup_reports_a_closed_port_before_it_retries() {
+    let arguments = ["ctl", "--http", "127.0.0.1:1", "backup", "/dev/null"];
+    let mut child = program().args(arguments).stderr(Stdio::piped()).spawn().unwrap();
+    let line = BufReader::new(child.stderr.take().unwrap()).lines().next();
+    child.kill().and_then(|()| child.wait()).unwrap();
+    assert!(
+        matches!(&line, Some(Ok(line)) if line.starts_with("retrying") && line.contains("127.0.0.1:1")),
+        "{line:?}"
+    );
 }
 
 /// The tenants are more than a node reads or restores concurrently, and more than a page with details has.
@@ -157,7 +213,8 @@ fn many_tenants_are_listed_saved_and_restored() {
     };
     let expected: Vec<_> = (0..TENANTS).map(row).collect();
     until(TIMEOUT, "each tenant has its limit and one agent", || {
-        (ctl(client, &["quota", "list"]).1["quotas"].as_array()?[1..] == expected).then_some(())
+        let listed = ctl(client, &["quota", "list"]).1["quotas"].as_array()?.clone();
+        listed.into_iter().skip(1).map(without_bytes).eq(expected.clone()).then_some(())
     });
 }
 

@@ -23,8 +23,8 @@ use crate::routing::admission::Permit;
 use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
-    KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard, ShardAnswer,
-    ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply,
+    KEPT_FOR, MAX_KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard,
+    ShardAnswer, ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply,
 };
 
 pub use self::subscription::Subscription;
@@ -374,8 +374,8 @@ impl<K: KeyedValue> CheckedRun<K> {
         let once = run.once.take();
         if let Some(once) = &once {
             check_client(&once.client)?;
-            if !(MIN_KEPT_FOR..=KEPT_FOR).contains(&keep) {
-                let allowed = format!("{MIN_KEPT_FOR:?} to {KEPT_FOR:?} are allowed");
+            if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
+                let allowed = format!("{MIN_KEPT_FOR:?} to {MAX_KEPT_FOR:?} are allowed");
                 let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");
                 return Err(NotHappened::Malformed(reason).into());
             }
@@ -496,10 +496,12 @@ impl<K: KeyedValue> CommandRequest<K> {
     }
 
     /// Sets for how long the key remembers a request that has a name or a serial number. The time is measured in log
-    /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 24 hours, which is the default. If the
-    /// request is sent again after that time, it runs again. A key remembers a limited number of
-    /// [clients](crate::limits::MAX_CLIENTS_PER_KEY) and [request names](crate::limits::MAX_REQUEST_NAMES_PER_KEY), so
-    /// choose the shortest time that you need.
+    /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 90 days. The default is 24 hours. If
+    /// the request is sent again after that time, it runs again. A key remembers any number of request names, but a
+    /// limited number of [clients](crate::limits::MAX_CLIENTS_PER_KEY).
+    ///
+    /// Until the upgrade to version 4 of the cluster's data formats is released, a request with more than 24 hours is
+    /// refused.
     pub fn keep_for(mut self, keep: Duration) -> Self {
         self.keep = keep;
         self

@@ -5,19 +5,31 @@
 //!   rows:     0 | hash | generation | collection id | row key   -->  the row
 //!   garbage:  1 | the rest of the first key to delete           -->  the key at which the deletion ends
 //!   staged:   2 | hash | stamp                                  -->  generation | count | until
+//!   receipts: 3 | hash | id of the request                      -->  the receipt without its name
+//!   marks:    4 | hash | id of the sender                       -->  the mark without its name
+//! ```
+//!
+//! One index is sorted by time instead. A move does not copy it, because the target derives it from the rows.
+//!
+//! ```text
+//!   expiries: 5 | time | the key of a receipt or mark           -->  the length of that row's value
 //! ```
 
 use crate::hash::{HashRange, KeyHash};
+
+pub(crate) const EXPIRIES: u8 = 5;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Space {
     Rows = 0,
     Garbage = 1,
     Staged = 2,
+    Receipts = 3,
+    Marks = 4,
 }
 
 impl Space {
-    pub(crate) const ALL: [Self; 3] = [Self::Rows, Self::Garbage, Self::Staged];
+    pub(crate) const ALL: [Self; 5] = [Self::Rows, Self::Garbage, Self::Staged, Self::Receipts, Self::Marks];
 
     /// Returns the start and the end of the keys that belong to these hashes.
     pub(crate) fn range(self, hashes: HashRange) -> (Vec<u8>, Vec<u8>) {
@@ -29,7 +41,7 @@ impl Space {
         [&[self as u8], &key[1..]].concat()
     }
 
-    fn key(self, hash: KeyHash, rest: &[u8]) -> Vec<u8> {
+    pub(crate) fn key(self, hash: KeyHash, rest: &[u8]) -> Vec<u8> {
         [&[self as u8], &hash.0.to_be_bytes()[..], rest].concat()
     }
 }
@@ -62,7 +74,7 @@ pub(crate) fn rows_prefix(hash: KeyHash, generation: u64) -> Vec<u8> {
 }
 
 pub(crate) fn hash_of(key: &[u8]) -> KeyHash {
-    KeyHash(key[1..].first_chunk().copied().map_or(0, u32::from_be_bytes))
+    KeyHash(key.get(1..).and_then(<[u8]>::first_chunk).copied().map_or(0, u32::from_be_bytes))
 }
 
 /// Returns the lowest key above all keys that begin with `prefix`. The prefix must begin with a space.

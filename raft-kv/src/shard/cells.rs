@@ -129,6 +129,11 @@ impl<K: KeyedValue> Cells<K> {
         self.cell(hash).map_or(Verdict::Run, |cell| cell.requests.check(key, once, rules, now))
     }
 
+    /// Whether a key has a window for this client.
+    pub(crate) fn knows(&self, hash: KeyHash, key: &str, client: &str, now: LogTime) -> bool {
+        self.cell(hash).is_some_and(|cell| cell.requests.clients.knows(key, client, now))
+    }
+
     /// Sets the next value of a key. This calls methods of the user's value type, which may panic. It calls them before
     /// it changes anything, so a panic leaves the cells as they were.
     pub(crate) fn apply(&mut self, hash: KeyHash, key: &str, next: Next<K>, version: u64, load: (u32, LogTime)) {

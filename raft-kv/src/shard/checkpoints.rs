@@ -26,6 +26,7 @@ use super::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
 use super::message::{CheckpointQuery, CheckpointRead, Once, Refused, Remembered, ShardAnswer, ShardQuery, ShardReply};
 use super::named_requests::Rules;
 use super::ownership::Owner;
+use super::receipt_rows::ReceiptRows;
 use super::{SWEPT_AT_ONCE, Shard};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -60,6 +61,7 @@ pub(super) struct Checkpoints<K> {
 struct Copied<K> {
     cells: Cells<K>,
     table: Table,
+    receipts: ReceiptRows,
     /// The hash range that the shard served.
     range: Option<HashRange>,
     at: LogTime,
@@ -119,9 +121,8 @@ impl<K: KeyedValue> Shard<K> {
             checkpoints.delete(|lease| lease.id == oldest);
         }
         let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
-        checkpoints
-            .kept
-            .push((lease, Some(Copied { cells: self.cells.clone(), table: self.table.clone(), range, at })));
+        let (cells, table, receipts) = (self.cells.clone(), self.table.clone(), self.receipts.clone());
+        checkpoints.kept.push((lease, Some(Copied { cells, table, receipts, range, at })));
         ShardReply::Paused(range)
     }
 
@@ -140,14 +141,14 @@ impl<K: KeyedValue> Shard<K> {
             return ShardAnswer::Moved { wait, to: self.redirects.find(query.from).filter(|_| !wait) };
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
-        let Some((_, Some(Copied { cells, table, range, at }))) = found else { return ShardAnswer::NotFound };
+        let Some((_, Some(Copied { cells, table, receipts, range, at }))) = found else { return ShardAnswer::NotFound };
         // This shard's range may have grown since the checkpoint. A neighbouring shard can move its keys here once its
         // own part of the checkpoint has expired. This shard's copy does not have those keys.
         if *range != self.ownership.served() {
             return ShardAnswer::NotFound;
         }
-        let copy =
-            Self { ownership: self.ownership.clone(), cells: cells.clone(), table: table.clone(), ..Self::default() };
+        let (cells, table, receipts) = (cells.clone(), table.clone(), receipts.clone());
+        let copy = Self { ownership: self.ownership.clone(), cells, table, receipts, ..Self::default() };
         match query.read {
             CheckpointRead::Scan { range, after, limit, query } => {
                 copy.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query })
@@ -156,6 +157,7 @@ impl<K: KeyedValue> Shard<K> {
                 Ok(query) => copy.answer(context, ShardQuery::Get { key, query }),
                 Err(error) => ShardAnswer::Unreadable(error.to_string()),
             },
+            CheckpointRead::SavedRequests(from) => copy.save_requests(&from, *at),
             CheckpointRead::Requests(requests) => {
                 let is_here = |(key, _): &&(String, Once)| self.ownership.owner(KeyHash::of(key)) == Owner::Here;
                 let here = requests.iter().take_while(is_here);
@@ -168,8 +170,8 @@ impl<K: KeyedValue> Shard<K> {
         if let Some(remembered) = self.remembered_in_sequence(key, once, at) {
             return remembered;
         }
-        let rules = Rules::new(Retention::Requested(KEPT_FOR), true);
-        match self.cells_with_clients(key).check(KeyHash::of(key), key, once, rules, at) {
+        let rules = Rules { has_rows: true, ..Rules::new(Retention::Requested(KEPT_FOR), true) };
+        match self.check_request(&self.cells_with_clients(key), (KeyHash::of(key), key), once, (rules, at)).0 {
             Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
             Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),
             Verdict::Ran(_) | Verdict::Refused(_) => Remembered::WithoutReply,

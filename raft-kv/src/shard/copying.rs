@@ -7,7 +7,8 @@
 //! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next.
 //!
 //! A request with a name but no serial number is recorded separately, in a *receipt* (`receipts.rs`). A key may have
-//! millions of receipts, so they are sent after the keys, in separate chunks. Rows follow them (`moving_rows.rs`).
+//! millions of receipts in pages, so these are sent after the keys, in separate chunks. Rows follow them, and include
+//! all newer receipts (`moving_rows.rs`).
 //!
 //! The user's value type has a version. A chunk encodes its values in the version that the source uses for its
 //! snapshots. During an upgrade, the source keeps using the old version until it has run a command of the new version.
@@ -287,7 +288,7 @@ impl<K: KeyedValue> Shard<K> {
         }
         if let Cursor::Rows(_) = chunk.from {
             self.ownership = ownership;
-            self.write_rows(&RowBatch(chunk.keys));
+            self.install_rows(&RowBatch(chunk.keys));
             return Ok(());
         }
         if let Cursor::Receipts(_) = chunk.from {

@@ -190,6 +190,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 ShardCommand::ForgetClient { .. }
                 | ShardCommand::Pause { .. }
                 | ShardCommand::Resume { .. }
+                | ShardCommand::RestoreRequests(_)
                 | ShardCommand::StageRows(_) => Ok(Decision::Unchanged),
                 _ => {
                     self.plan.lock().last_for_all = round.number();

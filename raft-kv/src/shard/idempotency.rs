@@ -6,7 +6,7 @@
 //! ```text
 //!                      the client is new to the key --------------> run   (too many others: too_many_clients)
 //! (client, serial) --> a record, another fingerprint --------------> idempotency_conflict
-//!                      a record older than 24 h -------------------> serial_too_old
+//!                      an expired record --------------------------> serial_too_old
 //!                      a record, its reply was not kept -----------> already_done
 //!                      a record -----------------------------------> the kept reply
 //!                      no record, older than the last 64 serials --> serial_too_old
@@ -15,7 +15,7 @@
 //!
 //! The crate `rafted-value` already deduplicates every command, with its client sessions (`sessions.rs`). But a session
 //! covers only the automatic retries within one call in one process. A named request is deduplicated even if a second
-//! call sends it, from any process, up to a day later. For example, the crate `dist-agent` sends messages between its
+//! call sends it, from any process, even weeks later. For example, the crate `dist-agent` sends messages between its
 //! agents as named requests. The sender's shard may resend such a message after a change of leader.
 //!
 //! For each client, a key keeps a *window*: the records of the 64 highest serials that have run. So serials can have
@@ -73,13 +73,15 @@ pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
 /// is dropped.
 ///
-/// Requests without a serial number have separate rules. Their replies of up to 256 bytes are always kept. Their larger
-/// replies share a second budget of `MAX_KEPT_BYTES_PER_KEY` bytes. That budget grows if a key has very many such
-/// requests: it is always at least 128 bytes per request.
+/// The replies to requests without a serial number do not count, and are all kept. Before version 4 of the cluster's
+/// data formats, those above 256 bytes share a second budget of this size, or of 128 bytes per request if that is more.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
-/// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for a shorter time.
+/// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for another time.
 pub const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The maximum time for which a client can ask to be remembered.
+pub const MAX_KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// The minimum time for which a client can ask to be remembered. A merge moves a key to another shard, and the log
 /// times of the two shards may differ by up to this much. If a shorter retention time were allowed, that difference
@@ -101,7 +103,7 @@ pub(crate) enum Retention {
     /// The rules of this crate's first published version: a client is remembered for a day, and a key has at most
     /// `FIRST_MAX_CLIENTS` clients.
     FirstRelease,
-    /// The client is remembered for as long as it asks, up to a day.
+    /// The client is remembered for as long as it asks.
     Requested(Duration),
 }
 
@@ -139,13 +141,13 @@ struct Totals {
 
 #[derive(Debug, Clone, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
-struct ClientWindow {
-    name: Box<str>,
+pub(super) struct ClientWindow {
+    pub(super) name: Box<str>,
     /// The client is forgotten one day after this time. Normally, this is the time of the client's last request. A
     /// shorter retention time is stored by backdating. For example, for a retention time of one hour, this field is set
-    /// to 23 hours before the request.
+    /// to 23 hours before the request. For more than a day, it is in the future.
     #[rkyv(with = AsMillis)]
-    used: LogTime,
+    pub(super) used: LogTime,
     /// The records, sorted by serial; at least one, and at most [`WINDOW`].
     records: Vec<RequestRecord>,
 }
@@ -154,6 +156,7 @@ struct ClientWindow {
 #[rkyv(crate = rafted_value::rkyv)]
 struct RequestRecord {
     serial: u64,
+    /// The record expires a day after this time. Unlike `ClientWindow::used`, it is never backdated.
     #[rkyv(with = AsMillis)]
     at: LogTime,
     fingerprint: u64,
@@ -214,6 +217,11 @@ impl Once {
     /// understand such a name.
     pub(crate) fn has_retention(&self) -> bool {
         self.retention_and_name().is_some()
+    }
+
+    /// Whether the retention time is more than a day. Older formats would shorten it.
+    pub(crate) fn is_kept_long(&self) -> bool {
+        self.retention_and_name().is_some_and(|(time, _)| time > KEPT_FOR)
     }
 
     fn retention_and_name(&self) -> Option<(Duration, &str)> {
@@ -348,10 +356,21 @@ impl Clients {
 
 impl Retention {
     /// Returns the time to store for a request that runs at `now`. The request expires a day after the stored time, so
-    /// the time of a request with a shorter retention is backdated.
-    pub(super) fn backdated(self, now: LogTime) -> LogTime {
+    /// any other retention shifts the time.
+    pub(super) fn timestamp(self, now: LogTime) -> LogTime {
         let Self::Requested(keep) = self else { return now };
-        LogTime::from_millis(now.as_millis().saturating_sub(KEPT_FOR.saturating_sub(keep).as_millis() as u64))
+        LogTime::from_millis(now.saturating_add(keep).as_millis().saturating_sub(KEPT_FOR.as_millis() as u64))
+    }
+
+    /// Returns the retention that a record with this timestamp has left.
+    pub(super) fn left_of(timestamp: LogTime, now: LogTime) -> Self {
+        Self::Requested(Duration::from_millis(
+            timestamp.saturating_add(KEPT_FOR).as_millis().saturating_sub(now.as_millis()),
+        ))
+    }
+
+    pub(super) fn at_most(self, most: Duration) -> Self {
+        if let Self::Requested(keep) = self { Self::Requested(keep.min(most)) } else { self }
     }
 }
 
@@ -360,6 +379,11 @@ impl KeyClients {
     pub(super) fn size(&self) -> u64 {
         let of = |record: &RequestRecord| record.reply.bytes() + size_of::<RequestRecord>() as u64;
         self.clients.iter().flat_map(|client| &client.records).map(of).sum()
+    }
+
+    /// Returns the windows of the clients from the name `first` on.
+    pub(super) fn windows_from(&self, first: &str) -> &[ClientWindow] {
+        &self.clients[self.clients.partition_point(|client| *client.name < *first)..]
     }
 
     /// Returns the first time at which all clients have expired.
@@ -437,7 +461,8 @@ impl KeyClients {
             }
         };
         let reply = if reply.bytes() > MAX_KEPT_REPLY_BYTES as u64 { KeptReply::Gone } else { reply };
-        let record = RequestRecord { serial: once.serial, at: now, fingerprint: once.fingerprint, reply };
+        let time = retention.timestamp(now).max(now);
+        let record = RequestRecord { serial: once.serial, at: time, fingerprint: once.fingerprint, reply };
         let client = &mut self.clients[at];
         let (used, bytes, records) = (client.used, client.reply_bytes(), client.records.len());
         client.remember(record, retention, now);
@@ -476,6 +501,11 @@ impl KeyClients {
 }
 
 impl ClientWindow {
+    /// Returns the serial, the fingerprint and the reply of each request.
+    pub(super) fn requests(&self) -> impl Iterator<Item = (u64, u64, &KeptReply)> {
+        self.records.iter().map(|record| (record.serial, record.fingerprint, &record.reply))
+    }
+
     fn is_idle(&self, now: LogTime) -> bool {
         has_expired(self.used, now)
     }
@@ -486,7 +516,7 @@ impl ClientWindow {
 
     fn remember(&mut self, record: RequestRecord, retention: Retention, now: LogTime) {
         // Never move `used` back: an earlier request may have asked for a longer retention time.
-        self.used = self.used.max(retention.backdated(now));
+        self.used = self.used.max(retention.timestamp(now));
         if let Err(at) = self.records.binary_search_by_key(&record.serial, |record| record.serial) {
             self.records.reserve_exact(1);
             self.records.insert(at, record);

@@ -77,6 +77,8 @@ rafted_value::messages! {
         },
         /// Stores rows of a backup, before their value is restored.
         StageRows(Box<StagedRows>),
+        /// Adds records of named requests from a backup (`saved_requests.rs`).
+        RestoreRequests(Box<RowBatch>),
     }
 
     /// The arguments of [`ShardCommand::StageRows`].
@@ -210,6 +212,8 @@ rafted_value::messages! {
         Resumed(bool),
         /// The result of `StageRows`.
         Staged,
+        /// The result of `RestoreRequests`: how many of the first entries the shard has handled.
+        RestoredRequests(u32),
     }
 
     /// The reply to a command, and the version of the value after the command.
@@ -338,10 +342,14 @@ rafted_value::messages! {
         /// can read version 3 of the data formats support this query.
         ChangesSince(Box<ChangesSince>),
         /// Reads the shard's journal of changed keys. Only programs that can read version 4 of the data formats support
-        /// this query and the next one.
+        /// this query and those below.
         Follow(Box<Follow>),
         /// Returns the versions of these keys.
         Versions(Vec<String>),
+        /// Reads records of named requests for a backup.
+        SavedRequests(Box<RequestCursor>),
+        /// Estimates the sizes of the two parts of a split at this hash.
+        Weigh(KeyHash),
     }
 
     /// The answer of a shard to a query.
@@ -406,6 +414,33 @@ rafted_value::messages! {
         Journal(Box<JournalPage>),
         /// The answer to [`ShardQuery::Versions`], up to the first key that the shard does not serve.
         Versions(Vec<Option<u64>>),
+        /// The answer to [`ShardQuery::SavedRequests`].
+        SavedRequests(Box<RequestPage>),
+        /// The answer to [`ShardQuery::Weigh`]: the bytes of the lower part, and of the upper part.
+        Weighed((u64, u64)),
+    }
+
+    /// The position at which a page of saved requests begins.
+    pub struct RequestCursor {
+        pub(crate) hash: KeyHash,
+        pub(crate) place: RequestPlace,
+    }
+
+    /// A kind of records. The field names the first record, unless the page begins with the cursor's hash.
+    pub enum RequestPlace {
+        /// A key and its client.
+        Windows(Option<(String, String)>),
+        /// A key and the hash of a request's name.
+        Pages(Option<(String, u128)>),
+        /// A key of the table.
+        Rows(Vec<u8>),
+    }
+
+    /// A page of saved requests.
+    pub struct RequestPage {
+        pub(crate) entries: RowBatch,
+        /// `None` after the last page of the keyspace.
+        pub(crate) next: Option<RequestCursor>,
     }
 
     /// The arguments of [`ShardQuery::Follow`].
@@ -452,6 +487,8 @@ rafted_value::messages! {
         Requests(Vec<(String, Once)>),
         /// An encoded query on one key.
         Get { key: String, query: Vec<u8> },
+        /// Like [`ShardQuery::SavedRequests`].
+        SavedRequests(Box<RequestCursor>),
     }
 
     /// Whether a key remembers a named request.
@@ -546,7 +583,8 @@ rafted_value::messages! {
     pub struct ShardStats {
         /// The number of keys that have a value.
         pub keys: u64,
-        /// The total size of these keys and their values in bytes, as the values report them.
+        /// The total size of these keys and their values in bytes, as the values report them. It includes the records
+        /// of requests that have a name but no serial number.
         pub bytes: u64,
         /// The load of all commands and queries so far. The difference between two readings shows how busy the shard
         /// was in between. Only the leader knows the load of queries, so that part restarts from zero under a new

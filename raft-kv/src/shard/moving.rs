@@ -127,6 +127,7 @@ impl<K: KeyedValue> Shard<K> {
         self.expect_parked_strays();
         if self.own_range().is_none() {
             (self.table, self.garbage_rows) = Default::default();
+            self.receipts.clear();
         }
     }
 }

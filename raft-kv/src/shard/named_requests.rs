@@ -33,15 +33,17 @@ pub(crate) struct Rules {
     /// The maximum number of receipts per key. It is 0 if the request's log entry is in an older format, which does not
     /// support receipts.
     pub(crate) max_receipts: usize,
+    /// Whether new receipts are rows (`receipt_rows.rs`). Their number then has no limit.
+    pub(crate) has_rows: bool,
 }
 
 impl Rules {
     pub(crate) fn new(retention: Retention, has_receipts: bool) -> Self {
         let has_receipts = has_receipts && retention != Retention::FirstRelease;
-        Self { retention, max_receipts: if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 } }
+        Self { retention, max_receipts: if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 }, has_rows: false }
     }
 
-    fn gives_receipt(self, once: &Once) -> bool {
+    pub(super) fn gives_receipt(self, once: &Once) -> bool {
         self.max_receipts > 0 && once.serial == 0 && !once.client.starts_with(PROGRAM)
     }
 }
@@ -50,12 +52,10 @@ impl NamedRequests {
     /// Decides whether a request may run at `now`, a time on the shard's replicated clock. Changes nothing.
     pub(crate) fn check(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
         if once.serial == 0 && !self.clients.knows(key, &once.client, now) {
-            match self.receipt(key, &once.client, now).map(|receipt| (receipt.fingerprint(), receipt.kept())) {
-                Some((other, _)) if other != once.fingerprint => return Verdict::Refused(Refused::IdempotencyConflict),
-                Some((_, KeptReply::Gone)) => return Verdict::Refused(Refused::AlreadyDone),
-                Some((_, kept)) => return Verdict::Ran(kept),
+            match self.receipt(key, &once.client, now) {
+                Some(receipt) => return receipt.verdict(once.fingerprint),
                 None if !rules.gives_receipt(once) => {}
-                None if self.receipts_full_for(key, rules, now).is_zero() => return Verdict::Run,
+                None if rules.has_rows || self.receipts_full_for(key, rules, now).is_zero() => return Verdict::Run,
                 None => return Verdict::Refused(Refused::TooManyClients),
             }
         }
@@ -76,14 +76,14 @@ impl NamedRequests {
         if (gets_receipt || !self.receipts.is_empty()) && !self.clients.knows(key, &once.client, now) {
             if gets_receipt {
                 let name = hash_name(&once.client);
-                let bytes = Receipt::encode(name, once.fingerprint, rules.retention.backdated(now), &reply);
+                let bytes = Receipt::encode(name, once.fingerprint, rules.retention.timestamp(now), &reply);
                 Receipt::all(&bytes).for_each(|receipt| self.receipts.insert(key, receipt, now));
                 return Some(name);
             }
             if let Some(first) = self.receipt(key, &once.client, now) {
-                let (kept, left) = (first.kept(), until(first.time(), now).saturating_sub(Duration::from_millis(1)));
+                let (kept, left) = (first.kept(), Retention::left_of(first.time(), now));
                 let first = Once { client: once.client.clone(), serial: 0, fingerprint: first.fingerprint() };
-                self.clients.record(key, first, kept, Retention::Requested(left), now);
+                self.clients.record(key, first, kept, left, now);
             }
         }
         self.clients.record(key, once, reply, rules.retention, now);

@@ -15,7 +15,7 @@
 //! 4. the keys and receipts that were recorded as changed during a move
 //! 5. the new owners of ranges that have moved to other shards
 //! 6. the checkpoints, without their copies of the keys
-//! 7. the table of rows, unless the replica stores it, and its changes during a move
+//! 7. the table of rows, unless the replica stores it, its changes during a move, and the totals of its receipts
 //! ```
 
 use std::sync::Arc;
@@ -35,6 +35,7 @@ use super::forwarding::Destination;
 use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::ownership::Ownership;
+use super::receipt_rows::ReceiptRows;
 use super::receipts::{NameHash, PageId, take_pages};
 use super::tally::{ParkedTotals, StoredTotals};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
@@ -92,6 +93,7 @@ enum Piece<K: Archive> {
         is_received: bool,
         totals: Box<StoredTotals>,
     },
+    ReceiptRows(Box<ReceiptRows>),
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -177,6 +179,9 @@ fn write_rows<K: KeyedValue, V: Wire>(
             write(Piece::ChangedRows { since, rows: rows.by_ref().take(PIECE_ENTRIES).collect() })?;
         }
     }
+    if shard.receipts.is_in_use {
+        write(Piece::ReceiptRows(Box::new(shard.receipts.clone())))?;
+    }
     let counters = [shard.round.row_bytes, shard.changed.row_bytes, shard.rate_used_until];
     if counters != [0; 3] {
         write(Piece::RowCounters(Box::new(counters)))?;
@@ -214,6 +219,7 @@ fn read_as<K: KeyedValue, V: Wire>(
             Piece::ChangedReceipts { since, receipts } => {
                 if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
             }
+            Piece::ReceiptRows(totals) => shard.receipts = *totals,
             Piece::Rows(rows) => shard.write_rows(&rows),
             Piece::Parked { is_received, totals } => {
                 if is_received { &mut shard.received } else { &mut shard.cells }.parked =

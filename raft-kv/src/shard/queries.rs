@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, decode, encode};
+use rafted_value::{LongQuery, Context, LogTime, decode, encode};
 
+use super::parking::Found;
+use crate::rows::Rows;
 use super::copying::NotExported;
 use super::idempotency::{KEPT_FOR, Retention, Verdict};
 use super::message::{Once, Refused, Scanned, ShardAnswer, ShardQuery, ShardStats};
-use super::named_requests::Rules;
 use super::ownership::Owner;
 use super::step::Phase;
-use super::{Shard, clamp_limit, has_receipts};
+use super::{Shard, clamp_limit};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -27,17 +28,22 @@ impl<K: KeyedValue> Shard<K> {
                 self.list(context, &prefix, after.as_deref(), clamp_limit(limit))
             }
             ShardQuery::Scan { range, after, limit, query } => {
-                let scanned = self.scan(context, range, after.as_deref(), clamp_limit(limit.max(1)), query.as_deref());
-                scanned.unwrap_or_else(ShardAnswer::Unreadable)
+                match self.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query }) {
+                    ShardAnswer::ScannedWithDeadlines(page) => ShardAnswer::Scanned(page.0),
+                    other => other,
+                }
             }
             ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
-                self.with_deadlines(self.answer(context, ShardQuery::Scan { range, after, limit, query }))
+                let scanned = self.scan(context, range, after.as_deref(), clamp_limit(limit.max(1)), query.as_deref());
+                scanned.unwrap_or_else(ShardAnswer::Unreadable)
             }
             ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint(context, *query),
             ShardQuery::ChangesSince(asked) => self.changed_cells(context, &asked),
             ShardQuery::Follow(asked) => self.follow(context, &asked),
             ShardQuery::Versions(keys) => self.versions(context, &keys),
+            ShardQuery::Weigh(at) => ShardAnswer::Weighed(self.weigh(context.log_time(), at)),
+            ShardQuery::SavedRequests(from) => self.save_requests(&from, context.log_time()),
             ShardQuery::Room { key, once } => self.room(context, &key, &once),
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
@@ -64,9 +70,9 @@ impl<K: KeyedValue> Shard<K> {
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
-        let rules = Rules::new(Retention::Requested(KEPT_FOR), has_receipts(context));
+        let rules = self.rules(context, Retention::Requested(KEPT_FOR));
         let cells = self.cells_with_clients(key);
-        let wait = match cells.check(hash, key, once, rules, context.log_time()) {
+        let wait = match self.check_request(&cells, (hash, key), once, (rules, context.log_time())).0 {
             Verdict::Run => Some(Duration::ZERO),
             Verdict::Refused(Refused::TooManyClients) => {
                 Some(cells.time_until_room(key, once, rules, context.log_time()))
@@ -76,32 +82,55 @@ impl<K: KeyedValue> Shard<K> {
         ShardAnswer::Room { wait_ms: wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)) }
     }
 
-    /// Adds the deadline of each key to the answer of a scan. The *deadline* is the time at which the key's timeout is
-    /// due.
-    fn with_deadlines(&self, answer: ShardAnswer<K::Answer>) -> ShardAnswer<K::Answer> {
-        let ShardAnswer::Scanned(scanned) = answer else { return answer };
-        let deadline = |key: &str| self.version_and_deadline(key)?.1.map(LogTime::as_millis);
-        let deadlines = scanned.keys.iter().map(|(key, _)| deadline(key)).collect();
-        ShardAnswer::ScannedWithDeadlines(Box::new((scanned, deadlines)))
-    }
-
     fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> ShardAnswer<K::Answer> {
         let hash = KeyHash::of(key);
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
         let found = self.record(key).filter(|record| !record.has_expired(|| K::query_time(context)));
-        if !context.is_look() {
-            let load = found.as_ref().map_or(self.queries.missing_load(), |record| record.value.query_load(&query));
-            self.queries.add(load);
-            self.cells.add_load(hash, load, self.queries.now(context.log_time()));
-        }
+        self.count_query(context, hash, || found.as_ref().map(|record| record.value.query_load(&query)));
         let Some(record) = found else { return ShardAnswer::NotFound };
         ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version }
     }
 
+    /// If a `Get` may read the disk, returns a function that answers it without blocking commands.
+    pub(super) fn get_later(
+        &self,
+        context: &Context<'_>,
+        query: ShardQuery<K::Query>,
+    ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
+        let ShardQuery::Get { key, query } = query else { return Err(query) };
+        let hash = KeyHash::of(&key);
+        let found = (self.table.has_files() && self.ownership.owner(hash) == Owner::Here).then(|| self.find(&key));
+        let (load, found) = match found {
+            Some(Found::Known(Some(record))) if record.value.rows().and_then(Rows::identity).is_some() => {
+                (record.value.query_load(&query), Found::Known(Some(record)))
+            }
+            Some(Found::MaybeParked) => (1, Found::MaybeParked),
+            _ => return Err(ShardQuery::Get { key, query }),
+        };
+        self.count_query(context, hash, || Some(load));
+        let (table, now) = (self.table.clone(), K::query_time(context));
+        Ok(Box::new(move |context| {
+            let found = found.load(&table, &key).filter(|record| !record.has_expired(|| now));
+            found.map_or(ShardAnswer::NotFound, |record| {
+                let answer = record.value.query_at(&context.with_table(&table, 0), now, &key, query);
+                ShardAnswer::Got { answer, version: record.version }
+            })
+        }))
+    }
+
+    /// Adds the load of a query. `load` returns `None` if the key has no value.
+    fn count_query(&self, context: &Context<'_>, hash: KeyHash, load: impl FnOnce() -> Option<u32>) {
+        if !context.is_look() {
+            let load = load().unwrap_or(self.queries.missing_load());
+            self.queries.add(load);
+            self.cells.add_load(hash, load, self.queries.now(context.log_time()));
+        }
+    }
+
     /// Returns one page of the keys whose hashes are in `range`. If this shard serves only the first part of `range`,
-    /// the page stops at the end of that part.
+    /// the page stops at the end of that part. Each key comes with its *deadline*, at which its timeout is due.
     fn scan(
         &self,
         context: &Context<'_>,
@@ -117,10 +146,11 @@ impl<K: KeyedValue> Shard<K> {
         let served = self.ownership.served().map_or(from, HashRange::upper);
         let upper = served.min(range.upper());
         let Some(part) = HashRange::new(from, upper) else {
-            return Ok(ShardAnswer::Scanned(Scanned { keys: Vec::new(), upper, next: None }));
+            let empty = Scanned { keys: Vec::new(), upper, next: None };
+            return Ok(ShardAnswer::ScannedWithDeadlines(Box::new((empty, Vec::new()))));
         };
         let (walked, now) = (self.walk(part, after, limit), K::query_time(context));
-        let (mut keys, mut bytes, mut next) = (Vec::new(), 0, None);
+        let (mut keys, mut deadlines, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
             let key = key.as_str();
             // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
@@ -133,13 +163,14 @@ impl<K: KeyedValue> Shard<K> {
                 let answer_bytes = answer.as_ref().map_or(Ok(0), |answer| encode(answer).map(|bytes| bytes.len()));
                 bytes += key.len() + answer_bytes.map_err(|error| error.to_string())?;
                 keys.push((key.to_owned(), answer));
+                deadlines.push(record.value.deadline().map(LogTime::as_millis));
             }
             if at + 1 == limit || bytes >= ANSWER_BYTES {
                 next = Some(key.to_owned());
                 break;
             }
         }
-        Ok(ShardAnswer::Scanned(Scanned { keys, upper, next }))
+        Ok(ShardAnswer::ScannedWithDeadlines(Box::new((Scanned { keys, upper, next }, deadlines))))
     }
 
     fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {

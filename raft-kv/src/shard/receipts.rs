@@ -11,6 +11,8 @@
 //! whether the request's precondition failed, and whether the receipt has a version. The *length* is the size of the
 //! reply.
 //!
+//! From forms 4 on, each new receipt is a row of the table (`receipt_rows.rs`). The rest applies to older receipts.
+//!
 //! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each page
 //! covers a range of name hashes. A page's range ends where the next page's range begins. A request reads and rewrites
 //! only one page, so its cost does not depend on the number of receipts. Receipts are also written to snapshots, and
@@ -23,11 +25,13 @@ use rafted_value::LogTime;
 use ring::digest::{SHA256, digest};
 
 use super::archive::Key;
-use super::idempotency::{KeptReply, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, has_expired};
+use super::idempotency::{KeptReply, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, Verdict, has_expired};
 use super::keys::update_index;
+use super::message::Refused;
 use crate::hash::KeyHash;
 
-/// The maximum number of requests without a serial number that a key remembers.
+/// The maximum number of requests without a serial number that a key remembers before version 4 of the cluster's data
+/// formats. From that version on, there is no limit.
 pub const MAX_REQUEST_NAMES_PER_KEY: usize = 5_000_000;
 
 /// A page with more receipts than this is divided.
@@ -120,8 +124,8 @@ impl<'a> Receipt<'a> {
         Self::join(name, [fingerprint, version.unwrap_or(0)], time, kind, reply)
     }
 
-    /// Encodes a mark, which has an epoch in place of the fingerprint and the version. Unlike a reply, its `content` is
-    /// never dropped to make room. The length of `content` must not exceed `LENGTH_MASK`.
+    /// Encodes a mark, which has an epoch in place of the fingerprint and the version. The length of `content`
+    /// must not exceed `LENGTH_MASK`.
     pub(super) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
     }
@@ -154,8 +158,8 @@ impl<'a> Receipt<'a> {
         self.word(2)
     }
 
-    /// Returns the timestamp. The receipt expires a day after it. If the request's sender has asked for an earlier
-    /// expiry, the timestamp is backdated accordingly.
+    /// Returns the timestamp. The receipt expires a day after it. If the request's sender has asked for another
+    /// expiry, the timestamp is shifted accordingly.
     pub(super) fn time(self) -> LogTime {
         LogTime::from_millis(self.word(4) & ((1 << 48) - 1))
     }
@@ -169,6 +173,15 @@ impl<'a> Receipt<'a> {
         }
     }
 
+    /// Returns the verdict on a request that has this receipt's name.
+    pub(super) fn verdict(self, fingerprint: u64) -> Verdict {
+        match self.kept() {
+            _ if fingerprint != self.fingerprint() => Verdict::Refused(Refused::IdempotencyConflict),
+            KeptReply::Gone => Verdict::Refused(Refused::AlreadyDone),
+            kept => Verdict::Ran(kept),
+        }
+    }
+
     pub(super) fn write(self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(self.head);
         bytes.extend_from_slice(self.reply);
@@ -179,8 +192,7 @@ impl<'a> Receipt<'a> {
     }
 
     fn large_reply_bytes(self) -> u64 {
-        let is_large = self.reply.len() > SMALL_REPLY_BYTES && self.kind() & IS_MARK != IS_MARK;
-        if is_large { self.reply.len() as u64 } else { 0 }
+        if self.reply.len() > SMALL_REPLY_BYTES { self.reply.len() as u64 } else { 0 }
     }
 
     fn kind(self) -> u16 {

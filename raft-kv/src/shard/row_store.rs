@@ -11,6 +11,7 @@ use rafted_value::{Context, LogTime, Table};
 use super::Shard;
 use super::message::{ShardReply, StagedRows};
 use super::ownership::Owner;
+use super::receipt_rows::{Slot, is_receipt};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
 use crate::rows::batch::RowBatch;
@@ -33,6 +34,7 @@ const DELETIONS_PER_PROBE: u64 = 32;
 #[derive(Default)]
 pub(super) struct Doomed {
     keys: Vec<Arc<[u8]>>,
+    receipts: Vec<Slot>,
     bytes: usize,
 }
 
@@ -44,46 +46,56 @@ impl Doomed {
             if doomed.cost() >= limit {
                 return (doomed, Some(key));
             }
-            doomed.keys.push(key);
-            doomed.bytes += value.len();
+            if is_receipt(&key) {
+                doomed.receipts.push(Slot::new(key.to_vec(), Some(&value)));
+            } else {
+                doomed.keys.push(key);
+                doomed.bytes += value.len();
+            }
         }
         (doomed, None)
     }
 
     fn cost(&self) -> usize {
-        self.keys.len() + self.bytes / SWEPT_BYTES_PER_ROW
+        // A receipt has a second row in the index of expiries.
+        self.keys.len() + 2 * self.receipts.len() + self.bytes / SWEPT_BYTES_PER_ROW
     }
 }
 
 /// Staged rows become garbage if no further rows, and no value for them, arrive for this long.
 const STAGED_FOR: Duration = Duration::from_secs(3_600);
 
-/// A key's rows before and after a command.
-pub(super) struct RowUpdate {
-    before: Rows,
-    after: Rows,
-}
+/// A key's rows and its side rows, each before and after a command that has changed them.
+pub(super) struct RowUpdate([Option<(Rows, Rows)>; 2]);
 
 impl RowUpdate {
     /// Takes the row writes out of a key's next value. Returns `None` if the rows are unchanged.
     pub(super) fn take<K: KeyedValue>(current: Option<&K>, next: &mut Next<K>) -> Option<Self> {
-        let after = match next {
+        let mut next = match next {
             Next::Keep => return None,
-            Next::Set(value) => value.rows_mut(),
+            Next::Set(value) => Some(value),
             Next::Remove => None,
         };
-        let before = current.and_then(K::rows);
-        (before.and_then(Rows::identity) != after.as_deref().and_then(Rows::identity)).then(|| Self {
-            before: before.cloned().unwrap_or_default(),
-            after: after.map(Rows::take_unwritten).unwrap_or_default(),
-        })
+        let change = |before: Option<&Rows>, after: Option<&mut Rows>| {
+            (before.and_then(Rows::identity) != after.as_deref().and_then(Rows::identity))
+                .then(|| (before.cloned().unwrap_or_default(), after.map(Rows::take_unwritten).unwrap_or_default()))
+        };
+        let changes = [
+            change(current.and_then(K::rows), next.as_deref_mut().and_then(K::rows_mut)),
+            change(current.and_then(K::side_rows), next.and_then(K::side_rows_mut)),
+        ];
+        changes.iter().any(Option::is_some).then_some(Self(changes))
     }
 }
 
 impl<K: KeyedValue> Shard<K> {
     /// Writes the rows of a value that was just stored.
     pub(super) fn update_rows(&mut self, key: &str, update: Option<RowUpdate>, now: LogTime) {
-        let Some(RowUpdate { before, mut after }) = update else { return };
+        let Some(RowUpdate(changes)) = update else { return };
+        changes.into_iter().flatten().for_each(|change| self.replace_rows(key, change, now));
+    }
+
+    fn replace_rows(&mut self, key: &str, (before, mut after): (Rows, Rows), now: LogTime) {
         let hash = KeyHash::of(key);
         let written = after.write_to(&mut self.table, key);
         if let Some(prefix) = after.prefix(hash).filter(|_| self.is_copying(hash)) {
@@ -167,10 +179,24 @@ impl<K: KeyedValue> Shard<K> {
     pub(super) fn delete_rows(&mut self, doomed: Doomed) -> usize {
         doomed.keys.iter().for_each(|key| self.table_of_mut(key).write(key, None));
         self.table.note_freed(doomed.bytes as u64);
-        doomed.cost()
+        let cost = doomed.cost();
+        doomed.receipts.into_iter().for_each(|slot| self.receipts.write(&mut self.table, slot, None));
+        cost
     }
 
-    /// Stores rows from a snapshot or from another shard.
+    /// Stores rows from another shard.
+    pub(super) fn install_rows(&mut self, rows: &RowBatch) {
+        for (key, value) in rows.iter() {
+            if is_receipt(key) {
+                let slot = self.receipts.find(&self.table, key.to_vec());
+                self.receipts.write(&mut self.table, slot, value);
+            } else {
+                self.table_of_mut(key).write(key, value);
+            }
+        }
+    }
+
+    /// Stores rows from a snapshot.
     pub(super) fn write_rows(&mut self, rows: &RowBatch) {
         rows.iter().for_each(|(key, value)| self.table_of_mut(key).write(key, value));
     }

@@ -45,6 +45,7 @@ impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
             ShardCommand::Tick { limit } => ShardCommand::Tick { limit },
             ShardCommand::RemovePrefix { prefix, limit } => ShardCommand::RemovePrefix { prefix, limit },
             ShardCommand::StageRows(page) => ShardCommand::StageRows(page),
+            ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page),
             ShardCommand::Take(step) => ShardCommand::Take(step),
             ShardCommand::Install(chunk) => ShardCommand::Install(chunk),
             ShardCommand::Pause { id } => ShardCommand::Pause { id },
@@ -76,6 +77,7 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
                 ShardCommand::RemovePrefix { prefix: prefix.clone(), limit: *limit }
             }
             ShardCommand::StageRows(page) => ShardCommand::StageRows(page.clone()),
+            ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page.clone()),
             ShardCommand::Take(step) => ShardCommand::Take(*step),
             ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
             ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },

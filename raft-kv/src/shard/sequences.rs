@@ -3,7 +3,7 @@
 //! also stores that failure before it sends the next request.
 //!
 //! So the key needs only one record per sender, called its *mark*: the position of the last request that has run. A
-//! mark is stored and moved like a receipt (`receipts.rs`). It expires when the sender has made no attempt for a day.
+//! mark is stored like a receipt (`receipt_rows.rs`). It expires when the sender has made no attempt for a day.
 //!
 //! | request | result |
 //! |---|---|
@@ -24,9 +24,11 @@ use super::idempotency::{MAX_KEPT_REPLY_BYTES, Retention, has_expired};
 use super::message::{Once, Refused, Remembered, Run, ShardReply, VersionedReply};
 use super::named_requests::Rules;
 use super::ownership::Owner;
+use super::receipt_rows::{Slot, value_of};
 use super::receipts::{NameHash, Receipt, hash_name};
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
+use crate::rows::layout::Space;
 
 /// The first character of [`Once::client`] in a request of a sequence. No other client's name contains it.
 const SEQUENCE: char = '>';
@@ -70,6 +72,13 @@ impl Position {
 }
 
 impl Mark {
+    /// Returns the sender's mark, or a new one just before `position`. Returns `None` if the mark may have expired.
+    fn find(slot: &Slot, position: Position, now: LogTime) -> Option<Self> {
+        let is_young = !has_expired(position.since, now.saturating_add(MAX_CLOCK_SKEW));
+        let new = Self { epoch: position.epoch, serial: position.serial.saturating_sub(1), failure: None };
+        slot.live(now).and_then(Self::decode).or(is_young.then_some(new))
+    }
+
     /// A mark's content is its serial (8 bytes). After a failure, the byte 1 and the reply follow.
     fn encode(&self, name: NameHash, now: LogTime) -> Vec<u8> {
         let mut content = self.serial.to_le_bytes().to_vec();
@@ -115,7 +124,11 @@ impl<K: KeyedValue> Shard<K> {
         let Some((position, name)) = run.once.take().as_ref().and_then(Position::from_once) else {
             return ShardReply::Refused(Refused::IdempotencyConflict);
         };
-        let Some(mut mark) = self.mark(&key, (position, name), now) else {
+        if self.is_throttled(hash, now) {
+            return ShardReply::Moved { wait: true, to: None };
+        }
+        let slot = self.slot(Space::Marks, &key, name);
+        let Some(mut mark) = Mark::find(&slot, position, now) else {
             return ShardReply::Refused(Refused::SerialTooOld);
         };
         let (rules, mut has_run) = (Rules::new(Retention::FirstRelease, false), false);
@@ -126,27 +139,19 @@ impl<K: KeyedValue> Shard<K> {
             mark = Mark { epoch, serial, failure: K::is_failure(reply).then(|| kept().unwrap_or_default()) };
         }
         // Renew the mark even if nothing ran. So a request can be retried for many days, and its outcome stays known.
-        Receipt::all(&mark.encode(name, now)).for_each(|mark| self.cells.put_receipt(&key, mark));
-        self.mark_receipt_changed(hash, &key, Some(name));
+        self.write_receipt(slot, Some(value_of(&mark.encode(name, now))), now);
         reply
     }
 
     /// Returns whether a request has succeeded, or `None` if it is not part of a sequence.
     pub(super) fn remembered_in_sequence(&self, key: &str, once: &Once, now: LogTime) -> Option<Remembered> {
         let (position, name) = Position::from_once(once)?;
-        Some(match self.mark(key, (position, name), now).map(|mark| mark.repeat::<K::Reply>(position)) {
+        let mark = Mark::find(&self.slot(Space::Marks, key, name), position, now);
+        Some(match mark.map(|mark| mark.repeat::<K::Reply>(position)) {
             None | Some(Some(ShardReply::Refused(Refused::SerialTooOld))) => Remembered::Reply(Vec::new()),
             Some(Some(ShardReply::Refused(Refused::AlreadyDone))) => Remembered::WithoutReply,
             Some(_) => Remembered::No,
         })
-    }
-
-    /// Returns the sender's mark, or a new one just before `position`. Returns `None` if the mark may have expired.
-    fn mark(&self, key: &str, (position, name): (Position, NameHash), now: LogTime) -> Option<Mark> {
-        let stored = self.cells.receipt_of(key, name).filter(|mark| !has_expired(mark.time(), now));
-        let is_young = !has_expired(position.since, now.saturating_add(MAX_CLOCK_SKEW));
-        let new = Mark { epoch: position.epoch, serial: position.serial.saturating_sub(1), failure: None };
-        stored.and_then(Mark::decode).or(is_young.then_some(new))
     }
 }
 

@@ -16,12 +16,27 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
 impl<K: KeyedValue> Shard<K> {
+    /// Returns the estimated bytes below `at`, and from `at` on.
+    pub(super) fn weigh(&self, now: LogTime, at: KeyHash) -> (u64, u64) {
+        let mut cells = self.cells.stats(now);
+        let divided = cells.iter().rposition(|cell| cell.lower < at).map(|index| cells.remove(index));
+        let keys = divided.into_iter().flat_map(|cell| self.cells.weights(cell.lower, Measure::Bytes, now));
+        let parked = self.ownership.served().into_iter().flat_map(|range| self.table_weights(range));
+        let in_cells = cells.iter().map(|cell| (cell.lower, cell.bytes)).chain(keys.map(|key| (key.hash, key.weight)));
+        let (mut below, mut above) = (0_u64, 0_u64);
+        for (hash, bytes) in in_cells.chain(parked.map(|(hash, _, bytes)| (hash, bytes))) {
+            let part = if hash < at { &mut below } else { &mut above };
+            *part = part.saturating_add(bytes);
+        }
+        (below, above)
+    }
+
     /// Chooses where to split the shard, and returns the first hash of the upper half; `None` if the shard cannot be
     /// split. If `by_load` is set and the load is known, the halves get equal load. Otherwise they get an equal number
     /// of bytes or keys. The result depends on the load that this replica has seen.
     pub(crate) fn split_at(&self, now: LogTime, by_load: bool) -> Option<KeyHash> {
         let (range, now) = (self.ownership.served()?, self.queries.now(now));
-        let (mut cells, parked) = (self.cells.stats(now), self.parked_weights(range));
+        let (mut cells, parked) = (self.cells.stats(now), self.table_weights(range));
         if parked.first().is_some_and(|(hash, ..)| cells.first().is_none_or(|cell| *hash < cell.lower)) {
             cells.insert(0, CellStats { lower: range.lower(), keys: 0, bytes: 0, load: 0, hot: None });
         }
@@ -35,13 +50,22 @@ impl<K: KeyedValue> Shard<K> {
             let here = parked.iter().filter(|(hash, ..)| cells[cell_of(&cells, *hash)].lower == lower);
             let weights = here.map(|&(hash, keys, bytes)| {
                 let weight = measure.of(&CellStats { lower, keys, bytes, load: 0, hot: None });
-                Weight { hash, weight, is_key: true }
+                Weight { hash, weight, is_key: keys > 0 }
             });
             weights.chain(self.cells.weights(lower, measure, now)).collect()
         };
         let measures = [Measure::Load, Measure::Bytes, Measure::Keys];
         let measures = measures.into_iter().filter(|measure| by_load || *measure != Measure::Load);
         measures.into_iter().find_map(|measure| find_split_hash(range, &cells, measure, |lower| within(measure, lower)))
+    }
+
+    /// Returns where the parked keys and the receipts are, as `(hash, keys, bytes)`, sorted by hash.
+    fn table_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
+        let mut weights = self.parked_weights(range);
+        let receipts = self.receipts.sample(&self.table).filter(|(hash, _)| range.contains(*hash));
+        weights.extend(receipts.map(|(hash, bytes)| (hash, 0, bytes)));
+        weights.sort_unstable();
+        weights
     }
 }
 

@@ -8,7 +8,8 @@ use rafted_value::{Context, LogTime};
 use super::keys::Record;
 use super::message::{DueKey, ShardReply, Ticked};
 use super::parking::Found;
-use super::row_store::RowUpdate;
+use super::remembering::DELETED_AFTER;
+use super::row_store::{RowUpdate, SWEPT_PER_TICK};
 use super::{Shard, clamp_limit, has_receipts, written_version};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Next, Outcome};
@@ -37,7 +38,7 @@ impl<K: KeyedValue> Shard<K> {
     pub(super) fn tick(&mut self, context: &Context<'_>, limit: u32) -> ShardReply<K::Reply> {
         self.clean(context);
         let (due, more) = self.due_records(context.log_time(), clamp_limit(limit));
-        let mut ticked = Ticked { more: more || self.has_garbage(context.log_time()), ..Ticked::default() };
+        let mut ticked = Ticked { more: more || self.has_more_to_clean(context.log_time()), ..Ticked::default() };
         for (key, _) in due {
             let Some(current) = self.woken(&key) else { continue };
             self.run_timeout(context, key, &current, K::timeout, &mut ticked);
@@ -54,7 +55,7 @@ impl<K: KeyedValue> Shard<K> {
         more: bool,
     ) -> ShardReply<K::Reply> {
         self.clean(context);
-        let mut ticked = Ticked { more: more || self.has_garbage(context.log_time()), ..Ticked::default() };
+        let mut ticked = Ticked { more: more || self.has_more_to_clean(context.log_time()), ..Ticked::default() };
         for DueKey { key, command } in keys {
             let Some(current) = self.woken(&key) else { continue };
             match command {
@@ -97,9 +98,14 @@ impl<K: KeyedValue> Shard<K> {
     /// Removes garbage rows and expired records of requests. Users' commands do this, too, but an idle shard gets none.
     fn clean(&mut self, context: &Context<'_>) {
         self.clean_rows(context.log_time());
+        self.receipts.delete_expired(&mut self.table, context.log_time(), SWEPT_PER_TICK / 2);
         if has_receipts(context) {
             self.cells.forget_idle(context.log_time(), FORGOTTEN_PER_TICK);
         }
+    }
+
+    fn has_more_to_clean(&self, now: LogTime) -> bool {
+        self.has_garbage(now) || self.receipts.is_overdue(DELETED_AFTER, now)
     }
 
     fn run_timeout(

@@ -141,10 +141,10 @@ fn keys_that_change_during_a_copy_reach_the_target_in_their_final_state() {
 
 /// Sends a request with the name `order-NUMBER`. Returns `true` if the request ran, and `false` if the shard recognized
 /// it as a retry.
-fn order(shard: &mut Shard<List>, key: &str, number: u32) -> bool {
+fn order(shard: &mut Shard<List>, key: &str, number: u32, forms: u32) -> bool {
     let once = Once { client: format!("order-{number}"), serial: 0, fingerprint: 1 }.kept_for(raft_kv::KEPT_FOR);
     let run = Run { key: key.into(), precondition: Precondition::None, once: Some(once), command: ListCommand::Look };
-    match shard.command_in(&at(15), ShardCommand::Run(run)) {
+    match shard.command_in(&at(15).with_version(Shard::<List>::version_in(forms)), ShardCommand::Run(run)) {
         ShardReply::Ran(VersionedReply { repeated, .. }) => !repeated,
         other => panic!("order {number} of {key}: {other:?}"),
     }
@@ -153,13 +153,18 @@ fn order(shard: &mut Shard<List>, key: &str, number: u32) -> bool {
 #[test]
 #[ignore = "long"]
 fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
+    // The receipts are in pages, and then in rows.
+    [3, 4].into_iter().for_each(move_orders);
+}
+
+fn move_orders(forms: u32) {
     const ORDERS: u32 = 12_000;
     let restored =
         |shard: &Shard<List>| rafted_value::decode::<Shard<List>>(&rafted_value::encode(shard).unwrap()).unwrap();
     let key_of = |number: u32| if number.is_multiple_of(8) { key(number) } else { "hot".to_owned() };
     let (mut source, mut target) = (Shard::default(), Shard::default());
     source.command_in(&at(1), ShardCommand::Take(Step::Serve { id: ID, range: HashRange::ALL }));
-    (0..ORDERS).for_each(|number| assert!(order(&mut source, &key_of(number), number)));
+    (0..ORDERS).for_each(|number| assert!(order(&mut source, &key_of(number), number, forms)));
     let transfer = Transfer { workflow: 3, range: HashRange::ALL };
     source.command_in(&at(10), ShardCommand::Take(Step::Send { transfer }));
     target.command_in(&at(10), ShardCommand::Take(Step::Receive { id: ShardId { shard: 1, ..ID }, transfer }));
@@ -170,10 +175,10 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     while cursor != Cursor::End {
         let query = ShardQuery::Export { workflow: 3, round: 0, chunk, from: cursor };
         let ShardAnswer::Exported(exported) = source.query_in(&at(20), query) else { panic!("the export failed") };
-        assert!(exported.keys.len() < 200_000);
+        assert!(exported.keys.len() < 300_000);
         (chunk, cursor) = (chunk + 1, exported.to.clone());
         assert!(matches!(target.command_in(&at(20), ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
-        (next..next + 150).for_each(|number| assert!(order(&mut source, &key_of(number), number)));
+        (next..next + 150).for_each(|number| assert!(order(&mut source, &key_of(number), number, forms)));
         next += 150;
     }
     let forget = ShardCommand::ForgetClient { key: "hot".into(), client: "order-1".into(), after: 0 };
@@ -184,12 +189,12 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     let (mut source, mut target) = (restored(&source), restored(&target));
     hand_over(&mut source, &mut target, (0, chunk));
     let mut target = restored(&target);
-    let ran_again: Vec<u32> = (0..next).filter(|number| order(&mut target, &key_of(*number), *number)).collect();
+    let ran_again: Vec<u32> = (0..next).filter(|number| order(&mut target, &key_of(*number), *number, forms)).collect();
     assert_eq!(ran_again, [1], "only the forgotten order runs again");
 
     let later = Context::new(LogTime::from_millis(21).saturating_add(raft_kv::KEPT_FOR), 30, None);
     assert!(target.memory_bytes() > 40 * u64::from(next));
-    (0..5).for_each(|_| drop(target.command_in(&later, ShardCommand::Tick { limit: 1 })));
+    (0..6).for_each(|_| drop(target.command_in(&later, ShardCommand::Tick { limit: 1 })));
     assert_eq!(target.memory_bytes(), 0, "ticks remove the expired names");
 }
 
@@ -199,12 +204,12 @@ fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
 fn receipts_are_stored_as_in_format_6() {
     let mut shard = Shard::<List>::default();
     shard.command_in(&at(1), ShardCommand::Take(Step::Serve { id: ID, range: HashRange::ALL }));
-    order(&mut shard, "k", 1);
+    order(&mut shard, "k", 1, 3);
     shard.command_in(
         &at(10),
         ShardCommand::Take(Step::Send { transfer: Transfer { workflow: 3, range: HashRange::ALL } }),
     );
-    order(&mut shard, "k", 2);
+    order(&mut shard, "k", 2, 3);
     let hex: String = rafted_value::encode(&shard).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
     expect_test::expect_file!["receipts_format_6.txt"].assert_eq(&hex);
 }

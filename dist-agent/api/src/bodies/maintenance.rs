@@ -14,6 +14,9 @@ requests! {
         /// Begins a backup of one moment, which pauses all shards briefly, and which older programs cannot read.
         /// Otherwise, and before the upgrade to data format 3 is released, each block is read at a different time.
         #[serde(default)] moment: bool,
+        /// Begins a backup that contains the idempotency keys, in blocks that older programs cannot read. This has no
+        /// effect before the upgrade to data format 4 is released.
+        #[serde(default)] idempotency: bool,
     }
     RestoreQuery {
         /// Overwrites existing data. By default, existing data is kept.

@@ -24,7 +24,7 @@ async def test_only_commands_with_a_generated_key_ask_to_keep_refusals(kind: Any
         assert [one.headers.get("idempotency-refusals") for one in asked] == ["keep", "keep", None, None, None]
 
 
-@pytest.mark.parametrize(("keep", "last_retry"), [(60, 30), (600, 540), (86_400, 86_340)])
+@pytest.mark.parametrize(("keep", "last_retry"), [(60, 30), (600, 540), (7_776_000, 7_775_940)])
 async def test_retry_ends_before_keep(kind: Any, keep: int, last_retry: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async with connected(kind, [*UNKNOWN, {"reply": 1}]) as (client, asked):
         began = time.time()
@@ -43,8 +43,8 @@ async def test_an_invalid_keep_is_refused_before_it_is_sent(kind: Any) -> None:
         agent = client.agent("acme", "counter", "c1")
         with pytest.raises(ValueError, match="pass `key`, too"):
             await done(agent.command(1, keep=600))
-        for keep in (0, 59.9, 86_401, float("nan")):
-            with pytest.raises(ValueError, match="1 minute to 24 hours"):
+        for keep in (0, 59.9, 90 * 86_400 + 1, float("nan")):
+            with pytest.raises(ValueError, match="1 minute to 90 days"):
                 await done(agent.command(1, key="order-4711", keep=keep))
         assert asked == []
 

@@ -41,10 +41,7 @@ export interface MaxAge {
 export interface OwnKey {
   /** A key such as `"order-4711"`. The write runs only once, even if another process sends it with the same key. */
   readonly key?: string | undefined;
-  /**
-   * How long the nodes remember `key`, in milliseconds: 1 minute to 24 hours. Defaults to 24 hours. An agent remembers
-   * only a limited number of keys, so choose a short time for a busy agent.
-   */
+  /** How long the nodes remember `key`, in milliseconds: 1 minute to 90 days. Defaults to 24 hours. */
   readonly keep?: number | undefined;
 }
 
@@ -470,7 +467,7 @@ function checkedKey({ key, keep }: OwnKey): OwnKey {
   if (key === undefined) {
     throw new TypeError(`\`keep\` is ${keep}, but applies only to your own idempotency key: pass \`key\`, too`);
   }
-  return { key: ownKey(key), keep: milliseconds("keep", keep, 60_000, DAY, "1 minute to 24 hours") };
+  return { key: ownKey(key), keep: milliseconds("keep", keep, 60_000, 90 * DAY, "1 minute to 90 days") };
 }
 
 function ownKey(key: string): string {

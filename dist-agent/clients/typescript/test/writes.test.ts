@@ -18,7 +18,7 @@ test("only commands with a generated key ask to keep refusals", async (context) 
   assert.deepEqual(sent, ["keep", "keep", undefined, undefined, undefined]);
 });
 
-for (const [keep, lastRetry] of [[60_000, 30_000], [600_000, 540_000], [86_400_000, 86_340_000]] as const) {
+for (const [keep, lastRetry] of [[60_000, 30_000], [600_000, 540_000], [7_776_000_000, 7_775_940_000]] as const) {
   test(`retry ends before a keep of ${keep} ms`, async (context) => {
     const [client, asked] = await connect(context, [...UNKNOWN, { reply: 1 }]);
     const began = Date.now();
@@ -36,8 +36,8 @@ test("an invalid keep is refused before it is sent", async (context) => {
   const [client, asked] = await connect(context, []);
   const agent = client.agent("acme", "counter", "c1");
   assert.throws(() => agent.command(1, { keep: 600_000 }), /pass `key`, too/);
-  for (const keep of [0, 59_999, 86_400_001, Number.NaN]) {
-    assert.throws(() => agent.command(1, { key: "order-4711", keep }), /1 minute to 24 hours/);
+  for (const keep of [0, 59_999, 7_776_000_001, Number.NaN]) {
+    assert.throws(() => agent.command(1, { key: "order-4711", keep }), /1 minute to 90 days/);
   }
   assert.deepEqual(asked, []);
 });

@@ -39,6 +39,9 @@ impl Agents {
     }
 
     async fn end_until(&self, id: &AgentId, key: Option<IdempotencyKey>, deadline: Instant) -> Result<(), AgentError> {
+        if let Some(key) = &key {
+            key.check_keep(&self.inner.nodes, left(deadline)).await?;
+        }
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened)?;
         let precondition = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
             true => Precondition::Present,

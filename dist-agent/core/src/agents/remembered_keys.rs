@@ -6,8 +6,20 @@ use std::time::Duration;
 use raft_kv::{KeyedValue, Keyspace, KvError};
 
 use crate::error::{AgentError, IdempotencyKey, UNKNOWN_ROOM_WAIT};
+use crate::forms::LASTING_KEYS_FORMS;
+use crate::versions::nodes::Nodes;
 
 impl IdempotencyKey {
+    /// Fails if the cluster cannot yet remember this idempotency key for as long as the caller has asked.
+    #[doc(hidden)]
+    pub async fn check_keep(&self, nodes: &Nodes, timeout: Duration) -> Result<(), AgentError> {
+        if !self.is_kept_long() {
+            return Ok(());
+        }
+        Box::pin(nodes.require_forms(LASTING_KEYS_FORMS, "keeping an idempotency key for more than 24 hours", timeout))
+            .await
+    }
+
     /// Whether the shard remembers a request with the idempotency key `self`. The parameter `key` names the request's
     /// target, an agent or a value in `keyspace`. Returns `false` if the shard does not answer.
     pub(crate) fn is_remembered<K: KeyedValue>(

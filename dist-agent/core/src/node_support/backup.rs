@@ -54,6 +54,8 @@ pub enum Block {
     Agents { version: u64, agents: Vec<(String, Vec<u8>)> },
     /// A page of the rows of an agent whose cell follows in a later block. `stamp` identifies the content of all its rows.
     Rows { agent: String, stamp: u64, rows: RowBatch },
+    /// A page of the idempotency keys of a keyspace. These blocks follow its keys or agents.
+    Requests { keyspace: String, requests: RowBatch },
     /// The end of the backup. Without it, the file is not complete.
     End,
 }
@@ -173,6 +175,11 @@ impl Block {
                 body.extend(stamp.to_le_bytes());
                 put(&mut body, &rows.0);
             }
+            Self::Requests { keyspace, requests } => {
+                body.push(9);
+                put(&mut body, keyspace.as_bytes());
+                put(&mut body, &requests.0);
+            }
             Self::Agents { version, agents } => {
                 body.push(4);
                 body.extend(version.to_le_bytes());
@@ -229,6 +236,7 @@ impl Fields<'_> {
             6 => Block::ExpiringKeys { keyspace: self.text()?, keys: self.saved_keys()? },
             7 => Block::Moment { time: self.number()? },
             8 => Block::Rows { agent: self.text()?, stamp: self.number()?, rows: RowBatch(self.bytes()?.to_vec()) },
+            9 => Block::Requests { keyspace: self.text()?, requests: RowBatch(self.bytes()?.to_vec()) },
             _ => return None,
         };
         self.0.is_empty().then_some(block)
@@ -296,6 +304,7 @@ mod tests {
             },
             Block::of_keys("demo".into(), vec![("k".into(), vec![1], Some(7)), ("l".into(), vec![2], None)]),
             Block::Agents { version: 2, agents: vec![("q/m/a".into(), vec![1])] },
+            Block::Requests { keyspace: "demo".into(), requests: RowBatch(vec![1]) },
             Block::Moment { time: 7 },
             Block::End,
         ]
@@ -351,7 +360,7 @@ mod tests {
             [&[1, 0, 0, 0], &checksum[..], &[kind]].concat()
         };
         assert_eq!(
-            (Block::from_bytes(&of_kind(0)), Block::from_bytes(&of_kind(9))),
+            (Block::from_bytes(&of_kind(0)), Block::from_bytes(&of_kind(10))),
             (Ok(Block::End), Err(FormatError::Unknown))
         );
     }

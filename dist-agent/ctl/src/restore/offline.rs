@@ -19,7 +19,7 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let (mut totals, mut quotas) = (Totals::default(), HashSet::from([DEFAULT_QUOTA.to_owned()]));
     let mut rows = RowCheck::default();
-    for_each_block(file, |block, _| {
+    for_each_block(file, "checked", |block, _| {
         rows.add(block);
         // The number of the block's items that a restore would write. `None` stands for all of them.
         let mut count = None;
@@ -32,16 +32,16 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
                 count = Some(keys.len() - expired);
             }
             Block::Agents { version, agents } if !CELL_VERSIONS.contains(version) => {
-                totals.failed.push(format!("{} agents: {}", agents.len(), agents::other_cell_version(*version)));
+                totals.failed.extend([format!("{} agents: {}", agents.len(), agents::other_cell_version(*version))]);
                 count = Some(0);
             }
             Block::Agents { agents, .. } => {
-                let before = totals.failed.len();
+                let before = totals.failed.count;
                 totals.failed.extend(agents.iter().filter_map(|(key, cell)| {
                     let checked = check_agent(registry, &quotas, key, cell).and_then(|()| rows.check(key, cell));
                     checked.err().map(|reason| format!("{key}: {reason}"))
                 }));
-                count = Some(agents.len() - (totals.failed.len() - before));
+                count = Some(agents.len() - (totals.failed.count - before));
             }
             _ => {}
         }

@@ -4,7 +4,7 @@
 //! that sent the previous block has failed.
 //!
 //! ```text
-//!   moment --> quotas --> for each keyspace: its policy --> its keys or agents, a few hundred KiB per block --> end
+//!   moment --> quotas --> for each keyspace: its policy --> its keys or agents --> its idempotency keys --> end
 //! ```
 //!
 //! A *backup of one moment* saves all data as of the same point in time. For such a backup, the first request takes a
@@ -12,6 +12,7 @@
 //! copies. Without a checkpoint, each block is read at a different time.
 
 mod large_agent;
+mod requests;
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use dist_agent_core::agent::message::AGENTS_KEYSPACE;
 use dist_agent_core::agents::cell_version;
 use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::blob::Blob;
-use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS};
+use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS, LASTING_KEYS_FORMS};
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor};
@@ -33,6 +34,7 @@ use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
 use self::large_agent::LargeAgent;
+use self::requests::Requests;
 use super::Shared;
 use super::quotas::{limits_of, read_all};
 use super::request::{ApiQuery, Options, Page, cursor};
@@ -54,8 +56,26 @@ const QUOTAS_PER_BLOCK: u32 = 200;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum Cursor {
-    AtMoment { next: NextBlock, moment: Moment },
+    /// The backup contains idempotency keys. Older nodes cannot read this cursor.
+    WithRequests {
+        with_requests: NextBlock,
+        moment: Option<Moment>,
+    },
+    AtMoment {
+        next: NextBlock,
+        moment: Moment,
+    },
     Plain(NextBlock),
+}
+
+impl Cursor {
+    fn new(next: NextBlock, moment: Option<Moment>, has_requests: bool) -> Self {
+        match moment {
+            _ if has_requests => Self::WithRequests { with_requests: next, moment },
+            Some(moment) => Self::AtMoment { next, moment },
+            None => Self::Plain(next),
+        }
+    }
 }
 
 /// A serializable [`Checkpoint`], and the time of its last renewal. Times are in ms since 1970.
@@ -91,6 +111,7 @@ enum NextBlock {
         from: Option<KeyPosition>,
     },
     LargeAgent(LargeAgent),
+    Requests(Requests),
 }
 
 /// A serializable [`ScanCursor`]: the keyspace's id, the lowest hash that remains to be scanned, and the last key that
@@ -122,20 +143,28 @@ pub(super) async fn read(
         Some(text) => Some(serde_json::from_str(&text).map_err(|_| ApiError::wrong_cursor())?),
     };
     let reading = async {
-        let (next, moment) = match position {
-            Some(Cursor::AtMoment { next, moment }) => (next, Some(renewed(&serving, moment).await?)),
-            Some(Cursor::Plain(next)) => (next, None),
-            None if asked.moment && can_take_checkpoint(&serving, &options).await => {
-                return begin(&serving, &without, &options).await;
-            }
-            None => (NextBlock::Quotas { after: None }, None),
+        let (next, moment, has_requests) = match position {
+            Some(Cursor::WithRequests { with_requests, moment }) => (Some(with_requests), moment, true),
+            Some(Cursor::AtMoment { next, moment }) => (Some(next), Some(moment), false),
+            Some(Cursor::Plain(next)) => (Some(next), None, false),
+            None => (None, None, asked.idempotency && writes_forms(&serving, LASTING_KEYS_FORMS, &options).await),
         };
-        let (block, next) = block(&serving, (next, moment.map(Moment::checkpoint)), &without, &options).await?;
-        let Some(moment) = moment else { return Ok((block, next.map(Cursor::Plain))) };
-        if next.is_none() {
-            delete(&serving, moment.checkpoint()).await;
+        let first = NextBlock::Quotas { after: None };
+        if next.is_none() && asked.moment && writes_forms(&serving, CHECKPOINT_FORMS, &options).await {
+            let moment = begin(&serving, &without, &options).await?;
+            return Ok((Block::Moment { time: moment.time }, Some(Cursor::new(first, Some(moment), has_requests))));
         }
-        Ok((block, next.map(|next| Cursor::AtMoment { next, moment })))
+        let moment = match moment {
+            Some(moment) => Some(renewed(&serving, moment).await?),
+            None => None,
+        };
+        let checkpoint = moment.map(Moment::checkpoint);
+        let (block, next) = block(&serving, (next.unwrap_or(first), checkpoint), &without, &options).await?;
+        if let (Some(checkpoint), None) = (checkpoint, &next) {
+            delete(&serving, checkpoint).await;
+        }
+        let next = next.map(|next| if has_requests { Requests::between(&block, next) } else { next });
+        Ok::<_, ApiError>((block, next.map(|next| Cursor::new(next, moment, has_requests))))
     };
     let late = |_| ApiError::new(Code::NoLeader, "the shards did not answer before the request's deadline");
     let (block, next) = tokio::time::timeout(options.timeout(), reading).await.map_err(late)??;
@@ -149,15 +178,13 @@ pub(super) async fn read(
     Ok(response)
 }
 
-/// Whether all nodes support checkpoints. They do unless the cluster is being upgraded from an older release.
-async fn can_take_checkpoint(serving: &Serving, options: &Options) -> bool {
-    let required =
-        serving.agents.nodes().require_forms(CHECKPOINT_FORMS, "a backup of one moment", options.timeout() / 2);
-    required.await.is_ok()
+/// Whether the cluster writes these data formats. It does unless it is being upgraded from an older release.
+async fn writes_forms(serving: &Serving, forms: u32, options: &Options) -> bool {
+    serving.agents.nodes().require_forms(forms, "this backup", options.timeout() / 3).await.is_ok()
 }
 
-/// Takes a checkpoint, and returns the first block of its backup.
-async fn begin(serving: &Serving, without: &[String], options: &Options) -> Result<(Block, Option<Cursor>), ApiError> {
+/// Takes a checkpoint.
+async fn begin(serving: &Serving, without: &[String], options: &Options) -> Result<Moment, ApiError> {
     // Check the keyspaces first, so that no shard is paused for a backup that would fail anyway.
     for keyspace in serving.kv.keyspaces().await?.iter().filter(|keyspace| !without.contains(&keyspace.name)) {
         first_block(&keyspace.name, &keyspace.type_name)?;
@@ -168,9 +195,7 @@ async fn begin(serving: &Serving, without: &[String], options: &Options) -> Resu
                        up later, or add --no-pause to read each shard at a different moment";
         return Err(ApiError { detail: Some(Detail::NotPaused), ..ApiError::new(Code::WrongState, message) });
     };
-    let (time, next) = (time.as_millis(), NextBlock::Quotas { after: None });
-    let moment = Moment { id, time, newest_keyspace, renewed: time };
-    Ok((Block::Moment { time }, Some(Cursor::AtMoment { next, moment })))
+    Ok(Moment { id, time: time.as_millis(), newest_keyspace, renewed: time.as_millis() })
 }
 
 /// Renews the checkpoint if that is due.
@@ -195,6 +220,15 @@ async fn give_up(serving: &Serving, checkpoint: Option<Checkpoint>, reason: &str
     }
     let error = ApiError::new(Code::WrongState, format!("{reason}: back up again"));
     ApiError { detail: Some(Detail::BackUpAgain), ..error }
+}
+
+/// Checks whether a backup can continue with the next keyspace, after this one was deleted.
+async fn check_deleted(serving: &Serving, checkpoint: Option<Checkpoint>, name: &str) -> Result<(), ApiError> {
+    if checkpoint.is_some() || serving.kv.keyspace_info(name).await.is_ok() {
+        let reason = format!("the keyspace {name:?} was deleted during the backup");
+        return Err(give_up(serving, checkpoint, &reason).await);
+    }
+    Ok(())
 }
 
 /// Reads a block, and returns the position of the next one.
@@ -234,14 +268,8 @@ async fn block(
             let (keys, next) = match scan {
                 Ok(Some(scan)) => scan,
                 Ok(None) => return Err(lost().await),
-                Err(KvError::KeyspaceNotFound { .. })
-                    if checkpoint.is_some() || serving.kv.keyspace_info(&name).await.is_ok() =>
-                {
-                    let reason = format!("the keyspace {name:?} was deleted during the backup");
-                    return Err(give_up(serving, checkpoint, &reason).await);
-                }
-                // The keyspace has been deleted since the previous block was read. Continue with the next keyspace.
                 Err(KvError::KeyspaceNotFound { .. }) => {
+                    check_deleted(serving, checkpoint, &name).await?;
                     return Ok((Block::Keys { keyspace: name, keys: Vec::new() }, Some(behind)));
                 }
                 Err(error) => return Err(error.into()),
@@ -253,6 +281,10 @@ async fn block(
             Ok((Block::of_keys(name, keys), Some(next)))
         }
         NextBlock::LargeAgent(position) => match position.block(serving, checkpoint, options).await? {
+            Some((block, next)) => Ok((block, Some(next))),
+            None => Err(lost().await),
+        },
+        NextBlock::Requests(position) => match position.block(serving, checkpoint, options).await? {
             Some((block, next)) => Ok((block, Some(next))),
             None => Err(lost().await),
         },
@@ -344,7 +376,7 @@ async fn quotas(
         None => NextBlock::Keyspace { after: None },
     };
     let found = read_all(quotas, &names, options.timeout()).await?;
-    let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&limits_of(&quota))?)));
+    let limits = found.into_iter().map(|quota| Ok((quota.0.name.clone(), to_json(&limits_of(&quota))?)));
     Ok((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), Some(next)))
 }
 

@@ -67,7 +67,7 @@ pub(super) async fn put(
         }
         None => BlobCommand::Put(bytes),
     };
-    let mut response = write(keyspace, &key, condition, &options, command).await?;
+    let mut response = write(&shared, keyspace, &key, condition, &options, command).await?;
     if let Some(millis) = lifetime {
         response.headers_mut().insert(expiry::HEADER, millis.into());
     }
@@ -82,16 +82,20 @@ pub(super) async fn delete(
 ) -> Result<Response, ApiError> {
     let keyspace = open_for(&shared, &keyspace, &key)?;
     let condition = condition(&headers)?;
-    write(keyspace, &key, condition, &options, BlobCommand::Delete).await
+    write(&shared, keyspace, &key, condition, &options, BlobCommand::Delete).await
 }
 
 async fn write(
+    shared: &Shared,
     keyspace: Keyspace<Blob>,
     key: &str,
     condition: Condition,
     options: &Options,
     command: BlobCommand,
 ) -> Result<Response, ApiError> {
+    if let Some(name) = &options.idempotency {
+        name.check_keep(shared.serving()?.agents.nodes(), options.timeout()).await?;
+    }
     let named = options.idempotency.as_ref().map(|key| (key, fingerprint(&fingerprint_input(&command, &condition))));
     let precondition = match condition {
         Condition::One(precondition) => precondition,

@@ -21,7 +21,7 @@ use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::rate;
 use futures_util::StreamExt as _;
 use quota::Rate;
-use raft_kv::limits::{MIN_KEPT_FOR, REPLIES_KEPT_FOR};
+use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR};
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 
 use super::auth::from_hex;
@@ -239,9 +239,9 @@ fn read_timeout(given: &str) -> Result<Duration, ApiError> {
 fn read_keep(key: IdempotencyKey, given: &str) -> Result<IdempotencyKey, ApiError> {
     let kept = given.parse().ok().and_then(|millis| key.keep_for(Duration::from_millis(millis)).ok());
     kept.ok_or_else(|| {
-        let (least, most) = (MIN_KEPT_FOR.as_millis(), REPLIES_KEPT_FOR.as_millis());
+        let (least, most) = (MIN_KEPT_FOR.as_millis(), MAX_KEPT_FOR.as_millis());
         ApiError::invalid(format!(
-            "Idempotency-Keep-Ms {given:?} is not a whole number of milliseconds from {least} to {most}"
+            "Idempotency-Keep-Ms {given:?} is not a whole number of milliseconds from {least} to {most} (90 days)"
         ))
     })
 }
@@ -361,7 +361,7 @@ mod tests {
         let key = || "order-4711".parse::<IdempotencyKey>().unwrap();
         assert_eq!(kept("86400000").unwrap().idempotency, Some(key()), "the default is 24 h");
         assert_eq!(kept("60000").unwrap().idempotency, key().keep_for(Duration::from_secs(60)).ok());
-        for wrong in ["", "0", "59999", "86400001", "-1", "5m", "99999999999999999999"] {
+        for wrong in ["", "0", "59999", "7776000001", "-1", "5m", "99999999999999999999"] {
             assert!(kept(wrong).is_err(), "{wrong:?}");
         }
         let rate = |given| read(&[("x-rate-limit", given)]).map(|options| options.rate_limit);

@@ -10,11 +10,11 @@ use dist_agent_core::agent::message::{AGENTS_KEYSPACE, AgentCell, Restored};
 use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
-use dist_agent_core::forms::CHECKPOINT_FORMS;
+use dist_agent_core::forms::{CHECKPOINT_FORMS, LASTING_KEYS_FORMS};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
+use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, Quotas};
 use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 #[cfg(feature = "workers")]
 use dist_agent_core::state_store::restoring;
@@ -22,7 +22,7 @@ use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
 
-use super::quotas::read_limits;
+use super::quotas::{GivenLimits, read_limits, store_limits};
 use super::request::{ApiQuery, Options, from_json};
 use super::{Shared, expiry};
 use crate::node::http::answer::Answer;
@@ -47,6 +47,10 @@ pub(super) async fn restore(
     let expired = remove_expired(&mut block, serving.fleet().store().clock().wall());
     let has_forms = match &block {
         Block::ExpiringKeys { .. } => expiry::require_forms(&serving, &options).await,
+        Block::Requests { .. } => {
+            let (nodes, feature) = (serving.agents.nodes(), "restoring idempotency keys");
+            nodes.require_forms(LASTING_KEYS_FORMS, feature, options.timeout()).await.map_err(ApiError::from)
+        }
         _ if hold => require_forms(&serving, &options).await,
         _ => Ok(()),
     };
@@ -75,6 +79,14 @@ pub(super) async fn restore(
                 // The agent's own block reports a final error, once.
                 _ => RestoreCounts::default(),
             }
+        }
+        Block::Requests { keyspace, requests } => {
+            let (kv, timeout) = (&serving.kv, options.timeout());
+            match keyspace.as_str() {
+                AGENTS_KEYSPACE => kv.keyspace::<AgentCell>(&keyspace).restore_requests(&requests, timeout).await?,
+                _ => kv.keyspace::<Blob>(&keyspace).restore_requests(&requests, timeout).await?,
+            }
+            RestoreCounts::default()
         }
         Block::Moment { .. } | Block::End => RestoreCounts::default(),
     };
@@ -120,9 +132,9 @@ fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
     expired as u64
 }
 
-/// Counts the items of a block that can be restored, and lists those that cannot. Only agents, expiring keys and
-/// `Block::Moment` are checked. Any version of the program can restore the other items. `has_forms` is an error if the
-/// cluster does not yet use the data formats that the block needs.
+/// Counts the items of a block that can be restored, and lists those that cannot. Any version of the program can
+/// restore quotas, keyspaces and plain keys. `has_forms` is an error if the cluster does not yet use the data formats
+/// that the block needs.
 fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
     let mut counts = RestoreCounts::default();
     match block {
@@ -144,7 +156,9 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
                 }
             }
         }
-        Block::Moment { .. } => counts.failed.extend(has_forms.err().map(|error| error.message)),
+        Block::Moment { .. } | Block::Requests { .. } => {
+            counts.failed.extend(has_forms.err().map(|error| error.message))
+        }
         Block::Rows { .. } | Block::End => {}
     }
     counts
@@ -191,17 +205,21 @@ async fn restore_quotas(
 async fn restore_quota(
     quotas: &Quotas,
     name: &str,
-    limits: QuotaLimits,
+    (limits, max_bytes): GivenLimits,
     replace: bool,
     options: &Options,
 ) -> Result<bool, AgentError> {
-    match quotas.get(name, options.timeout()).await {
-        Ok(found) if !replace && !is_untouched(&found) => Ok(false),
-        Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {
-            quotas.put(name, limits, options.timeout()).await.map(|()| true)
-        }
-        Err(error) => Err(error),
+    let (found, has_max_bytes) = match quotas.get_with_bytes(name, options.timeout()).await {
+        Ok((found, bytes)) => (Some(found), bytes.is_some_and(|bytes| bytes.max.is_some())),
+        Err(AgentError::QuotaNotFound { .. }) => (None, false),
+        Err(error) => return Err(error),
+    };
+    if !replace && found.is_some_and(|found| has_max_bytes || !is_untouched(&found)) {
+        return Ok(false);
     }
+    // If the backup has no byte limit, remove the existing one.
+    let max_bytes = max_bytes.or(has_max_bytes.then_some(None));
+    store_limits(quotas, name, (limits, max_bytes), options.timeout()).await.map(|()| true)
 }
 
 /// Whether `quota` is the default quota that every new cluster has, still unchanged and without agents. A restore
@@ -213,7 +231,8 @@ fn is_untouched(quota: &Quota) -> bool {
 /// Whether `policy` is a default sharding policy for agents. There are several defaults: `Policy::default()`, and one
 /// policy for each number of nodes.
 fn is_untouched_policy(policy: &Policy) -> bool {
-    *policy == Policy::for_nodes(*policy.shards().start()) || *policy == Policy::default()
+    let policy = policy.with_current_defaults();
+    policy == Policy::for_nodes(*policy.shards().start()) || policy == Policy::default()
 }
 
 async fn restore_keyspace(

@@ -1,19 +1,20 @@
-//! Reads a keyspace as it was at a checkpoint (`kv/checkpoint.rs`), and restores rows.
+//! Reads a keyspace as it was at a checkpoint (`kv/checkpoint.rs`), and restores rows and named requests.
 
 use std::time::Duration;
 
-use rafted_value::{LogTime, NotHappened, encode_to_vec};
+use rafted_value::{LogTime, NotHappened, WireError, decode, encode_to_vec};
 
-use super::{Keyspace, Scan, ScanCursor};
+use super::{Keyspace, Scan, ScanCursor, error_after_changes};
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::Target;
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::rows::batch::RowBatch;
+use crate::rows::layout::hash_of;
 use crate::shard::{
-    CheckpointQuery, CheckpointRead, Once, Remembered, Scanned, Shard, ShardAnswer, ShardCommand, ShardQuery,
-    ShardReply, StagedRows,
+    CheckpointQuery, CheckpointRead, Once, Remembered, RequestCursor, RequestPage, Scanned, Shard, ShardAnswer,
+    ShardCommand, ShardQuery, ShardReply, StagedRows,
 };
 
 /// The maximum number of keys or requests in one query.
@@ -106,6 +107,67 @@ impl<K: KeyedValue> Keyspace<K> {
     pub async fn stage_rows(&self, key: &str, stamp: u64, rows: RowBatch, limit: Duration) -> Result<(), KvError> {
         let page = StagedRows { key: key.to_owned(), stamp, rows };
         self.send_for_backup(key, ShardCommand::StageRows(Box::new(page)), limit).await
+    }
+
+    /// Reads a page of the records of named requests, from a checkpoint if one is given. Also returns the position of
+    /// the next page. The first position is empty. Returns `None` if the checkpoint is lost. All nodes must support
+    /// version 4 of the data formats.
+    #[doc(hidden)]
+    pub async fn save_requests(
+        &self,
+        checkpoint: Option<u64>,
+        from: &[u8],
+        limit: Duration,
+    ) -> Result<Option<(RowBatch, Option<Vec<u8>>)>, KvError> {
+        let malformed = |error: WireError| NotHappened::Malformed(error.to_string());
+        let from = Box::new(if from.is_empty() { RequestCursor::START } else { decode(from).map_err(malformed)? });
+        let target = Target { hash: from.hash, ..self.target("") };
+        let query = match checkpoint {
+            Some(id) => {
+                let read = CheckpointRead::SavedRequests(from);
+                ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: target.hash, read }))
+            }
+            None => ShardQuery::SavedRequests(from),
+        };
+        let read = |answer| match answer {
+            ShardAnswer::SavedRequests(page) => Ok(Some(*page)),
+            ShardAnswer::NotFound => Ok(None),
+            other => Err(other.into()),
+        };
+        let page = self.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(limit), read).await?;
+        let Some(RequestPage { entries, next }) = page else { return Ok(None) };
+        Ok(Some((entries, next.as_ref().map(encode_to_vec).transpose().map_err(malformed)?)))
+    }
+
+    /// Adds a page from [`Keyspace::save_requests`] to the records of named requests. A page may be added twice.
+    #[doc(hidden)]
+    pub async fn restore_requests(&self, page: &RowBatch, limit: Duration) -> Result<(), KvError> {
+        let (limit, mut done) = (TimeLimit::new(limit), 0);
+        while let Some((first, _)) = page.iter().nth(done) {
+            let restored = self.restore_first_requests(hash_of(first), (page, done), limit).await;
+            done += restored.map_err(|error| error_after_changes(done as u64, error))? as usize;
+        }
+        Ok(())
+    }
+
+    /// Sends the entries after `done` that belong to the shard of `hash`. Returns how many of them it has taken.
+    async fn restore_first_requests(
+        &self,
+        hash: KeyHash,
+        (page, done): (&RowBatch, usize),
+        limit: TimeLimit,
+    ) -> Result<u32, KvError> {
+        let range = self.route(limit).await?.shard(hash).map_or(HashRange::ALL, |shard| shard.range);
+        let mut part = RowBatch::default();
+        for (key, value) in page.iter().skip(done).take_while(|(key, _)| range.contains(hash_of(key))) {
+            part.push(key, value);
+        }
+        let read = |reply| match reply {
+            ShardReply::RestoredRequests(count) => Ok(count),
+            other => Err(other.into()),
+        };
+        let (target, command) = (Target { hash, ..self.target("") }, ShardCommand::RestoreRequests(Box::new(part)));
+        self.dispatcher.command::<Shard<K>, _>(target, None, &command, limit, read).await
     }
 
     async fn send_for_backup(

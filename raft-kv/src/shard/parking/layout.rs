@@ -7,6 +7,7 @@
 //!   expiries:   131 | time | key           when the last of these clients has expired
 //!   names:      132 | key                  for lists, which are sorted by name
 //!   large:      133 | hash | key      -->  the record, so that scans of summaries need not read it
+//!   heavy:      134 | hash | key           keys that are or were so heavy that a split must know them
 //!
 //!   summary:    version | weight | deadline + 1, or 0 | generation | size u32, is active u16, schema u16
 //! ```
@@ -27,6 +28,10 @@ const RECORDS: u8 = 128;
 const CLIENTS: u8 = 130;
 const NAMES: u8 = 132;
 const LARGE: u8 = 133;
+const HEAVY: u8 = 134;
+
+/// A key is heavy if it has at least this size, including its rows.
+const MIN_HEAVY_BYTES: u64 = 4 << 20;
 
 const SUMMARY_BYTES: usize = 40;
 /// The length of a space and a hash.
@@ -137,6 +142,9 @@ pub(super) fn store<K: KeyedValue>(
     if summary.is_large() || before == Some(true) {
         table.write(&by_hash(LARGE, hash, key), summary.is_large().then_some(&bytes));
     }
+    if summary.weight >= MIN_HEAVY_BYTES {
+        table.write(&by_hash(HEAVY, hash, key), Some(&[]));
+    }
     table.write(&record_key(hash, key), Some(&summary.to_row(&bytes)));
     summary.write_deadline(table, key, Some(&[]));
     Some(summary)
@@ -169,6 +177,10 @@ pub(super) fn erase(table: &mut Table, hash: KeyHash, key: &str) {
     let Some(summary) = Summary::find(table, hash, key) else { return };
     let large = summary.is_large().then(|| by_hash(LARGE, hash, key));
     [record_key(hash, key), name_key(key)].into_iter().chain(large).for_each(|row| table.write(&row, None));
+    let heavy = by_hash(HEAVY, hash, key);
+    if table.get(&heavy).is_some() {
+        table.write(&heavy, None);
+    }
     summary.write_deadline(table, key, None);
     table.note_freed(u64::from(summary.size) + SUMMARY_BYTES as u64);
 }
@@ -190,6 +202,12 @@ pub(super) fn take_clients(table: &mut Table, hash: KeyHash, key: &str) -> Optio
     table.write(&Index::Expiries.row(clients.expired_at(), key), None);
     table.note_freed(clients.size());
     Some(clients)
+}
+
+/// Returns the keys with these hashes that were heavy when they were parked at some time.
+pub(super) fn heavy(table: &Table, range: HashRange) -> impl Iterator<Item = (KeyHash, Key)> {
+    let (start, end) = bounds(HEAVY, range);
+    table.range(&start, &end).map(|(row, _)| place(&row))
 }
 
 pub(super) fn record_key(hash: KeyHash, key: &str) -> Vec<u8> {
@@ -223,6 +241,12 @@ pub(super) fn walk<'a>(
         table.range(&start, &end).map(|(row, _)| place(&row))
     });
     records.merge(clients).dedup()
+}
+
+/// Returns the keys that have clients, sorted by hash and then by name.
+pub(super) fn with_clients(table: &Table, range: HashRange) -> impl Iterator<Item = (KeyHash, Key)> {
+    let (start, end) = bounds(CLIENTS, range);
+    table.range(&start, &end).map(|(row, _)| place(&row))
 }
 
 /// Returns the keys outside a range that have a record or clients. A key may appear twice.

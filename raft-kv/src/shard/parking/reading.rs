@@ -17,7 +17,7 @@ use crate::shard::idempotency::KeyClients;
 use crate::shard::keys::Record;
 use crate::shard::step::Phase;
 
-/// With more parked keys than this, a split assumes that they are spread evenly, as their hashes are.
+/// With more parked keys than this, a split assumes that all but the heavy ones are spread evenly.
 const MAX_WEIGHED_KEYS: u64 = 4_096;
 
 /// The result of a search in memory. The disk can be read later, when the shard is unlocked.
@@ -66,6 +66,10 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.clients_of(key).cloned().or_else(|| self.parked_clients(key))
     }
 
+    pub(crate) fn keys_with_parked_clients(&self, range: HashRange) -> impl Iterator<Item = (KeyHash, Key)> {
+        self.cells.parked.has_clients.then(|| layout::with_clients(&self.table, range)).into_iter().flatten()
+    }
+
     /// Returns the cells as they would be after the clients of this key woke.
     pub(crate) fn cells_with_clients(&self, key: &str) -> Cow<'_, Cells<K>> {
         let mut cells = Cow::Borrowed(&self.cells);
@@ -110,13 +114,15 @@ impl<K: KeyedValue> Shard<K> {
         self.parked_due(LogTime::from_millis(u64::MAX), range).next().map(|(deadline, _)| deadline)
     }
 
-    /// Returns the parked keys of one generation of an account.
-    pub(crate) fn parked_keys_of<'a>(&'a self, account: &'a str, generation: u64) -> impl Iterator<Item = Key> {
-        let own = self.own_range().filter(|_| self.cells.parked.tally.has(&(Key::new(account), generation)));
-        own.into_iter().flat_map(|own| self.parked_names(own, account, None)).filter(move |key| {
-            K::account(key.as_str()) == Some(account)
-                && self.summary(key.as_str()).is_some_and(|summary| summary.label.generation == generation)
-        })
+    /// Returns the parked keys of one generation that begin with `prefix` and come after `after`, in order.
+    pub(crate) fn parked_keys_of<'a>(
+        &'a self,
+        prefix: &'a str,
+        generation: u64,
+        after: Option<&'a str>,
+    ) -> impl Iterator<Item = Key> {
+        let names = self.own_range().into_iter().flat_map(move |own| self.parked_names(own, prefix, after));
+        names.filter(move |key| self.summary(key.as_str()).is_some_and(|found| found.label.generation == generation))
     }
 
     /// Adds the parked keys that the shard serves to the counts of their accounts.
@@ -137,11 +143,19 @@ impl<K: KeyedValue> Shard<K> {
     pub(crate) fn parked_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
         let (keys, bytes) = (self.cells.parked.keys, self.cells.parked.bytes);
         if keys > MAX_WEIGHED_KEYS {
+            let heavy = layout::heavy(&self.table, range).take(MAX_WEIGHED_KEYS as usize);
+            let heavy = heavy.filter(|(hash, key)| self.cells.get(*hash, key.as_str()).is_none());
+            let mut weights: Vec<_> =
+                heavy.filter_map(|(hash, key)| Some((hash, 1, self.summary(key.as_str())?.weight))).collect();
+            let keys = keys - weights.len() as u64;
+            let bytes = weights.iter().fold(bytes, |left, (.., weight)| left.saturating_sub(*weight));
             let (lower, width) = (range.lower().0, u64::from(range.upper().0 - range.lower().0));
             let part = |whole: u64, at: u64| (u128::from(whole) * u128::from(at) / u128::from(MAX_WEIGHED_KEYS)) as u64;
             let share = |whole, at| part(whole, at + 1) - part(whole, at);
             let point = |at| (KeyHash(lower + part(width, at) as u32), share(keys, at), share(bytes, at));
-            return (0..MAX_WEIGHED_KEYS).map(point).collect();
+            weights.extend((0..MAX_WEIGHED_KEYS).map(point));
+            weights.sort_unstable();
+            return weights;
         }
         let (start, end) = layout::records_of(range);
         let rows = layout::summaries(&self.table, &start, &end);

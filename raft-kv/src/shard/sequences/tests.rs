@@ -87,7 +87,7 @@ fn a_request_of_a_sequence_runs_once_or_is_reported_as_unknown() {
 
 #[test]
 fn the_memory_for_sequences_depends_on_the_senders_and_is_freed_after_a_day() {
-    const SENDERS: u64 = 3_000;
+    const SENDERS: u64 = 1_000;
     let mut shard = shard();
     let bytes = [1, 2].map(|epoch| {
         for sender in 1..=SENDERS {
@@ -96,9 +96,20 @@ fn the_memory_for_sequences_depends_on_the_senders_and_is_freed_after_a_day() {
         }
         shard.memory_bytes()
     });
-    assert!(bytes[0] == bytes[1] && bytes[0] < SENDERS * 60, "{bytes:?}");
+    assert!(bytes[0] == bytes[1] && bytes[0] < SENDERS * 320, "{bytes:?}");
     shard.command_in(&Context::new(LogTime::from_millis(25 * HOUR), 1, None), ShardCommand::Tick { limit: 1 });
     assert!(shard.memory_bytes() < 1_000);
+}
+
+#[test]
+fn renewing_a_mark_within_an_hour_changes_only_its_own_row() {
+    let mut shard = shard();
+    let [first, second, later] = [1, HOUR, HOUR + 1].map(|now| {
+        shard.command_in(&Context::new(LogTime::from_millis(now), 1, None), request("a", (1, now), Change::Add));
+        shard.table.rows().collect::<Vec<_>>()
+    });
+    assert!(first[0] != second[0] && first[1..] == second[1..]);
+    assert!(later.len() == 2 && later[1] != second[1]);
 }
 
 #[test]

@@ -433,7 +433,7 @@ def _with_key(request: Request[T], key: str | None, keep: float | None) -> Reque
         if keep is not None:
             raise ValueError(f"`keep` is {keep!r}, but applies only to your own idempotency key: pass `key`, too")
         return request
-    keep_ms = None if keep is None else milliseconds("keep", keep, 60, DAY, "1 minute to 24 hours")
+    keep_ms = None if keep is None else milliseconds("keep", keep, 60, 90 * DAY, "1 minute to 90 days")
     return replace(request, key=_own_key(key), keep_ms=keep_ms)
 
 

@@ -173,8 +173,7 @@ class Agent:
         If a node or a connection fails, the client retries, and the command still runs only once. To detect duplicates
         across processes, too, pass your own idempotency key as `key`, such as `"order-4711"`. The command then runs
         only once even if another process sends it with the same key within `keep` seconds. `keep` ranges from 1 minute
-        to 24 hours, and defaults to 24 hours. An agent remembers only a limited number of keys, so choose a short time
-        for a busy agent.
+        to 90 days, and defaults to 24 hours.
         """
         return self._client._run(requests.command(self._path, command, key, keep), timeout)
 

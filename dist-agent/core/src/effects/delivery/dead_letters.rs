@@ -135,6 +135,9 @@ impl Agents {
         (key, request): (Option<IdempotencyKey>, &str),
         deadline: Instant,
     ) -> Result<AgentReply, AgentError> {
+        if let Some(key) = &key {
+            key.check_keep(&self.inner.nodes, deadline.saturating_duration_since(Instant::now())).await?;
+        }
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let (incarnation, left) = self.incarnation(id.quota(), left).await.map_err(as_not_happened)?;

@@ -10,7 +10,7 @@ use batched_comm::Identity;
 use batched_comm::test_net::{Link, TestNet};
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::keys::KeysError;
-use dist_agent_core::blob::Blob;
+use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::node_support::backup::Block;
 use futures_util::future::join_all;
 use hyper::service::Service as _;
@@ -227,5 +227,24 @@ async fn an_old_read_judges_the_expiry_by_the_time_of_its_data() {
     stop(nodes.split_off(1)).await;
     sleep(Duration::from_secs(6)).await;
     assert!(keys.get("lock").await.unwrap().is_some(), "the other nodes may have renewed the key");
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn an_idempotency_key_is_kept_for_more_than_a_day_only_after_the_release() {
+    let nodes = cluster(true).await;
+    let delete = async |path: &str, millis: u64| {
+        let request = Request::delete(path).header("host", "localhost").header("idempotency-key", millis);
+        let request = request.header("idempotency-keep-ms", millis).body(Body::empty()).unwrap();
+        let response = TowerToHyperService::new(nodes[0].router.clone()).call(request).await.unwrap();
+        String::from_utf8_lossy(&to_bytes(response.into_body(), usize::MAX).await.unwrap()).into_owned()
+    };
+    assert_eq!(delete("/v1/kv/demo/a", 86_400_000).await, "");
+    assert!(delete("/v1/kv/demo/a", 86_400_001).await.contains("upgrade_pending"));
+    let direct = nodes[0].serving.kv.keyspace::<Blob>("demo").command("a", BlobCommand::Delete).idempotency_key("k", 0);
+    assert!(direct.keep_for(raft_kv::limits::MAX_KEPT_FOR).await.is_err_and(|error| !error.is_unknown()));
+    nodes[0].serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    assert_eq!(delete("/v1/kv/demo/a", 86_400_001).await, "");
     stop(nodes).await;
 }

@@ -1,0 +1,180 @@
+//! Stores receipts (`receipts.rs`) and marks (`sequences.rs`) as rows of the shard's table (`rows/layout.rs`).
+//!
+//! Each of these rows has one entry in the index of expiries. The place at which the index begins is in memory. So
+//! nothing is read until a row is due, and a search for due rows skips those that were deleted before.
+//!
+//! A move need not copy the deletion of an expired row, because the target deletes its own copy.
+
+use std::time::Duration;
+
+use rafted_value::{LogTime, Table};
+use ring::digest::{Context as Hasher, SHA256};
+
+use super::idempotency::{KEPT_FOR, has_expired};
+use super::receipts::{NameHash, Receipt};
+use crate::hash::KeyHash;
+use crate::rows::layout::{EXPIRIES, Space, hash_of};
+
+const NAME_BYTES: usize = size_of::<NameHash>();
+/// The length of a row's key: its space, hash and id.
+const ROW_KEY_BYTES: usize = 1 + size_of::<u32>() + NAME_BYTES;
+/// The length of the space and the time in an entry of the index.
+const TIME_END: usize = 1 + size_of::<u64>();
+/// The size of a row and its entry in the index, without the row's value.
+const FIXED_BYTES: u64 = (2 * ROW_KEY_BYTES + TIME_END + size_of::<u16>()) as u64;
+/// The additional memory for a row and its entry, while they are not on the disk.
+const OVERHEAD_BYTES: u64 = 220;
+
+/// The index rounds the expiry of a mark up to a multiple of this time, so that most renewals leave the index alone.
+const MARK_EXPIRY_STEP: Duration = Duration::from_secs(3_600);
+
+/// A split estimates from this many rows where the receipts are.
+const SAMPLED_ROWS: usize = 1_024;
+
+rafted_value::messages! {
+    /// The replicated totals of all receipts and marks in a table, including those of a move.
+    #[derive(Default)]
+    pub(super) struct ReceiptRows {
+        /// Whether the shard has switched to rows. It then uses them even for commands in an older format, because
+        /// pages are in cells, which may differ between replicas from then on.
+        pub(super) is_in_use: bool,
+        count: u64,
+        value_bytes: u64,
+        /// No entry of the index is below this key. It is `None` if the index is empty.
+        first: Option<Vec<u8>>,
+    }
+}
+
+/// The key of a row with its current content. Writing the row then needs no second read.
+pub(super) struct Slot {
+    pub(super) row: Vec<u8>,
+    receipt: Option<Vec<u8>>,
+}
+
+impl Slot {
+    pub(super) fn new(row: Vec<u8>, value: Option<&[u8]>) -> Self {
+        Self { row, receipt: value.map(|value| [&[0; NAME_BYTES], value].concat()) }
+    }
+
+    /// Returns the receipt, unless it has expired.
+    pub(super) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
+        self.stored().filter(|receipt| !has_expired(receipt.time(), now))
+    }
+
+    fn stored(&self) -> Option<Receipt<'_>> {
+        Receipt::all(self.receipt.as_ref()?).next()
+    }
+
+    /// Returns the key and the value of the row's entry in the index.
+    fn entry(&self) -> Option<(Vec<u8>, u16)> {
+        let step = if self.row[0] == Space::Marks as u8 { MARK_EXPIRY_STEP.as_millis() as u64 } else { 1 };
+        let expiry = self.stored()?.time().saturating_add(KEPT_FOR).as_millis().next_multiple_of(step);
+        let length = value_of(self.receipt.as_ref()?).len().try_into().ok()?;
+        Some(([&[EXPIRIES], &expiry.to_be_bytes()[..], &self.row].concat(), length))
+    }
+}
+
+impl ReceiptRows {
+    /// Resets the totals, after the table was dropped.
+    pub(super) fn clear(&mut self) {
+        *self = Self { is_in_use: self.is_in_use, ..Self::default() };
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.count * FIXED_BYTES + self.value_bytes
+    }
+
+    /// Returns an upper bound on the memory that the rows need. It is exact if the table has no files.
+    pub(super) fn memory_bytes(&self, table: &Table) -> u64 {
+        (self.bytes() + self.count * OVERHEAD_BYTES).min(table.memory_bytes())
+    }
+
+    /// Returns a time up to which no row is due.
+    pub(super) fn first_expiry(&self) -> Option<LogTime> {
+        self.first.as_deref().map(expiry_of)
+    }
+
+    /// Whether a row may have been due for longer than `time`.
+    pub(super) fn is_overdue(&self, time: Duration, now: LogTime) -> bool {
+        self.first_expiry().is_some_and(|expiry| expiry.saturating_add(time) < now)
+    }
+
+    pub(super) fn find(&self, table: &Table, row: Vec<u8>) -> Slot {
+        let value = if self.count > 0 { table.get(&row) } else { None };
+        Slot::new(row, value.as_deref())
+    }
+
+    /// Replaces the content of a row. `None`, or a value that is no receipt, deletes the row.
+    pub(super) fn write(&mut self, table: &mut Table, slot: Slot, value: Option<&[u8]>) {
+        let (before, next) = (slot.entry(), Slot::new(slot.row, value));
+        let after = next.entry();
+        table.write(&next.row, value.filter(|_| after.is_some()));
+        if before == after {
+            return;
+        }
+        if let Some((entry, length)) = before {
+            self.remove_entry(table, &entry, length);
+        }
+        if let Some((entry, length)) = after {
+            table.write(&entry, Some(&length.to_be_bytes()));
+            (self.is_in_use, self.count, self.value_bytes) =
+                (true, self.count + 1, self.value_bytes + u64::from(length));
+            self.first = self.first.take().into_iter().chain([entry]).min();
+        }
+    }
+
+    /// Deletes up to `limit` rows that are due.
+    pub(super) fn delete_expired(&mut self, table: &mut Table, now: LogTime, limit: usize) {
+        let Some(first) = self.first.take_if(|first| expiry_of(first) < now) else { return };
+        let mut due = Vec::new();
+        for (entry, length) in table.range(&first, &[EXPIRIES + 1]) {
+            if due.len() == limit || expiry_of(&entry) >= now {
+                self.first = Some(entry.to_vec());
+                break;
+            }
+            due.push((entry, length.first_chunk().copied().map_or(0, u16::from_be_bytes)));
+        }
+        for (entry, length) in due {
+            table.write(&entry[TIME_END..], None);
+            self.remove_entry(table, &entry, length);
+        }
+    }
+
+    /// Returns the hashes of some rows, each with an equal share of the size of all rows.
+    pub(super) fn sample(&self, table: &Table) -> impl Iterator<Item = (KeyHash, u64)> {
+        let share = self.bytes() / self.count.clamp(1, SAMPLED_ROWS as u64);
+        let entries = self.first.iter().flat_map(|first| table.range(first, &[EXPIRIES + 1]));
+        entries.take(SAMPLED_ROWS).map(move |(entry, _)| (hash_of(&entry[TIME_END..]), share))
+    }
+
+    fn remove_entry(&mut self, table: &mut Table, entry: &[u8], length: u16) {
+        table.write(entry, None);
+        table.note_freed(length.into());
+        (self.count, self.value_bytes) = (self.count - 1, self.value_bytes - u64::from(length));
+        if self.count == 0 {
+            self.first = None;
+        }
+    }
+}
+
+/// Returns the key of the row for a name. Its id is a hash of both the name and the key, so its length is fixed.
+pub(super) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
+    let mut hasher = Hasher::new(&SHA256);
+    hasher.update(&name.to_le_bytes());
+    hasher.update(key.as_bytes());
+    space.key(KeyHash::of(key), &hasher.finish().as_ref()[..NAME_BYTES])
+}
+
+/// Returns the value of the row for an encoded receipt.
+pub(super) fn value_of(receipt: &[u8]) -> &[u8] {
+    &receipt[NAME_BYTES..]
+}
+
+/// Whether this is the key of a receipt or a mark. Only [`ReceiptRows`] may write such a row.
+pub(super) fn is_receipt(row: &[u8]) -> bool {
+    row.len() == ROW_KEY_BYTES && [Space::Receipts as u8, Space::Marks as u8].contains(&row[0])
+}
+
+fn expiry_of(entry: &[u8]) -> LogTime {
+    LogTime::from_millis(entry[1..].first_chunk().copied().map_or(0, u64::from_be_bytes))
+}
