@@ -151,6 +151,13 @@ rafted_value::messages! {
             /// The reports by shard, at most [`MAX_REPORTS_AT_ONCE`]. Further ones are ignored.
             reports: Vec<(u64, Report)>,
         },
+        /// Changes the policy of a keyspace, unless another command has changed it in the meantime.
+        ReplacePolicy {
+            /// The keyspace's name.
+            name: String,
+            /// The expected policy, and the new one.
+            policies: Box<(Policy, Policy)>,
+        },
     }
 
     /// The reply to a command.
@@ -223,6 +230,7 @@ impl Value for Keyspaces {
     /// - 4: a policy stores the load of a query to a missing key. The new field occupies bytes that were always zero in
     ///   version 3.
     /// - 5: a report can end a shard's cool-down early.
+    /// - 6: a split can move its lower part; `ReplacePolicy`.
     const VERSION: u32 = KEYSPACES.newest();
 
     type Command = KeyspacesCommand;
@@ -245,6 +253,10 @@ impl Value for Keyspaces {
             KeyspacesCommand::Done { keyspace, effect, ended } => self.done(context, keyspace, effect, ended),
             KeyspacesCommand::Report { keyspace, reports } => self.report(context, keyspace, reports),
             KeyspacesCommand::Abort { keyspace, workflow } => self.abort(context, keyspace, workflow),
+            KeyspacesCommand::ReplacePolicy { name, policies } => match self.find(&name) {
+                Some((_, keyspace)) if keyspace.policy == policies.0 => self.set_policy(context, &name, policies.1),
+                _ => KeyspacesReply::Noted,
+            },
         }
     }
 
@@ -264,6 +276,13 @@ impl Value for Keyspaces {
     }
 
     fn downgrade_command(version: u32, command: &KeyspacesCommand) -> Option<Vec<u8>> {
+        let command = match *command {
+            KeyspacesCommand::ReplacePolicy { .. } => return None,
+            KeyspacesCommand::Done { keyspace, effect, ended: Ended::LowerIsLighter } => {
+                &KeyspacesCommand::Done { keyspace, effect, ended: Ended::Done }
+            }
+            _ => command,
+        };
         has_same_format(version).then(|| encode(command).ok().map(|bytes| bytes.to_vec())).flatten()
     }
 
@@ -549,7 +568,10 @@ impl KeyspaceRecord {
             MoveNext::Stays => false,
             MoveNext::Goes(step) => {
                 range_move.step = step;
-                false
+                let own = self.shards.get(&range_move.source).filter(|_| ended == Ended::LowerIsLighter);
+                let Some(Remainder::Range(lower)) = own.map(|own| own.without(range_move.range)) else { return false };
+                range_move.range = lower;
+                true
             }
             MoveNext::Ends => {
                 self.moves.remove(&workflow);

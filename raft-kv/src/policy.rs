@@ -76,10 +76,10 @@ impl Default for Policy {
         Self {
             // This is a little more than the number of nodes in a small cluster, so that each node leads some shards.
             min_shards: 8,
-            max_shards: 64,
-            // At these sizes, a snapshot of a shard takes much less than a second.
-            max_keys_per_shard: 1_000_000,
-            max_bytes_per_shard: 256 << 20,
+            max_shards: 1_024,
+            // Few shards make commands cheaper. A shard of this size can still be sent to a new node in about a minute.
+            max_keys_per_shard: 4_000_000,
+            max_bytes_per_shard: 2 << 30,
             // In commands and queries per second. This is about 50 % of the measured command throughput of one group.
             max_load_per_shard: 10_000,
             // A merged shard is below half of each limit, so it is not split again immediately.
@@ -93,12 +93,12 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Returns the default policy: 8 to 64 shards of 3 replicas.
+    /// Returns the default policy: 8 to 1,024 shards of 3 replicas.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns a builder that starts from the default policy: 8 to 64 shards of 3 replicas.
+    /// Returns a builder that starts from the default policy: 8 to 1,024 shards of 3 replicas.
     pub fn builder() -> PolicyBuilder {
         PolicyBuilder { policy: Ok(Self::default()) }
     }
@@ -122,7 +122,7 @@ impl Policy {
     /// use raft_kv::Policy;
     ///
     /// let policy = Policy::by_load();
-    /// assert_eq!(policy.shards(), 1..=64);
+    /// assert_eq!(policy.shards(), 1..=1_024);
     /// assert!(policy.follows_cluster() && !Policy::new().follows_cluster());
     /// ```
     pub fn by_load() -> Self {
@@ -135,6 +135,18 @@ impl Policy {
         // Allow enough shards for the cluster to double in size.
         let max_shards = default.max_shards.max(min.saturating_mul(2)).min(MAX_SHARDS);
         Self { min_shards: min, max_shards, max_load_per_shard: CORE_LIMIT, ..default }
+    }
+
+    /// If this is [`Policy::for_nodes`] or the default policy of a release that kept all data in memory, returns the
+    /// same policy with today's larger limits. Returns any other policy unchanged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_current_defaults(&self) -> Self {
+        let current = if self.follows_cluster() { Self::for_nodes(self.min_shards) } else { Self::default() };
+        let current = Self { replicas: self.replicas, ..current };
+        let max_shards = current.min_shards.saturating_mul(2).clamp(64, MAX_SHARDS);
+        let former = Self { max_shards, max_keys_per_shard: 1_000_000, max_bytes_per_shard: 256 << 20, ..current };
+        if *self == former { current } else { self.clone() }
     }
 
     /// Whether the number of shards scales with the load and the number of nodes: see [`Policy::by_load`].
@@ -248,17 +260,17 @@ impl Policy {
 }
 
 impl PolicyBuilder {
-    /// Sets the minimum and maximum number of shards: 1 to [`MAX_SHARDS`] (default 8 to 64).
+    /// Sets the minimum and maximum number of shards: 1 to [`MAX_SHARDS`] (default 8 to 1,024).
     pub fn shards(self, shards: RangeInclusive<u32>) -> Self {
         self.set(|policy| policy.with_shards(shards))
     }
 
-    /// Sets the number of keys above which a shard is split: at least 2 (default 1,000,000).
+    /// Sets the number of keys above which a shard is split: at least 2 (default 4,000,000).
     pub fn max_keys_per_shard(self, max: u64) -> Self {
         self.set(|policy| policy.with_max_keys_per_shard(max))
     }
 
-    /// Sets the total size of keys and values above which a shard is split: at least 1,024 bytes (default 256 MiB).
+    /// Sets the total size of keys and values above which a shard is split: at least 1,024 bytes (default 2 GiB).
     pub fn max_bytes_per_shard(self, max: u64) -> Self {
         self.set(|policy| policy.with_max_bytes_per_shard(max))
     }
@@ -440,10 +452,11 @@ mod tests {
 
     #[test]
     fn for_nodes_gives_one_shard_per_node_and_follows_the_cluster_until_the_load_limit_changes() {
-        for (nodes, shards) in [(0, 1..=64), (3, 3..=64), (100, 100..=200), (u32::MAX, MAX_SHARDS..=MAX_SHARDS)] {
+        for (nodes, shards) in [(0, 1..=1_024), (3, 3..=1_024), (600, 600..=1_200), (u32::MAX, MAX_SHARDS..=MAX_SHARDS)]
+        {
             assert_eq!(Policy::for_nodes(nodes).shards(), shards);
         }
-        assert_eq!(Policy::by_load().shards(), 1..=64);
+        assert_eq!(Policy::by_load().shards(), 1..=1_024);
         let changed = Policy::for_nodes(3).with_shards(1..=2).unwrap().with_replicas(1).unwrap();
         assert!(changed.follows_cluster());
         assert!(!changed.with_max_load_per_shard(CORE_LIMIT + 1).unwrap().follows_cluster());
@@ -454,7 +467,7 @@ mod tests {
     fn json_goes_through_the_same_setters() {
         let read = |json: &str| serde_json::from_str::<Policy>(json);
         assert_eq!(read("{}").unwrap(), Policy::new());
-        assert_eq!(read(r#"{"min_shards":100}"#).unwrap().shards(), 100..=100);
+        assert_eq!(read(r#"{"min_shards":2000}"#).unwrap().shards(), 2_000..=2_000);
         assert_eq!(read(r#"{"max_shards":2}"#).unwrap().shards(), 2..=2);
         assert_eq!(read(r#"{"cool_down_ms":5}"#).unwrap().cool_down(), Duration::from_millis(5));
         assert_eq!(read("{}").unwrap().missing_query_load(), 1);

@@ -48,7 +48,7 @@ rafted_value::messages! {
     /// A step of a move.
     #[derive(Copy, Eq, PartialOrd, Ord)]
     pub enum MoveStep {
-        /// Create the target's group.
+        /// Create the target's group, and choose which part of the source moves.
         Create,
         /// Prepare the target for the range, and start tracking changed keys at the source.
         Open,
@@ -86,6 +86,8 @@ rafted_value::messages! {
         TooLate,
         /// The shard did not answer for a long time, and may still be serving requests.
         Unreachable,
+        /// The target of a split was created. The part below the move's range has less data, and should move instead.
+        LowerIsLighter,
     }
 }
 
@@ -155,7 +157,7 @@ impl Move {
             return MoveNext::Stays;
         }
         match (step, ended, self.kind) {
-            (Create, Ended::Done, _) => MoveNext::Goes(Open),
+            (Create, Ended::Done | Ended::LowerIsLighter, _) => MoveNext::Goes(Open),
             (Open, Ended::Done, _) => MoveNext::Goes(Copy),
             (Copy, Ended::Done, _) => MoveNext::Goes(Freeze),
             (Freeze, Ended::Frozen(frozen), _) => MoveNext::Goes(Finish(frozen)),

@@ -70,7 +70,7 @@ pub(crate) struct ShardState {
 /// A move to begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlannedMove {
-    /// The source keeps the hashes below `at`, and a new shard gets the others.
+    /// The source is divided below `at`, and a new shard gets one of the parts.
     Split { source: u64, at: KeyHash },
     /// The target gets the whole range of the source, which is its neighbour.
     Merge { source: u64, target: u64 },

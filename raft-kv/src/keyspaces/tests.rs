@@ -234,6 +234,33 @@ fn finish_moves(keyspaces: &mut Keyspaces) -> String {
 }
 
 #[test]
+fn a_split_moves_a_lighter_lower_part_unless_an_older_version_is_written() {
+    let effect = Effect::Move { workflow: 9, step: MoveStep::Create };
+    let command = KeyspacesCommand::Done { keyspace: 3, effect, ended: Ended::LowerIsLighter };
+    let older = Keyspaces::upgrade_command(5, &Keyspaces::downgrade_command(5, &command).unwrap()).unwrap();
+    for (command, moved) in [(command, 0), (older, 1)] {
+        let mut keyspaces = movable(1);
+        ask(&mut keyspaces, 9, 2..=2);
+        at(&mut keyspaces, 10, command.clone());
+        at(&mut keyspaces, 11, command);
+        finish_moves(&mut keyspaces);
+        assert_eq!(keyspaces.by_id[&3].shards[&1], HashRange::divide(2)[moved]);
+    }
+}
+
+#[test]
+fn only_the_expected_policy_is_replaced() {
+    let mut keyspaces = movable(1);
+    let first = keyspaces.by_id[&3].policy.clone();
+    for (expected, result) in [(policy(7), first.clone()), (first, policy(1))] {
+        let command = KeyspacesCommand::ReplacePolicy { name: "a".into(), policies: Box::new((expected, policy(1))) };
+        assert_eq!(Keyspaces::downgrade_command(5, &command), None);
+        at(&mut keyspaces, 9, command);
+        assert_eq!(keyspaces.by_id[&3].policy, result);
+    }
+}
+
+#[test]
 fn a_policy_change_splits_and_merges_shards() {
     let mut keyspaces = movable(1);
     ask(&mut keyspaces, 9, 2..=64);
@@ -300,7 +327,7 @@ fn an_aborted_move_changes_no_table_and_is_not_retried_immediately() {
 fn a_report_splits_a_shard_after_its_cool_down() {
     let mut keyspaces = movable(1);
     let say = |keyspaces: &mut Keyspaces, millis, shard, range| {
-        let report = Report { range, keys: 1_500_000, bytes: 1, load: 1, split_at: Some(KeyHash(99)) };
+        let report = Report { range, keys: 6_000_000, bytes: 1, load: 1, split_at: Some(KeyHash(99)) };
         let context = Context::new(LogTime::from_millis(millis), 50, None);
         keyspaces.command_in(&context, KeyspacesCommand::Report { keyspace: 3, reports: vec![(shard, report)] });
         keyspaces.effects().len()
@@ -324,7 +351,7 @@ fn a_report_splits_a_shard_after_its_cool_down() {
 
 #[test]
 fn a_shard_over_twice_a_limit_skips_its_cool_down_unless_an_older_version_reported_it() {
-    let rows = [(5, 2_000_001, 1), (5, 2_000_000, 0), (4, 2_000_001, 0), (3, 2_000_001, 0)];
+    let rows = [(6, 8_000_001, 1), (5, 8_000_001, 1), (5, 8_000_000, 0), (4, 8_000_001, 0), (3, 8_000_001, 0)];
     for (version, keys, moves) in rows {
         let mut keyspaces = movable(1);
         ask(&mut keyspaces, 9, 2..=64);

@@ -22,6 +22,7 @@ use raft_fleet::info::{NodeList, NodeState};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::blocking::{BeingRead, run_blocking};
+use crate::forms::LARGE_SHARDS_FORMS;
 use crate::hash::HashRange;
 use crate::keyspaces::node_demand::{NodeDemand, demands};
 use crate::keyspaces::shard_load::{AllowedMoves, ShardLoad};
@@ -124,6 +125,7 @@ impl LoadReporter {
         loop {
             sleep(OVERDUE_CHECK_INTERVAL).await;
             let Some(keyspaces) = self.fleet.led::<Keyspaces>(KEYSPACES_GROUP) else { continue };
+            self.replace_former_defaults().await;
             let (led, now) = (keyspaces.clone(), keyspaces.latest_log_time());
             let overdue = run_blocking(move || led.read(|keyspaces, _| keyspaces.overdue(now))).await;
             for keyspace in overdue.unwrap_or_default() {
@@ -131,6 +133,23 @@ impl LoadReporter {
                 if let Err(error) = keyspaces.propose(command).await {
                     tracing::debug!(keyspace, %error, "overdue moves were not started, will retry");
                     break;
+                }
+            }
+        }
+    }
+
+    /// Gives larger shards to keyspaces that have `Policy::by_load` of an earlier release, once their keys can go to
+    /// the disk. Other policies stay, because the user may have chosen their numbers.
+    async fn replace_former_defaults(&self) {
+        if self.fleet.written_forms() < LARGE_SHARDS_FORMS || self.fleet.store().table_stats().is_none() {
+            return;
+        }
+        for route in self.dispatcher.routing.all().iter().filter(|route| route.policy.follows_cluster()) {
+            let policies = Box::new((route.policy.clone(), route.policy.with_current_defaults()));
+            if policies.0 != policies.1 && self.types.get(&route.type_name).is_some_and(|keyed| keyed.parks()) {
+                let command = KeyspacesCommand::ReplacePolicy { name: route.name.clone(), policies };
+                if let Err(error) = self.dispatcher.command_keyspaces(&command, REPORT_TIMEOUT).await {
+                    tracing::debug!(keyspace = route.name, %error, "former default policy not replaced, will retry");
                 }
             }
         }

@@ -26,7 +26,10 @@ pub(crate) struct Mover<'a> {
     pub(crate) freeze_threshold: u64,
 }
 
-/// The timeout of each request to a shard.
+/// A split moves its upper part, unless the lower part is at least this much smaller.
+const MIN_SAVED_BYTES: u64 = 256 << 10;
+
+/// The timeout of each request to a shard. A step has no timeout, and continues where it stopped if a request fails.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl EffectError {
@@ -51,7 +54,13 @@ impl Mover<'_> {
     pub(crate) async fn run_step(&self) -> Result<Ended, EffectError> {
         let (workflow, Move { source, target, range, step, .. }) = (self.workflow, self.range_move);
         match step {
-            MoveStep::Create => self.add_target().await?,
+            MoveStep::Create => {
+                self.add_target().await?;
+                let (below, above) = self.shards.weigh(self.shard(source).group(), range.lower(), STEP_TIMEOUT).await?;
+                if above.saturating_sub(below) >= MIN_SAVED_BYTES {
+                    return Ok(Ended::LowerIsLighter);
+                }
+            }
             MoveStep::Open => {
                 let transfer = Transfer { workflow, range };
                 self.step_at_target(Step::Receive { id: self.shard(target), transfer }).await?;

@@ -422,6 +422,9 @@ rafted_value::messages! {
 
     /// The position at which a page of saved requests begins.
     pub struct RequestCursor {
+        /// The hashes whose records are being read, one kind after the other. If it is `None`, the shard of `hash`
+        /// chooses the rest of its range.
+        pub(crate) span: Option<HashRange>,
         pub(crate) hash: KeyHash,
         pub(crate) place: RequestPlace,
     }

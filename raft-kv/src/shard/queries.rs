@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use rafted_value::{LongQuery, Context, LogTime, decode, encode};
+use rafted_value::{Context, LogTime, LongQuery, decode, encode};
 
-use super::parking::Found;
-use crate::rows::Rows;
 use super::copying::NotExported;
 use super::idempotency::{KEPT_FOR, Retention, Verdict};
 use super::message::{Once, Refused, Scanned, ShardAnswer, ShardQuery, ShardStats};
 use super::ownership::Owner;
+use super::parking::Found;
 use super::step::Phase;
 use super::{Shard, clamp_limit};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
+use crate::rows::Rows;
 
 /// The size limit of a list or scan answer. Keys are added until the answer reaches this size, so the last key may make
 /// the answer larger than the limit.

@@ -37,6 +37,8 @@ pub(crate) trait KeyedType: Send + Sync {
     fn register(&self, builder: FleetBuilder) -> Result<FleetBuilder, FleetError>;
     /// Whether keys can move between shards.
     fn moves(&self) -> bool;
+    /// Whether idle keys can leave memory.
+    fn parks(&self) -> bool;
     /// Returns the size and load of a shard; `None` if this node does not lead it. `passed` is the time since the last
     /// call. This method blocks while a command runs, so call it only where blocking is allowed.
     fn sample(&self, fleet: &Fleet, group: &str, policy: &Policy, passed: Duration) -> Option<Sample>;
@@ -151,6 +153,10 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
     fn register(&self, builder: FleetBuilder) -> Result<FleetBuilder, FleetError> {
         check_name(K::NAME).map_err(|error| FleetError::Setting(error.to_string()))?;
         (self.register)(builder, &format!("{SHARD_TYPE_PREFIX}{}", K::NAME))
+    }
+
+    fn parks(&self) -> bool {
+        K::PARKS
     }
 
     fn moves(&self) -> bool {

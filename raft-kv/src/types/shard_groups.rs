@@ -6,7 +6,8 @@ use std::time::Duration;
 use raft_fleet::{Fleet, GroupError};
 use rafted_value::{BoxFuture, CommandError, NotHappened, QueryError};
 
-use crate::hash::HashRange;
+use crate::forms::LARGE_SHARDS_FORMS;
+use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{
     Chunk, Cursor, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, Step, StepRefused, StepTaken,
@@ -24,6 +25,8 @@ pub(crate) trait ShardGroups: Send + Sync {
     fn export(&self, group: String, part: ChunkRequest, timeout: Duration) -> BoxFuture<Result<Exported, QueryError>>;
     /// Returns the size, load and phase of a shard.
     fn stats(&self, group: String, timeout: Duration) -> BoxFuture<Result<ShardStats, QueryError>>;
+    /// Returns the estimated bytes of a shard below `at`, and from `at` on. Both are 0 while older programs may run.
+    fn weigh(&self, group: String, at: KeyHash, timeout: Duration) -> BoxFuture<Result<(u64, u64), QueryError>>;
     /// Pauses a shard, so that it copies its keys for the checkpoint `id`. A *checkpoint* is a copy of all shards at
     /// one moment. Returns the range that the shard serves; `None` if the shard serves nothing, or has not replied.
     fn pause(&self, group: String, id: u64, timeout: Duration) -> BoxFuture<Option<HashRange>>;
@@ -107,6 +110,19 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
                 ShardAnswer::NotExported(reason) => Ok(Err(reason)),
                 // Not expected: a shard never answers this query with another variant.
                 _ => Err(NotHappened::Malformed("the shard did not answer with a chunk".into()).into()),
+            }
+        })
+    }
+
+    fn weigh(&self, group: String, at: KeyHash, timeout: Duration) -> BoxFuture<Result<(u64, u64), QueryError>> {
+        if self.fleet.written_forms() < LARGE_SHARDS_FORMS {
+            return Box::pin(async { Ok((0, 0)) });
+        }
+        let shard = self.fleet.group::<Shard<K>>(&group);
+        Box::pin(async move {
+            match shard.query(ShardQuery::Weigh(at)).timeout(timeout).await? {
+                ShardAnswer::Weighed(bytes) => Ok(bytes),
+                _ => Err(NotHappened::Malformed("the shard did not answer with its sizes".into()).into()),
             }
         })
     }

@@ -118,11 +118,15 @@ fn a_shard_has_these_bytes() {
     .assert_eq(&hex(&bytes));
 }
 
+fn former_default_policy() -> Policy {
+    Policy::builder().shards(8..=64).max_keys_per_shard(1_000_000).max_bytes_per_shard(256 << 20).build().unwrap()
+}
+
 #[test]
 fn the_keyspaces_have_these_bytes() {
-    assert_eq!(Keyspaces::VERSION, 5);
+    assert_eq!(Keyspaces::VERSION, 6);
     let mut keyspaces = Keyspaces::default();
-    let policy = Policy::new().with_shards(2..=2).unwrap();
+    let policy = former_default_policy().with_shards(2..=2).unwrap();
     let create = KeyspacesCommand::Create { name: "one".into(), type_name: "list".into(), policy, is_fixed: false };
     keyspaces.command_in(&Context::new(LogTime::default(), 4, None), create);
     keyspaces.command(KeyspacesCommand::Done { keyspace: 4, effect: Effect::CreateGroup(0), ended: Ended::Done });
@@ -198,7 +202,7 @@ fn with_the_forms_of_a_release_its_versions_are_written() {
 
 #[test]
 fn the_keyspaces_commands_have_these_bytes() {
-    let (name, policy) = ("one".to_owned(), Policy::new());
+    let (name, policy) = ("one".to_owned(), former_default_policy());
     let report = Report { range: HashRange::ALL, keys: 1, bytes: 2, load: 3, split_at: Some(KeyHash(4)) };
     let commands = [
         KeyspacesCommand::Create {

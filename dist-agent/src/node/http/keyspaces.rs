@@ -124,7 +124,7 @@ fn row(keyspace: KeyspaceInfo) -> Result<KeyspaceRow, ApiError> {
 /// it so. Any other keyspace gets the default of each field, so a keyspace that has these defaults keeps its shards.
 async fn default_policy(kv: &Kv, keyspace: &str) -> Result<Policy, KvError> {
     match kv.keyspace_info(keyspace).await {
-        Ok(found) if found.policy != Policy::by_load() => Ok(Policy::default()),
+        Ok(found) if found.policy.with_current_defaults() != Policy::by_load() => Ok(Policy::default()),
         Ok(_) | Err(KvError::KeyspaceNotFound { .. }) => Ok(Policy::by_load()),
         Err(error) => Err(error),
     }
@@ -173,8 +173,8 @@ mod tests {
     fn a_policy_is_read_or_refused() {
         assert_eq!((read(""), read("{ }")), (Ok(None), Ok(None)));
         let shards = |text: &str| read(text).unwrap().unwrap().shards();
-        assert_eq!(shards(r#"{"replicas": 1}"#), 8..=64);
-        assert_eq!(shards(r#"{"min_shards": 4}"#), 4..=64);
+        assert_eq!(shards(r#"{"replicas": 1}"#), 8..=1_024);
+        assert_eq!(shards(r#"{"min_shards": 4}"#), 4..=1_024);
         assert_eq!(shards(r#"{"min_shards": 4, "max_shards": 4, "replicas": 1}"#), 4..=4);
         for wrong in ["{", "[]", r#"{"min_shards": 0}"#, r#"{"shards": 4}"#, r#"{"min_shards": 4, "max_shards": 3}"#] {
             assert_eq!(read(wrong).unwrap_err(), Code::InvalidRequest, "{wrong}");

@@ -535,6 +535,10 @@ impl GroupOps for World {
 }
 
 impl ShardGroups for World {
+    fn weigh(&self, _: String, _: crate::KeyHash, _: Duration) -> BoxFuture<Result<(u64, u64), QueryError>> {
+        Box::pin(async { Ok((0, 0)) })
+    }
+
     fn add(&self, group: String, _: u32) -> BoxFuture<Result<(), GroupError>> {
         let world = self.clone();
         Box::pin(async move { group_answer(world.call(Call::Add(group.clone())).await, &group) })
