@@ -63,6 +63,29 @@ groups:
             Free some space, or give the node a larger disk. A Raft group refuses commands if the disks of a majority
             of its nodes are full.
 
+      - alert: DistAgentDiskNearlyFull
+        expr: dist_agent_disk_free_bytes < 1.25 * dist_agent_disk_reserve_bytes
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full: the cluster refuses new data, or soon will"
+          description: Free some space, enlarge the disk, or delete data. Reads and deletions still work.
+
+      - alert: DistAgentTableStalled
+        expr: dist_agent_stalled_tables > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write or compact {{ $value }} tables"
+          description: "`dist-agent ctl status` has the reason. Free some disk space, or allow more open files."
+
+      - alert: DistAgentTableDamaged
+        expr: max_over_time(dist_agent_damaged_tables[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found a damaged table"
+          description: "Check the disk. `dist-agent ctl status` shows whether the replica is still being rebuilt."
+
       - alert: DistAgentMemoryLow
         expr: process_resident_memory_bytes / dist_agent_memory_limit_bytes > 0.8
         for: 5m
@@ -70,8 +93,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the memory that it may use"
           description: >-
-            The system kills a node that runs out of memory. Give the node more memory, add nodes, or delete data. To
-            refuse writes in time, set `--max-data`.
+            The system kills a node that runs out of memory. Give the node more memory, lower `--max-memory`, add nodes,
+            or delete data. To refuse writes in time, set `--max-data`.
 
       - alert: DistAgentCertificateEnds
         expr: dist_agent_certificate_end_timestamp_seconds - time() < 14 * 86400

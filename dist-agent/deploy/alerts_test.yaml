@@ -39,6 +39,12 @@ tests:
         values: 790x9 850x2 790x20
       - series: 'dist_agent_memory_limit_bytes{job="dist-agent", instance="n1:8101"}'
         values: 1000x30
+      - series: 'dist_agent_disk_reserve_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 150x30
+      - series: 'dist_agent_stalled_tables{job="dist-agent", instance="n1:8101"}'
+        values: 0x9 1x2 0x20
+      - series: 'dist_agent_damaged_tables{job="dist-agent", instance="n1:8101"}'
+        values: 0x30
       # The certificate expires in 23 days.
       - series: 'dist_agent_certificate_end_timestamp_seconds{job="dist-agent", instance="n1:8101", file="n1.pem"}'
         values: 2000000x30
@@ -98,6 +104,12 @@ tests:
         values: 810x30
       - series: 'dist_agent_memory_limit_bytes{job="dist-agent", instance="n1:8101"}'
         values: 1000x30
+      - series: 'dist_agent_disk_reserve_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 150x30
+      - series: 'dist_agent_stalled_tables{job="dist-agent", instance="n1:8101"}'
+        values: 1x30
+      - series: 'dist_agent_damaged_tables{job="dist-agent", instance="n1:8101"}'
+        values: 0x24 1 0x5
       # The certificate expires in 11 days.
       - series: 'dist_agent_certificate_end_timestamp_seconds{job="dist-agent", instance="n1:8101", file="n1.pem"}'
         values: 1000000x30
@@ -124,6 +136,9 @@ tests:
           - { value: 1, labels: '{alertname="DistAgentGroupsLeaderless", severity="critical"}' }
           - { value: 1, labels: '{alertname="DistAgentNodeUnreachable", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentDiskLow", instance="n1:8101", severity="warning"}' }
+          - { value: 1, labels: '{alertname="DistAgentDiskNearlyFull", instance="n1:8101", severity="critical"}' }
+          - { value: 1, labels: '{alertname="DistAgentTableStalled", instance="n1:8101", severity="warning"}' }
+          - { value: 1, labels: '{alertname="DistAgentTableDamaged", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentMemoryLow", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentCertificateEnds", instance="n1:8101", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentEffectsStuck", instance="n1:8101", severity="warning"}' }

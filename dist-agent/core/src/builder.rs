@@ -8,6 +8,7 @@ use futures_util::FutureExt as _;
 use raft_fleet::batched_comm::Identity;
 use raft_fleet::{Fleet, FleetBuilder, FleetError};
 use raft_kv::KeyedTypes;
+use rafted_value::StoreConfig;
 
 use crate::agent::Agent;
 use crate::agent::hook::AgentHook;
@@ -16,6 +17,7 @@ use crate::agents::{Agents, NodeOwner};
 use crate::config::AgentsConfig;
 use crate::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use crate::local_node::LocalNode;
+use crate::memory_limit::{MIN_MAX_MEMORY_BYTES, default_max_memory};
 #[cfg(feature = "workers")]
 use crate::state_store::AgentStateStore;
 
@@ -31,6 +33,7 @@ pub struct AgentsBuilder {
     listen: Option<SocketAddr>,
     advertise: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
+    max_memory_bytes: Option<u64>,
     identity: Option<Identity>,
     initial_members: Vec<SocketAddr>,
     seeds: Vec<SocketAddr>,
@@ -84,6 +87,7 @@ impl Agents {
             listen: None,
             advertise: None,
             data_dir: None,
+            max_memory_bytes: None,
             identity: None,
             initial_members: Vec::new(),
             seeds: Vec::new(),
@@ -115,6 +119,17 @@ impl AgentsBuilder {
     /// replicas are down at the same time.
     pub fn data_dir(mut self, directory: impl AsRef<Path>) -> Self {
         self.data_dir = Some(directory.as_ref().to_owned());
+        self
+    }
+
+    /// Sets the memory of the whole node, at least 1 MiB. To stay within it, the node moves idle data to its
+    /// [directory](Self::data_dir). This needs the cargo feature `disk`. The default is three quarters of the cgroup's
+    /// limit, or otherwise half of the machine's memory. Set less if the rest of your program needs much memory.
+    ///
+    /// A [`FleetBuilder::store_config`] in [`Self::fleet_settings`] replaces this setting. In that case, call
+    /// [`StoreConfig::with_memory_bytes`].
+    pub fn max_memory_bytes(mut self, bytes: u64) -> Self {
+        self.max_memory_bytes = Some(bytes);
         self
     }
 
@@ -260,6 +275,12 @@ impl AgentsBuilder {
             Some(directory) => fleet.data_dir(directory),
             None => fleet.in_memory(),
         };
+        if let Some(bytes) = self.max_memory_bytes.or_else(|| self.data_dir.is_some().then(default_max_memory)) {
+            if bytes < MIN_MAX_MEMORY_BYTES {
+                return Err(FleetError::Setting(format!("max_memory_bytes = {bytes} is not allowed: at least 1 MiB")));
+            }
+            fleet = fleet.store_config(StoreConfig::default().with_memory_bytes(bytes));
+        }
         let is_alone = self.initial_members.is_empty() && self.seeds.is_empty();
         if let Some(address) = self.listen.or(is_alone.then_some(ANY_LOCAL_PORT)) {
             fleet = fleet.listen(address);

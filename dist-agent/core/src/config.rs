@@ -137,8 +137,8 @@ impl AgentsConfig {
         Ok(self)
     }
 
-    /// Limits the size of the data in this node's replicas. The limit must be at least 1 MiB. By default, there is no
-    /// limit. A third of the memory that the node may use is a good value.
+    /// Limits the size of the data that this node has in memory. Data that is only on the disk does not count. The
+    /// limit must be at least 1 MiB. By default, there is no limit. A third of the machine's memory is a good value.
     ///
     /// A node that reaches its limit is *full* until its data is below 90 % of the limit. While any reachable node is
     /// full, commands to agents fail with [`AgentError::Overloaded`](crate::AgentError::Overloaded) in the whole
@@ -187,7 +187,7 @@ impl AgentsConfig {
         self.sink_concurrency.get(sink).unwrap_or(DEFAULT_SINK_CONCURRENCY)
     }
 
-    /// The limit for the data in this node's replicas, if there is one.
+    /// The limit for the data that this node has in memory, if there is one.
     pub fn max_data_bytes(&self) -> Option<u64> {
         self.max_data_bytes
     }
@@ -253,6 +253,6 @@ mod tests {
         assert_eq!(usual.policy(), Policy::by_load());
         let eight = usual.with_shards(8).unwrap();
         assert_eq!(eight.policy(), Policy::new());
-        assert_eq!(eight.with_shards(100).unwrap().policy().shards(), 100..=100);
+        assert_eq!(eight.with_shards(2_000).unwrap().policy().shards(), 2_000..=2_000);
     }
 }

@@ -28,6 +28,7 @@ pub mod versions;
 pub mod caller;
 pub mod error;
 pub mod config;
+pub mod memory_limit;
 pub mod id;
 pub mod forms;
 

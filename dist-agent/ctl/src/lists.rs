@@ -53,12 +53,13 @@ fn whole_status(client: &Client) -> Result<Answer, CtlError> {
     let stale = nodes.body.stale || groups.body.stale;
     let ((redundancy, line), (problems, problems_text)) = (redundancy::check(client), top::problems(client));
     let (safe, may_fail) = redundancy.map(|found| (found.safe, found.may_fail)).unzip();
+    let (resources, resources_text) = top::resources(client);
     let json = json!({
         "nodes": nodes.rows(), "groups": groups.rows(), "keyspaces": keyspaces.rows(), "stale": stale, "safe": safe,
-        "may_fail": may_fail, "problems": problems
+        "may_fail": may_fail, "problems": problems, "resources": resources
     });
     let summary = summary(&nodes.body.nodes, &groups.body.groups, keyspaces.body.keyspaces.len());
-    let text = format!("{summary}\n{}\n{line}\n{problems_text}", node_table(&nodes.body.nodes));
+    let text = format!("{summary}\n{}\n{resources_text}{line}\n{problems_text}", node_table(&nodes.body.nodes));
     Ok(Answer::new(text + stale_note(stale), json))
 }
 

@@ -1,14 +1,15 @@
-//! `ctl top`: shows the busiest agent types and keys. This file also fetches the list of problems for `ctl status`.
+//! `ctl top`: shows the busiest agent types and keys. This file also fetches problems and resources for `ctl status`.
 
 use std::collections::BTreeMap;
 
-use dist_agent_api::bodies::{Problem, Stats};
+use dist_agent_api::bodies::{NodeSamples, Problem, Sample, Stats};
 use dist_agent_api::routes;
+use dist_agent_core::agents::data_limit::Size;
 use serde::Serialize;
 use serde_json::json;
 
 use super::{Answer, Client, CtlError, upgrade};
-use crate::table::table;
+use crate::table::{render, table};
 
 /// The number of recent metric samples that are summed up for each node. Together, these samples cover the last minute.
 const STEPS: u64 = 30;
@@ -32,6 +33,44 @@ struct TypeRow {
     p50_ms: Option<f64>,
     p99_ms: Option<f64>,
     errors: u64,
+}
+
+/// The memory and the disk of one node, in bytes.
+#[derive(Serialize)]
+pub(super) struct Resources {
+    node: String,
+    memory: Option<u64>,
+    max_memory: Option<u64>,
+    table_bytes: Option<u64>,
+    disk_free: Option<u64>,
+    /// The share of the last minute's reads of blocks that the cache has answered.
+    cache_hit_percent: Option<u64>,
+}
+
+impl Resources {
+    fn of(NodeSamples { node, samples }: NodeSamples) -> Option<Self> {
+        let (last, recent) = (samples.last()?, samples.iter().rev().take(STEPS as usize));
+        let hits: u64 = recent.clone().filter_map(|sample| sample.cache_hits).sum();
+        let misses: u64 = recent.filter_map(|sample| sample.cache_misses).sum();
+        let Sample { memory, max_memory, table_bytes, disk_free, .. } = *last;
+        let cache_hit_percent = (hits * 100).checked_div(hits + misses);
+        Some(Self { node, memory, max_memory, table_bytes, disk_free, cache_hit_percent })
+    }
+}
+
+/// Returns the resources of the nodes that answer, and a table of them. Both are empty before the first samples.
+pub(super) fn resources(client: &Client) -> (Vec<Resources>, String) {
+    let nodes = client.ask(&routes::STATS.at(&[])).map(|stats| stats.body.nodes).unwrap_or_default();
+    let mut nodes: Vec<Resources> = nodes.into_iter().filter_map(Resources::of).collect();
+    nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    let size = |bytes: Option<u64>| json!(bytes.map(|bytes| Size(bytes).to_string()));
+    let row = |of: &Resources| {
+        let hits = json!(of.cache_hit_percent.map(|percent| format!("{percent} %")));
+        vec![json!(of.node), size(of.memory), size(of.max_memory), size(of.table_bytes), size(of.disk_free), hits]
+    };
+    let heads = ["node", "memory", "max memory", "tables", "disk free", "cache hits"];
+    let text = if nodes.is_empty() { String::new() } else { render(&heads, nodes.iter().map(row).collect()) + "\n" };
+    (nodes, text)
 }
 
 pub(super) fn run(client: &Client) -> Result<Answer, CtlError> {

@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     command::{self, Command, NodeSelection},
     console::{Console, Judge, Reported},
-    nodes::{Nodes, Setup},
+    nodes::{NODES_VARIABLE, Nodes, Setup},
     ports, programs,
     rehearsal::{self, Plan, lines},
     signals,
@@ -125,7 +125,8 @@ pub fn run(
     fs::create_dir_all(&directory)
         .with_context(|| format!("cannot create the data directory {}", directory.display()))?;
     let addresses = ports::addresses(options.nodes as usize, base_port, http_port)?;
-    let variables = options.sink_variables();
+    let mut variables = options.sink_variables();
+    variables.push((NODES_VARIABLE.to_owned(), options.nodes.to_string()));
     let setup = Setup {
         program: if let Session::Rehearsal(plan) = session { plan.old.clone() } else { program.clone() },
         directory: directory.clone(),

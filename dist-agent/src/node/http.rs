@@ -29,6 +29,7 @@ mod series;
 pub(crate) mod meanings;
 mod unread;
 mod admission;
+mod large_bodies;
 mod request;
 pub(crate) mod connections;
 mod sse;

@@ -3,7 +3,6 @@
 
 pub(crate) mod history;
 pub(crate) mod machine;
-pub(crate) mod memory_limit;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;

@@ -9,9 +9,11 @@ use dist_agent_core::agents::NodeOwner;
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::config::ConfigError;
 use dist_agent_core::local_node::LocalNode;
+use dist_agent_core::memory_limit::memory_limit;
 use dist_agent_core::node_support::text_file::FileError;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
+use rafted_value::StoreConfig;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -26,7 +28,6 @@ use super::http::state::{HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATT
 use super::http::{Admission, Shared, SharedState, peers, router, sampling};
 use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
-use super::measuring::memory_limit::memory_limit;
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
 use super::settings::{HttpArgs, NodeArgs};
 use super::threads;
@@ -96,9 +97,9 @@ impl Server {
     pub(crate) async fn start(args: &NodeArgs, parts: ServerParts) -> Result<Self, ServerError> {
         let config = args.agents()?;
         let types = parts.own.types()?;
-        warn_of_useless_limit(args.max_data);
+        warn_of_useless_limits(args);
         let identity = certificates::identity(args)?;
-        let (tls, admission) = (certificates::https(args)?, admission(&args.http)?);
+        let (tls, admission) = (certificates::https(args)?, admission(&args.http)?.with_memory(args.max_memory()));
         // Bind the port first. If the port is in use, the node then fails before it has stored any data.
         let bound = |source| ServerError::Http { address: args.http.address, source };
         let listener = connections::bind(args.http.address).await.map_err(bound)?;
@@ -220,9 +221,9 @@ impl Server {
 /// timeout for the whole shutdown, so the node still has time to hand over its leaderships.
 const OPEN_REQUESTS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Logs a warning if the node would run out of memory before it reaches `--max-data`. The node starts anyway, because
+/// Logs a warning if the node would run out of memory before it reaches a limit. The node starts anyway, because
 /// its cluster may need it, and its data may be far below the limit.
-fn warn_of_useless_limit(max_data: Option<u64>) {
+fn warn_of_useless_limits(args: &NodeArgs) {
     let memory = memory_limit();
     if cfg!(target_os = "linux") && memory.is_none() {
         tracing::warn!(
@@ -230,7 +231,14 @@ fn warn_of_useless_limit(max_data: Option<u64>) {
              remove ProcSubset=pid from the unit, or set MemoryMax="
         );
     }
-    if let Some((max_data, memory)) = max_data.zip(memory).filter(|(max_data, memory)| max_data >= memory) {
+    if let Some((max_memory, memory)) = args.max_memory.zip(memory).filter(|(max_memory, memory)| max_memory > memory) {
+        tracing::warn!(
+            "--max-memory is {}, but this node may use only {}, so the system may kill it: lower or omit --max-memory",
+            Size(max_memory),
+            Size(memory)
+        );
+    }
+    if let Some((max_data, memory)) = args.max_data.zip(memory).filter(|(max_data, memory)| max_data >= memory) {
         tracing::warn!(
             "--max-data is {}, but this node may use only {} of memory, so the limit does not protect it: set \
              --max-data to about a third of the memory",
@@ -313,6 +321,7 @@ async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
         builder = builder.advertise(address_of("--advertise", advertise).await?);
     }
     builder = args.others.apply_to(builder).network_thread(threads::are_several(args.threads));
+    builder = builder.store_config(StoreConfig::default().with_memory_bytes(args.max_memory()));
     Ok(match &args.data_dir {
         Some(directory) => builder.data_dir(directory),
         None => builder.in_memory(),

@@ -12,6 +12,7 @@ mod times;
 pub(crate) mod toml_file;
 
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -19,14 +20,16 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use dist_agent_core::config::{AgentsConfig, ConfigError};
 use dist_agent_core::id::check_name;
+use dist_agent_core::memory_limit::default_max_memory;
 use dist_agent_core::node_support::duration::duration;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_ctl::arguments::{CtlArgs, Output};
+use dist_agent_dev::nodes::NODES_VARIABLE;
 use raft_fleet::FleetConfig;
 use rafted_value::ReplicaId;
 
 use self::host_address::host_address;
-use self::sizes::{max_data, size};
+use self::sizes::{max_data, max_memory, size};
 use self::times::{sleep_after, stop_delay, tick_interval};
 
 pub(crate) use self::host_address::HostAddress;
@@ -62,7 +65,7 @@ pub(crate) enum Command {
     Tls(TlsCommand),
     /// Sends requests to a running cluster and manages it, through the HTTP interface of any node
     Ctl(Box<CtlArgs>),
-    /// Inspects or verifies the write-ahead log of a stopped node
+    /// Inspects the write-ahead log of a stopped node, or verifies all its data
     Wal(WalArgs),
     /// Recovers the cluster after its cluster group has permanently lost its majority. The cluster group is the Raft
     /// group that lists all nodes and groups. Stop all nodes first
@@ -130,8 +133,13 @@ pub(crate) struct NodeArgs {
     /// as 512MiB or 10GiB. The log takes about twice this size on disk
     #[arg(long, env = "DIST_AGENT_MAX_KEPT_LOG", value_name = "SIZE", default_value = "10GiB", value_parser = size)]
     pub(crate) max_kept_log: u64,
-    /// The maximum size of the data in this node's replicas, such as 512MiB or 10GiB. While a node is at its limit, the
-    /// cluster refuses writes. A third of the node's memory is a good value. By default, there is no limit
+    /// The memory of the whole node, such as 512MiB or 10GiB. To stay within it, the node moves idle data to its data
+    /// directory. The default is three quarters of the cgroup's limit, or otherwise half of the machine's memory
+    #[arg(long, env = "DIST_AGENT_MAX_MEMORY", value_name = "SIZE", value_parser = max_memory)]
+    pub(crate) max_memory: Option<u64>,
+    /// The maximum size of the data that this node has in memory, such as 512MiB or 10GiB. Data that is only on the
+    /// disk does not count. While a node is at its limit, the cluster refuses writes. With --memory, a third of the
+    /// machine's memory is a good value. By default, there is no limit
     #[arg(long, env = "DIST_AGENT_MAX_DATA", value_name = "SIZE", value_parser = max_data)]
     pub(crate) max_data: Option<u64>,
     /// How long the node keeps serving after it gets the signal to stop. Give a time such as 5s, at most 1h. Meanwhile,
@@ -206,8 +214,8 @@ pub(crate) enum WalCommand {
         #[arg(long, value_name = "ID", value_parser = replica_id)]
         replica: Option<ReplicaId>,
     },
-    /// Checks the log, the snapshots and the file that identifies the node. If a file is damaged, prints the file and
-    /// the byte offset, and exits with code 1
+    /// Checks the log, the snapshots, the tables (rows and idle data), and the file that identifies the node. If a file
+    /// is damaged, prints where, and exits with code 1
     Verify {
         /// The node's data directory
         dir: PathBuf,
@@ -271,6 +279,12 @@ impl NodeArgs {
             Some(bytes) => config.with_max_data_bytes(bytes),
             None => Ok(config),
         }
+    }
+
+    /// The memory of the whole node, in bytes. The nodes of `dev` share the default.
+    pub(crate) fn max_memory(&self) -> u64 {
+        let nodes = std::env::var(NODES_VARIABLE).ok().and_then(|nodes| nodes.parse().ok());
+        self.max_memory.unwrap_or_else(|| default_max_memory() / nodes.map_or(1, NonZeroU64::get))
     }
 
     /// Returns the HTTP address that the node publishes. If `--advertise-http` is given, that is the result. Otherwise,

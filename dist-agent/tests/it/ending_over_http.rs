@@ -30,7 +30,7 @@ fn read_lock(client: &Client, key: &str) -> u16 {
     client.get(&format!("/v1/kv/locks/{key}")).status
 }
 
-fn metric(client: &Client, name: &str) -> Option<u64> {
+pub fn metric(client: &Client, name: &str) -> Option<u64> {
     let page = String::from_utf8(client.get("/metrics").expect(200).body).unwrap();
     page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use batched_comm::test_net::TestNet;
 use dist_agent::errors::KeysError;
 use dist_agent::{AgentError, Agents, AgentsBuilder, AgentsConfig, Identity, Keys};
-use raft_kv::KvError;
+use raft_kv::{KeyHash, KvError, Policy};
+use rafted_value::{FaultyDisk, StoreConfig};
 
 use crate::in_process::eventually;
 use crate::support::{Cluster, until};
@@ -97,6 +98,59 @@ async fn a_full_node_refuses_only_writes_that_add_data() {
     assert_eq!((is_refused("lock", "anne").await, is_refused("lock", "al").await), (true, false));
     assert_eq!(notes.delete("large").await, Ok(true));
     eventually("writes work again", true, async || notes.put("a", "x").await.is_ok()).await;
+    node.shutdown().await;
+}
+
+/// Puts a node's data on a simulated disk, and parks all its keys.
+fn on_disk(builder: AgentsBuilder, directory: &tempfile::TempDir, disk: &FaultyDisk) -> AgentsBuilder {
+    let store = StoreConfig::default().with_memory_bytes(1 << 20).with_faulty_disk(disk.clone(), 4 << 20);
+    builder.data_dir(directory).fleet_settings(|fleet| Ok(fleet.store_config(store)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nearly_full_disk_refuses_only_writes_that_add_data() {
+    let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
+    let (node, client) = start(|builder| on_disk(builder, &directory, &disk)).await;
+    let notes = client.keys("notes").unwrap();
+    notes.put("lock", "ann").await.unwrap();
+    disk.set_capacity(Some(120 << 20));
+    let is_refused = async || notes.delete("a").await.is_ok() && notes.put("a", "").await.is_err();
+    eventually("new keys are refused", true, is_refused).await;
+    let refusal = notes.put("a", "").await.unwrap_err().to_string();
+    assert!(refusal.contains("the disk of n1 is nearly full") && refusal.contains("needs 160.0 MiB"), "{refusal}");
+    notes.put("lock", "bob").await.unwrap();
+    assert_eq!(notes.get("lock").await.unwrap().unwrap().bytes, b"bob");
+    assert_eq!(notes.delete("lock").await, Ok(true));
+    disk.set_capacity(None);
+    eventually("writes work again", true, async || notes.put("a", "x").await.is_ok()).await;
+    node.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_an_upgrade_shards_get_larger_and_a_split_leaves_the_heavy_part() {
+    let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
+    let upgraded = |builder| on_disk(builder, &directory, &disk).fleet_settings(|fleet| Ok(fleet.as_if_upgraded()));
+    let (node, client) = start(upgraded).await;
+    let (kv, notes) = (node.kv().unwrap(), client.keys("notes").unwrap());
+    let former = Policy::builder().max_load_per_shard(700_000).max_keys_per_shard(1_000_000);
+    let former = |most| former.clone().max_bytes_per_shard(256 << 20).shards(1..=most).build().unwrap();
+    kv.set_policy("notes", former(64)).await.unwrap();
+    kv.set_policy("agents", former(63)).await.unwrap();
+    let info = async |name| kv.keyspace_info(name).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    assert_eq!(info("notes").await.policy, former(64));
+    kv.fleet().release_upgrade(Duration::from_secs(30)).await.unwrap();
+    eventually("the default is replaced", Policy::by_load(), async || info("notes").await.policy).await;
+    assert_eq!(info("agents").await.policy, former(63));
+
+    let (light, heavy, first) = ("k1", "k7", kv.shard_of("notes", "k7"));
+    assert!(KeyHash::of(light).0 < 1 << 31 && KeyHash::of(heavy).0 >= 1 << 31);
+    notes.put(light, "x").await.unwrap();
+    notes.put(heavy, vec![0; 300_000]).await.unwrap();
+    kv.set_policy("notes", Policy::for_nodes(2)).await.unwrap();
+    eventually("the shard is split", 2, async || info("notes").await.shards).await;
+    assert!(kv.shard_of("notes", heavy) == first && kv.shard_of("notes", light) != first);
+    assert_eq!(notes.list("", None, 10).await.unwrap().keys, [light, heavy]);
     node.shutdown().await;
 }
 

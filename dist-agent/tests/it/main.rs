@@ -20,6 +20,7 @@ mod cluster_over_http;
 mod command_costs;
 mod corrected_on_every_replica;
 mod corrected_over_http;
+mod damaged_tables;
 mod decided;
 mod decided_limits;
 mod decided_upgrades;
@@ -55,7 +56,10 @@ mod methods;
 mod methods_over_http;
 mod metrics_over_http;
 mod numbers_over_http;
+#[cfg(unix)]
+mod parked_over_http;
 mod public_types;
+mod quota_bytes;
 mod recovery_over_http;
 mod redundancy;
 #[cfg(unix)]

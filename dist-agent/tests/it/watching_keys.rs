@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::{Client, Cluster, Process, START, program, until};
 
 /// Opens a stream, and returns its events with their names. Returns the status if the node refuses the request.
-fn watch(client: &Client, prefix: &str) -> Result<impl Iterator<Item = (String, Value)> + use<>, ureq::Error> {
+pub fn watch(client: &Client, prefix: &str) -> Result<impl Iterator<Item = (String, Value)> + use<>, ureq::Error> {
     let config = ureq::Agent::config_builder().timeout_recv_body(Some(START)).proxy(None).build();
     let url = format!("http://{}/v1/kv/orders?prefix={prefix}&watch=true", client.address);
     let body = ureq::Agent::from(config).get(url).call()?.into_body();

@@ -46,6 +46,14 @@ answers! {
         cpu: Option<f64>,
         memory: Option<u64>, disk_free: Option<u64>, disk_size: Option<u64>,
         log_bytes: Option<u64>, sync_p99_ms: Option<f64>,
+        /// The node's `--max-memory`. This field and the next three are missing if it keeps all data in memory.
+        max_memory?: u64,
+        /// The size of the files with rows and idle data.
+        table_bytes?: u64,
+        /// How many blocks of these files were found in the cache.
+        cache_hits?: u64,
+        /// How many blocks were read from these files.
+        cache_misses?: u64,
     }
     #[derive(PartialEq)]
     TypeSample {

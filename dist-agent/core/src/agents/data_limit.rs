@@ -7,18 +7,22 @@
 //!
 //! The limit applies to the data, not to the memory of the process. When data is deleted, the process keeps the freed
 //! memory and reuses it for new data. If the limit applied to the process's memory, a node would stay full even after
-//! data was deleted.
+//! data was deleted. Only data in memory counts. A node is also full while its disk is nearly full (`disk.rs`).
 #![allow(missing_docs, reason = "public only for the node")]
+
+mod disk;
 
 use std::fmt;
 use std::time::Duration;
 
-use raft_fleet::{NodeInfo, NodeState, supervise};
+use raft_fleet::{Fleet, NodeInfo, NodeState, supervise};
 use raft_kv::{DataMeter, Kv};
 use rafted_value::LogTime;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use self::disk::FullDisk;
+pub use self::disk::disk_reserve;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 
@@ -34,7 +38,7 @@ const RECORDS_ATTRIBUTE: &str = "agents.full.records";
 /// percent over its limit.
 const RECORDS_EXCESS_PERCENT: u64 = 50;
 
-/// How often a node with a limit measures its data.
+/// How often a node measures its data, and the free space on its disk.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A full node has room again when its data is below this percentage of its limit. Without the gap between this
@@ -48,10 +52,22 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The retry delay that is suggested to callers while a node is full.
 const FULL_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A node that has reached its limit for data. Its `Display` output explains the problem and the remedies.
+/// A node that has no room for new data. Its `Display` output explains the problem and the remedies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FullNode {
     pub name: String,
+    cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Memory(FullMemory),
+    Disk(FullDisk),
+}
+
+/// The data of a node that has reached its limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FullMemory {
     bytes: u64,
     max_bytes: u64,
     records: Option<Records>,
@@ -73,21 +89,45 @@ pub struct Size(pub u64);
 /// again.
 pub fn full_nodes(nodes: &[NodeInfo]) -> impl Iterator<Item = FullNode> {
     let reachable = nodes.iter().filter(|node| matches!(node.state, NodeState::Active | NodeState::Draining));
-    reachable.filter_map(FullNode::of)
+    reachable.flat_map(|node| {
+        let causes = [FullMemory::of(node).map(Cause::Memory), FullDisk::of(node).map(Cause::Disk)];
+        causes.into_iter().flatten().map(|cause| FullNode { name: node.name.clone(), cause })
+    })
 }
 
-/// Spawns the task that publishes whether this node is full. Does nothing if the node has no limit.
+/// Spawns the tasks that publish whether this node is full.
 pub(super) fn enforce(tasks: &mut JoinSet<()>, kv: &Kv, config: &AgentsConfig) {
     if let Some(max_bytes) = config.max_data_bytes() {
         supervise(tasks, kv.fleet().name().as_str(), "data limit", kv, move |kv| follow_data(kv, max_bytes));
     }
+    if kv.fleet().store().table_stats().is_some() {
+        supervise(tasks, kv.fleet().name().as_str(), "disk reserve", kv.fleet(), disk::follow);
+    }
+}
+
+/// Returns this node's entry. If a task was restarted after a panic, the entry may already have the task's attributes.
+fn own_info(fleet: &Fleet) -> Option<NodeInfo> {
+    fleet.nodes().into_iter().find(|node| node.name == fleet.name().as_str())
+}
+
+/// Reads an attribute of the form `NUMBER/NUMBER`.
+fn numbers(node: &NodeInfo, attribute: &str) -> Option<(u64, u64)> {
+    let (first, second) = node.attributes.get(attribute)?.split_once('/')?;
+    Some((first.parse().ok()?, second.parse().ok()?))
+}
+
+/// Changes attributes of this node. Returns `false` if the caller must retry.
+async fn publish<const N: usize>(fleet: &Fleet, attributes: [(&str, Option<&str>); N]) -> bool {
+    let Ok(Err(error)) = tokio::time::timeout(PUBLISH_TIMEOUT, fleet.set_attributes(attributes)).await else {
+        return true;
+    };
+    tracing::warn!(%error, "the other nodes were not informed whether this node is full; will retry");
+    false
 }
 
 async fn follow_data(kv: Kv, max_bytes: u64) {
     let (fleet, meter) = (kv.fleet(), DataMeter::default());
-    // If this task was restarted after a panic, the node may already have the attribute.
-    let own = fleet.nodes().into_iter().find(|node| node.name == fleet.name().as_str());
-    let own = own.as_ref().and_then(FullNode::of);
+    let own = own_info(fleet).as_ref().and_then(FullMemory::of);
     let (mut published, mut published_records) = own.map_or((None, None), |full| (Some(full.bytes), full.records));
     let mut interval = tokio::time::interval(MEASURE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -104,13 +144,9 @@ async fn follow_data(kv: Kv, max_bytes: u64) {
         }
         let text = next.map(|bytes| format!("{bytes}/{max_bytes}"));
         let records_text = records.map(|Records { bytes, minutes }| format!("{bytes}/{minutes}"));
-        let publishing =
-            fleet.set_attributes([(FULL_ATTRIBUTE, text.as_deref()), (RECORDS_ATTRIBUTE, records_text.as_deref())]);
-        if let Ok(Err(error)) = tokio::time::timeout(PUBLISH_TIMEOUT, publishing).await {
-            tracing::warn!(%error, "the other nodes were not informed whether this node is full; will retry");
-            continue;
+        if publish(fleet, [(FULL_ATTRIBUTE, text.as_deref()), (RECORDS_ATTRIBUTE, records_text.as_deref())]).await {
+            (published, published_records) = (next, records);
         }
-        (published, published_records) = (next, records);
     }
 }
 
@@ -141,21 +177,31 @@ impl Records {
     }
 }
 
-impl FullNode {
+impl FullMemory {
     fn of(node: &NodeInfo) -> Option<Self> {
-        let numbers = |attribute: &str| {
-            let (first, second) = node.attributes.get(attribute)?.split_once('/')?;
-            Some((first.parse().ok()?, second.parse().ok()?))
-        };
-        let (bytes, max_bytes) = numbers(FULL_ATTRIBUTE)?;
-        let records = numbers(RECORDS_ATTRIBUTE).map(|(bytes, minutes)| Records { bytes, minutes });
-        Some(Self { name: node.name.clone(), bytes, max_bytes, records })
+        let (bytes, max_bytes) = numbers(node, FULL_ATTRIBUTE)?;
+        let records = numbers(node, RECORDS_ATTRIBUTE).map(|(bytes, minutes)| Records { bytes, minutes });
+        Some(Self { bytes, max_bytes, records })
+    }
+
+    fn has_room_for_records(&self) -> bool {
+        let excess = self.bytes.saturating_sub(self.max_bytes).min(self.records.map_or(0, |records| records.bytes));
+        excess < self.max_bytes / 100 * RECORDS_EXCESS_PERCENT
+    }
+}
+
+impl FullNode {
+    /// Whether the node lacks room on its disk, as opposed to in its memory.
+    pub fn lacks_disk(&self) -> bool {
+        matches!(self.cause, Cause::Disk(_))
     }
 
     /// Whether the node can still remember the idempotency key of a write that grows no value.
     pub(crate) fn has_room_for_records(&self) -> bool {
-        let excess = self.bytes.saturating_sub(self.max_bytes).min(self.records.map_or(0, |records| records.bytes));
-        excess < self.max_bytes / 100 * RECORDS_EXCESS_PERCENT
+        match self.cause {
+            Cause::Memory(memory) => memory.has_room_for_records(),
+            Cause::Disk(disk) => disk.has_room_for_records(),
+        }
     }
 
     /// The error for a request that may add data.
@@ -166,18 +212,23 @@ impl FullNode {
 
 impl fmt::Display for FullNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, result) = (&self.name, "so the cluster refuses writes that add data");
+        match self.cause {
+            Cause::Memory(memory) => write!(f, "{name} is full, {result}: {memory}"),
+            Cause::Disk(disk) => write!(f, "the disk of {name} is nearly full, {result}: {disk}"),
+        }
+    }
+}
+
+impl fmt::Display for FullMemory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (bytes, max_bytes, room) = (Size(self.bytes), Size(self.max_bytes), Size(room_below(self.max_bytes)));
-        write!(
-            f,
-            "{} is full, so the cluster refuses writes that add data: the node has {bytes} of data, and its \
-             --max-data is {max_bytes}. ",
-            self.name
-        )?;
+        write!(f, "the node has {bytes} of data in memory, and its --max-data is {max_bytes}. ")?;
         if let Some(Records { bytes, minutes }) = self.records {
             write!(
                 f,
                 "Idempotency keys take {} of this, and stay if you delete data. The first of them expires in {} h {} \
-                 min, and each lasts 24 h unless its request has a shorter Idempotency-Keep-Ms. ",
+                 min, and each lasts 24 h unless its request has another Idempotency-Keep-Ms. ",
                 Size(bytes),
                 minutes / 60,
                 minutes % 60
@@ -205,7 +256,7 @@ mod tests {
     fn idempotency_keys_may_take_a_node_50_percent_over_its_limit() {
         for (bytes, records, has_room) in [(1_499, 1_499, true), (1_500, 500, false), (9_000, 499, true)] {
             let records = Some(Records { bytes: records, minutes: 1 });
-            let full = FullNode { name: "n1".to_owned(), bytes, max_bytes: 1_000, records };
+            let full = FullMemory { bytes, max_bytes: 1_000, records };
             assert_eq!(full.has_room_for_records(), has_room, "{full:?}");
         }
     }

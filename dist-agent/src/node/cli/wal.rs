@@ -156,7 +156,7 @@ fn verify(dir: &Path, output: Output) -> Result<bool, WalCommandError> {
         if log_end.is_some() {
             text += &format!(
                 "read {segments} segments with {log_bytes} bytes of log, {replicas} replicas, {snapshots} snapshots \
-                 with {snapshot_bytes} bytes\n{}\n",
+                 and their tables with {snapshot_bytes} bytes\n{}\n",
                 format_end(&json["end"])
             );
         }

@@ -26,6 +26,7 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::large_bodies::LargeBodies;
 use super::request::timeout_of;
 use super::{dashboard, sse};
 use crate::node::http::auth::{ApiClient, Clients, Role};
@@ -78,13 +79,20 @@ pub(crate) struct Admission {
     monitoring_permits: Arc<Semaphore>,
     max_open: u32,
     late_requests: Arc<AtomicU32>,
+    pub(super) large_bodies: LargeBodies,
 }
 
 impl Admission {
     /// Creates an `Admission` that allows at most `max_open` open requests.
     pub(crate) fn new(clients: Option<watch::Receiver<Arc<Clients>>>, max_open: u32) -> Self {
         let [permits, monitoring_permits] = [max_open as usize, MAX_EXTRA_MONITORING].map(Semaphore::new).map(Arc::new);
-        Self { clients, has_any_host: false, permits, monitoring_permits, max_open, late_requests: Arc::default() }
+        let (late_requests, large_bodies) = (Arc::default(), LargeBodies::new(u64::MAX));
+        Self { clients, has_any_host: false, permits, monitoring_permits, max_open, late_requests, large_bodies }
+    }
+
+    /// Limits large bodies to a share of the node's memory.
+    pub(crate) fn with_memory(self, bytes: u64) -> Self {
+        Self { large_bodies: LargeBodies::new(bytes), ..self }
     }
 
     /// Sets whether a node without a list of clients accepts any host name. An operator enables this with
@@ -250,7 +258,7 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
         Ok(permit) => {
             // After the failure of a node, thousands of streams begin at once. They must leave room for commands.
             let permit = (!is_only_stream).then_some(permit);
-            let mut answer = next.run(request).await;
+            let mut answer = admission.large_bodies.answer(request, |request| next.run(request)).await;
             if let Some(revoked) = revoked {
                 answer = sse::until(answer, revoked);
             }

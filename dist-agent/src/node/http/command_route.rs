@@ -39,7 +39,10 @@ impl Shortcut for CommandRoute {
 impl CommandRoute {
     async fn admit(&self, id: &AgentId, request: Request) -> Response {
         match self.admission.check_command(&request, id.quota()) {
-            Ok((permit, caller)) => admission::until_sent(self.run(id, caller, request).await.into_response(), permit),
+            Ok((permit, caller)) => {
+                let run = |request| async move { self.run(id, caller, request).await.into_response() };
+                admission::until_sent(self.admission.large_bodies.answer(request, run).await, permit)
+            }
             Err(error) => error.into_response(),
         }
     }

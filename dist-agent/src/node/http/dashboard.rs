@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     /// The limit on the total size of the files. Each node keeps them in memory, and each visitor downloads them.
-    const MAX_BYTES: usize = 68_000;
+    const MAX_BYTES: usize = 70_000;
 
     #[test]
     fn the_page_is_small_and_names_its_files_relative_to_itself() {

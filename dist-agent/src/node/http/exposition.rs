@@ -4,8 +4,10 @@
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
+use dist_agent_core::agents::data_limit::disk_reserve;
 use dist_agent_core::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
 use raft_fleet::DiskFault;
+use rafted_value::TableStats;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 
 use super::meanings;
@@ -53,6 +55,9 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
             line(&mut text, name, "", bytes as f64);
         }
     }
+    if let Some(stats) = &usage.tables {
+        tables(&mut text, stats);
+    }
     let certificates = measurements.certificates();
     if !certificates.is_empty() {
         head(&mut text, CERTIFICATE_END, "gauge");
@@ -81,6 +86,24 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         requests(&mut text, &serving.agents.requests().totals());
     }
     text
+}
+
+fn tables(text: &mut String, tables: &TableStats) {
+    for (name, kind, value) in [
+        ("dist_agent_max_memory_bytes", "gauge", tables.max_memory_bytes),
+        ("dist_agent_active_bytes", "gauge", tables.active_bytes),
+        ("dist_agent_table_change_bytes", "gauge", tables.change_bytes),
+        ("dist_agent_table_cache_bytes", "gauge", tables.cache_bytes),
+        ("dist_agent_table_cache_hits_total", "counter", tables.cache_hits),
+        ("dist_agent_table_cache_misses_total", "counter", tables.cache_misses),
+        ("dist_agent_table_disk_bytes", "gauge", tables.disk_bytes),
+        ("dist_agent_disk_reserve_bytes", "gauge", disk_reserve(tables)),
+        ("dist_agent_stalled_tables", "gauge", tables.stalled.len() as u64),
+        ("dist_agent_damaged_tables", "gauge", tables.damaged.len() as u64),
+    ] {
+        head(text, name, kind);
+        line(text, name, "", value as f64);
+    }
 }
 
 /// Writes a series for each state, even if its count is 0, because alerts need series that always exist.

@@ -1,7 +1,7 @@
 //! The help texts of the metrics. A test checks that docs/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/metrics.md.
-const MEANINGS: [(&str, &str); 63] = [
+const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -30,6 +30,16 @@ const MEANINGS: [(&str, &str); 63] = [
     ("dist_agent_memory_limit_bytes", "memory that the machine and the cgroups allow the process; only on Linux"),
     ("dist_agent_data_bytes", "estimated memory for the data in the node's replicas, which --max-data limits"),
     ("dist_agent_idempotency_bytes", "the part of the node's data that remembers idempotency keys"),
+    ("dist_agent_max_memory_bytes", "memory that the node tries to stay within; absent if the data is in memory"),
+    ("dist_agent_active_bytes", "estimated memory for recently used agents and keys that can move to the disk"),
+    ("dist_agent_table_change_bytes", "estimated memory for changes that are not yet in the files of tables"),
+    ("dist_agent_table_cache_bytes", "memory for cached blocks of tables"),
+    ("dist_agent_table_cache_hits_total", "blocks of tables that were found in the cache"),
+    ("dist_agent_table_cache_misses_total", "blocks of tables that were read from files"),
+    ("dist_agent_table_disk_bytes", "size of the files of tables, which hold rows and idle data"),
+    ("dist_agent_disk_reserve_bytes", "free disk space below which the cluster refuses new data"),
+    ("dist_agent_stalled_tables", "tables whose files cannot be written or compacted for now"),
+    ("dist_agent_damaged_tables", "damaged tables whose replicas are not yet replaced"),
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),
     ("raft_fleet_groups", "groups of the cluster, as this node knows them"),

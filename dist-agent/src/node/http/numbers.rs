@@ -166,16 +166,7 @@ mod tests {
 
     #[test]
     fn samples_are_sent_once_up_to_the_last_step_that_all_nodes_have() {
-        let sample = |at| Sample {
-            at,
-            types: BTreeMap::new(),
-            cpu: None,
-            memory: None,
-            disk_free: None,
-            disk_size: None,
-            log_bytes: None,
-            sync_p99_ms: None,
-        };
+        let sample = |at| Sample { at, ..Sample::default() };
         let mut line = TimeLine::default();
         let mut aligned_samples = |after, last| {
             let answer = Samples { run: 1, last: 9, age_ms: 1_000, samples: (5..10).map(sample).collect() };

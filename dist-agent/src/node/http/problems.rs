@@ -2,6 +2,7 @@
 //! the cluster-wide problems. Some problems are known only to the node that has them: those with its disk, its
 //! memory, its certificates and its agents' effects (outgoing messages).
 
+mod damage;
 mod effects;
 
 use std::cmp::Ordering;
@@ -144,13 +145,17 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
     let counts = serving.agents.failing_reports().map(|failing| stale_counts(node, &failing, now));
     let streams = refused_streams(node, streams);
-    let single = [disk, memory, slow, timeouts, forms, replicas, streams, counts].into_iter().flatten();
+    let single =
+        [disk, stalled_tables(fleet), memory, slow, timeouts, forms, replicas, streams, counts].into_iter().flatten();
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
 /// The problems of this node's replicas. They are known even before the node serves requests.
 pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
-    stopped_replicas(fleet.name().as_str(), &fleet.stopped_replicas()).into_iter().collect()
+    let (mut stopped, damaged) = (fleet.stopped_replicas(), fleet.damaged_replicas());
+    stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
+    let damaged = damaged.iter().map(|replica| damage::of_replica(fleet, replica));
+    damaged.chain(stopped_replicas(fleet.name().as_str(), &stopped)).collect()
 }
 
 fn refused_streams(node: &str, streams: &StreamLimit) -> Option<Problem> {
@@ -220,7 +225,7 @@ fn leaderless_group(name: &str, members: &[&str], answering: usize, since: LogTi
         return problem(format!(
             "{name} has no leader, and answers no requests, although a majority of {nodes} is reachable: its \
              replicas on these nodes are stopped, or are electing a leader. See the other problems, and the logs of \
-             these nodes. Do not recover the group: its data is not lost"
+             these nodes. Unless replicas are damaged, do not recover the group: its data is not lost"
         ));
     }
     let message = format!(
@@ -261,8 +266,8 @@ fn long_drain(name: &str, drain: DrainProgress, now: SystemTime) -> Option<Probl
     let since = time(drain.since);
     let stalled = now.duration_since(since).ok().filter(|stalled| *stalled >= DRAIN_TIMEOUT)?;
     let message = format!(
-        "{name} is draining, and has had {} replicas left for {} min. Look for nodes that are unreachable or \
-         have a full disk, or cancel the drain",
+        "{name} is draining, and has had {} replicas left for {} min. Unless a large shard is being copied, look for \
+         nodes that are unreachable or have a full disk, or cancel the drain",
         drain.replicas,
         stalled.as_secs() / 60
     );
@@ -320,17 +325,33 @@ fn low_memory(node: &str, usage: &Usage) -> Option<Problem> {
     let (used, limit) = (usage.memory?, usage.memory_limit?);
     let percent = used.saturating_mul(100) / limit.max(1);
     let severity = if percent < CRITICAL_MEMORY_PERCENT { Severity::Warning } else { Severity::Critical };
-    let data = usage.data.map(|bytes| format!(", and has {} of data", Size(bytes))).unwrap_or_default();
+    let data = usage.data.map(|bytes| format!(", and has {} of data in it", Size(bytes))).unwrap_or_default();
+    let lower = if usage.tables.is_some() { "lower --max-memory, " } else { "" };
     let message = format!(
         "{node} uses {percent} % of its {} of memory{data}. The system kills a node that runs out of memory: give \
-         {node} more memory, add nodes, or delete data. To refuse writes in time, set --max-data",
+         {node} more memory, {lower}add nodes, or delete data. To refuse writes in time, set --max-data",
         Size(limit)
     );
     (percent >= HIGH_MEMORY_PERCENT).then(|| Problem::new(severity, "memory_low", node, message))
 }
 
 fn full_node(full: &FullNode) -> Problem {
-    Problem::new(Severity::Critical, "data_full", &full.name, full.to_string())
+    let code = if full.lacks_disk() { "disk_nearly_full" } else { "data_full" };
+    Problem::new(Severity::Critical, code, &full.name, full.to_string())
+}
+
+fn stalled_tables(fleet: &Fleet) -> Option<Problem> {
+    let (node, stalled) = (fleet.name().as_str(), fleet.store().table_stats()?.stalled);
+    let with_group = |(replica, reason)| Some((fleet.store().replica(replica)?.group, reason));
+    let stalled: Vec<(String, String)> = stalled.into_iter().filter_map(with_group).collect();
+    let groups: Vec<&str> = stalled.iter().map(|(group, _)| group.as_str()).collect();
+    let message = format!(
+        "{node} cannot maintain the tables of {}, so new data may stay in memory, and deleted data on the disk. Free \
+         some disk space, or raise the limit on open files; the node keeps retrying. Reason for the first table: {}",
+        named(&groups),
+        stalled.first()?.1
+    );
+    Some(Problem::new(Severity::Warning, "table_stalled", node, message))
 }
 
 fn faulty_disk(fault: &DiskFault) -> Problem {

@@ -58,6 +58,7 @@ async fn sample(shared: &Shared, files: WatchedFiles) {
         let measure =
             move || (usage(files.data_dir.as_deref()), is_due.then(|| certificate_expiries(&files.certificates)));
         let (mut usage, certificates) = run_blocking(measure).await;
+        usage.tables = shared.fleet().and_then(|fleet| fleet.store().table_stats());
         if let Ok(serving) = shared.serving() {
             usage.data = Some(meter.measure(&serving.kv).await);
             metrics::gauge!("dist_agent_idempotency_bytes").set(meter.idempotency_records().0 as f64);

@@ -30,7 +30,7 @@ pub(crate) struct Totals {
 /// The samples of a node.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    before: Option<(u64, Totals, Option<Duration>)>,
+    before: Option<(u64, Totals, Usage)>,
     kept: VecDeque<Sample>,
     /// The histogram of sync latencies for each of the last [`SYNCS_KEPT`] samples.
     sync_times: VecDeque<TimeCounts>,
@@ -43,7 +43,7 @@ impl History {
     /// Adds a sample with the difference between `totals` and the previous totals. The first call adds no sample, and
     /// only stores the totals as the baseline.
     pub(crate) fn add(&mut self, number: u64, totals: Totals, usage: &Usage) {
-        if let Some((before, earlier, cpu)) = self.before.take() {
+        if let Some((before, earlier, Usage { cpu, tables, .. })) = self.before.take() {
             let passed = STEP.as_secs_f64() * number.saturating_sub(before).max(1) as f64;
             let cpu = usage.cpu.zip(cpu).map(|(now, then)| now.saturating_sub(then).as_secs_f64() / passed);
             let sync_times = difference(&totals.sync_times, &earlier.sync_times);
@@ -52,6 +52,7 @@ impl History {
                 self.sync_times.pop_front();
             }
             let log_bytes = totals.log_bytes.zip(earlier.log_bytes).map(|(now, then)| now.saturating_sub(then));
+            let (tables, earlier_tables) = (usage.tables.as_ref(), tables.unwrap_or_default());
             self.kept.push_back(Sample {
                 at: number,
                 types: counts_since(&totals.types, &earlier.types).iter().map(type_sample).collect(),
@@ -61,12 +62,16 @@ impl History {
                 disk_size: usage.disk.map(|disk| disk.size),
                 log_bytes,
                 sync_p99_ms: quantile_ms(&sync_times, 0.99),
+                max_memory: tables.map(|tables| tables.max_memory_bytes),
+                table_bytes: tables.map(|tables| tables.disk_bytes),
+                cache_hits: tables.map(|tables| tables.cache_hits.saturating_sub(earlier_tables.cache_hits)),
+                cache_misses: tables.map(|tables| tables.cache_misses.saturating_sub(earlier_tables.cache_misses)),
             });
             if self.kept.len() > KEPT {
                 self.kept.pop_front();
             }
         }
-        self.before = Some((number, totals, usage.cpu));
+        self.before = Some((number, totals, usage.clone()));
     }
 
     /// The number of the last sample.

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use batched_comm::tls;
-
-use super::memory_limit::memory_limit;
+use dist_agent_core::memory_limit::memory_limit;
+use rafted_value::TableStats;
 
 /// The resource usage of the process. A field is `None` if the system does not report it.
 #[derive(Debug, Clone, Default)]
@@ -20,6 +20,8 @@ pub(crate) struct Usage {
     pub(crate) data: Option<u64>,
     /// The disk with the node's data. Also `None` if the node keeps its data in memory.
     pub(crate) disk: Option<DiskSpace>,
+    /// `None` until the node has read its log, and if it keeps its data in memory.
+    pub(crate) tables: Option<TableStats>,
 }
 
 /// The free space and the size of a disk, in bytes.
@@ -40,7 +42,7 @@ pub(crate) struct CertificateExpiry {
 /// Returns the current resource usage of the process, without the size of its data. This may block on the disk.
 pub(crate) fn usage(data_dir: Option<&Path>) -> Usage {
     let memory = memory().map(|(resident, _)| resident);
-    Usage { cpu: cpu(), memory, memory_limit: memory_limit(), data: None, disk: data_dir.and_then(disk) }
+    Usage { cpu: cpu(), memory, memory_limit: memory_limit(), disk: data_dir.and_then(disk), ..Usage::default() }
 }
 
 /// Returns when each certificate expires. Unreadable certificates are skipped, because that error is logged elsewhere.
@@ -128,6 +130,12 @@ fn max_files() -> Option<u64> {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_systemd_unit_does_not_hide_the_memory_of_the_machine() {
+        let unit = include_str!("../../../deploy/dist-agent.service");
+        assert_eq!(unit.lines().find(|line| line.starts_with("ProcSubset=")), None);
+    }
 
     #[test]
     fn the_process_and_the_disk_are_there() {

@@ -283,6 +283,7 @@ mod tests {
             assert_eq!(format!("{by_file:?}"), format!("{by_flag:?}"), "{name}");
         }
         assert_eq!(read("max-data = '4GiB'", "--name n1 --memory").unwrap().max_data, Some(4 << 30));
+        assert_eq!(read("max-memory = '1MiB'", "--name n1 --memory").unwrap().max_memory(), 1 << 20);
     }
 
     #[test]

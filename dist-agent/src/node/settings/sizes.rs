@@ -1,25 +1,17 @@
 //! Parses sizes on the command line, such as `512MiB` or `10GiB`.
 
 use dist_agent_core::config::AgentsConfig;
+use dist_agent_core::memory_limit::MIN_MAX_MEMORY_BYTES;
+pub(super) use dist_agent_core::node_support::size::size;
+
+pub(super) fn max_memory(given: &str) -> Result<u64, String> {
+    let allowed = Some(size(given)?).filter(|bytes| *bytes >= MIN_MAX_MEMORY_BYTES);
+    allowed.ok_or_else(|| "give at least 1MiB, or omit the setting to get a share of the machine's memory".to_owned())
+}
 
 pub(super) fn max_data(given: &str) -> Result<u64, String> {
     let bytes = size(given)?;
     AgentsConfig::default().with_max_data_bytes(bytes).map(|_| bytes).map_err(|error| error.to_string())
-}
-
-/// Reads a size, and returns it in bytes.
-pub(super) fn size(given: &str) -> Result<u64, String> {
-    let digits = given.find(|character: char| !character.is_ascii_digit()).unwrap_or(given.len());
-    let (number, unit) = given.split_at(digits);
-    let unit = match unit {
-        "MiB" => Some(1 << 20),
-        "GiB" => Some(1 << 30),
-        _ => None,
-    };
-    let (Some(unit), Ok(number)) = (unit, number.parse::<u64>()) else {
-        return Err(format!("{given:?} is not a number with MiB or GiB"));
-    };
-    number.checked_mul(unit).ok_or_else(|| format!("{given:?} is too large"))
 }
 
 #[cfg(test)]

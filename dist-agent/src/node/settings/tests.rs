@@ -69,6 +69,7 @@ fn wrong_flags_are_usage_errors() {
         "--name n1 --memory --tick-interval 1",
         "--name n1 --memory --tick-interval 99999999999999999999h",
         "--name n1 --memory --max-data 0MiB",
+        "--name n1 --memory --max-memory 0MiB",
         "--name n1 --memory --replicas 4",
         "--name n/1 --memory",
         "--name n1 --memory --listen nowhere",

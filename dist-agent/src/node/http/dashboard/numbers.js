@@ -82,6 +82,17 @@ export function recent(row) {
 
 export const latest = ({ nodes }, node) => [...(nodes.get(node)?.values() ?? [])].at(-1);
 
+/** The number of samples in a minute. */
+const CACHE_SAMPLES = 30;
+
+/** The share of a node's recent reads from its tables that the cache has answered; null without reads. */
+export function cacheHits({ nodes }, node) {
+	const samples = [...(nodes.get(node)?.values() ?? [])].slice(-CACHE_SAMPLES);
+	const total = (field) => samples.reduce((all, sample) => all + (sample[field] ?? 0), 0);
+	const reads = total("cache_hits") + total("cache_misses");
+	return reads ? total("cache_hits") / reads : null;
+}
+
 /** The agent types that got requests. */
 export function types({ nodes }) {
 	const samples = [...nodes.values()].flatMap((all) => [...all.values()]);

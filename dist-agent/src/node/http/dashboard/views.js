@@ -104,6 +104,19 @@ const nodeTable = (isWhole = true, only = "") => known(NODES, ({ nodes, stale })
 	];
 });
 
+const storage = (only = "") => card("Memory and disk", "", known(NODES, ({ nodes }) => {
+	const shown = nodes.filter((node) => LEVELS[node.state] !== "critical" && (!only || node.name === only));
+	const row = ({ name }) => ({ ...n.latest(state.numbers, name), name, hits: n.cacheHits(state.numbers, name) });
+	return table("Memory and disk", [
+		text("node", ({ name }) => p.nodeName(name), "name"),
+		number("memory", n.bytes),
+		extra(number("max memory", n.bytes, "max_memory")),
+		number("tables", n.bytes, "table_bytes"),
+		extra(number("disk free", n.bytes, "disk_free")),
+		number("cache hits", n.percent, "hits"),
+	], shown.map(row), note("Only reachable nodes report these numbers."));
+}));
+
 const eventList = (most = Infinity, about = "") => known(EVENTS, ({ events }) => {
 	const its = events.filter((event) => !about || Object.values(event).includes(about));
 	const row = (event) => h("li", { key: event.id }, h("time", n.clock(event.time)), n.sentence(event));
@@ -124,6 +137,8 @@ const quotaTable = (rows) => table("Quotas", [
 	text("quota", ({ quota }) => link(quota, "agents", quota)),
 	number("agents", n.count, "count"),
 	number("limit", (limit) => limit?.toLocaleString("en") ?? "none", "limit"),
+	extra(number("size", (bytes) => bytes == null ? "" : n.bytes(bytes), "bytes")),
+	extra(number("size limit", (bytes) => bytes == null ? "none" : n.bytes(bytes), "max_bytes")),
 	extra(number("rate limit", (rate) => rate ?? "none", "rate_limit")),
 	{ cell: quotaAction },
 ], rows, undefined, ({ quota }) => quota);
@@ -297,9 +312,10 @@ const VIEWS = {
 	keyspaces0: spaces,
 	keyspaces1: keyspace,
 	keys2: oneKey,
-	nodes0: () => card("Nodes", "", nodeTable()),
+	nodes0: () => [card("Nodes", "", nodeTable()), storage()],
 	nodes1: (name) => [
 		card("Node", "", nodeTable(true, name)),
+		storage(name),
 		charts("", name),
 		card("Events", "", eventList(Infinity, name)),
 	],

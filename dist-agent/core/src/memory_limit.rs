@@ -9,9 +9,25 @@
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+/// The smallest setting for the memory of a node.
+pub const MIN_MAX_MEMORY_BYTES: u64 = 1 << 20;
+
+/// The memory of a node on a system that does not report its memory.
+const FALLBACK_BYTES: u64 = 2 << 30;
+
 /// Returns the memory that this process may use, in bytes. Returns `None` on systems other than Linux.
-pub(crate) fn memory_limit() -> Option<u64> {
+pub fn memory_limit() -> Option<u64> {
     limit_in(Path::new("/"))
+}
+
+/// Returns the default for the memory of a node, in bytes.
+pub fn default_max_memory() -> u64 {
+    default_of(memory_limit(), machine_memory(Path::new("/")))
+}
+
+/// A cgroup usually holds only the node and the system's cache of its files. A machine also runs other programs.
+fn default_of(limit: Option<u64>, machine: Option<u64>) -> u64 {
+    limit.map_or(FALLBACK_BYTES, |bytes| if limit == machine { bytes / 2 } else { bytes / 4 * 3 })
 }
 
 /// The version of a cgroup hierarchy.
@@ -33,10 +49,13 @@ struct Mount {
 /// Returns the memory limit. `system` is the root directory, which contains `proc` and the mount points.
 fn limit_in(system: &Path) -> Option<u64> {
     let text = |file: &str| read(&system.join(file));
-    let machine = field(&text("proc/meminfo"), "MemTotal:").map(|kibibytes| kibibytes.saturating_mul(1_024));
     let (cgroups, mounts) = (text("proc/self/cgroup"), text("proc/self/mountinfo"));
     let of_cgroups = mounts.lines().filter_map(Mount::parse).filter_map(|mount| mount.limit(system, &cgroups));
-    of_cgroups.chain(machine).min()
+    of_cgroups.chain(machine_memory(system)).min()
+}
+
+fn machine_memory(system: &Path) -> Option<u64> {
+    field(&read(&system.join("proc/meminfo")), "MemTotal:").map(|kibibytes| kibibytes.saturating_mul(1_024))
 }
 
 impl Mount {
@@ -140,9 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn the_systemd_unit_does_not_hide_the_memory_of_the_machine() {
-        let unit = include_str!("../../../deploy/dist-agent.service");
-        assert_eq!(unit.lines().find(|line| line.starts_with("ProcSubset=")), None);
+    fn a_node_takes_three_quarters_of_a_cgroup_or_half_of_a_machine() {
+        assert_eq!(default_of(Some(512 << 20), Some(MACHINE)), 384 << 20);
+        assert_eq!(default_of(Some(512 << 20), None), 384 << 20);
+        assert_eq!(default_of(Some(MACHINE), Some(MACHINE)), MACHINE / 2);
+        assert_eq!(default_of(None, None), FALLBACK_BYTES);
     }
 
     #[test]

@@ -1,0 +1,120 @@
+//! Keeps a *reserve* of free space on a node's disk. Deleting data needs space too: first in the log, and then to
+//! rewrite a table without the deleted rows. So the cluster must refuse new data before the disk is really full.
+//!
+//! ```text
+//!   has room --- less free than the reserve ---> nearly full --- 125 % of the reserve free ---> has room
+//! ```
+
+use std::fmt;
+
+use raft_fleet::{Fleet, NodeInfo};
+use rafted_value::TableStats;
+
+use super::{MEASURE_INTERVAL, Size, numbers, own_info, publish};
+
+/// The attribute that a node has while its disk is nearly full, as `FREE/NEEDED`.
+const ATTRIBUTE: &str = "agents.full.disk";
+
+/// The part of the reserve that is for the log: two of its files.
+const LOG_RESERVE_BYTES: u64 = 128 << 20;
+
+/// A disk has room again when this percentage of the reserve is free.
+const ROOM_PERCENT: u64 = 125;
+
+/// A number is published again when it has changed by `1 / PUBLISHED_CHANGE`, because all nodes receive each update.
+const PUBLISHED_CHANGE: u64 = 16;
+
+/// A disk that is nearly full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct FullDisk {
+    free: u64,
+    /// The free bytes at which the disk has room again.
+    needed: u64,
+}
+
+/// Returns the bytes that must stay free. Two tables may be rewritten at the same time. The copies are never larger
+/// than all tables together, so a single table can fill almost half of a small disk.
+pub fn disk_reserve(tables: &TableStats) -> u64 {
+    (tables.largest_bytes * 2).min(tables.disk_bytes) + LOG_RESERVE_BYTES
+}
+
+/// Publishes whether this node's disk is nearly full.
+pub(super) async fn follow(fleet: Fleet) {
+    let mut published = own_info(&fleet).as_ref().and_then(FullDisk::of);
+    loop {
+        tokio::time::sleep(MEASURE_INTERVAL).await;
+        let Some((free, tables)) = fleet.store().free_disk_bytes().await.zip(fleet.store().table_stats()) else {
+            continue;
+        };
+        let reserve = disk_reserve(&tables);
+        let next = to_publish(published, free, reserve);
+        match (published, next) {
+            _ if next == published => continue,
+            (None, _) => tracing::warn!(free, reserve, "this node's disk is nearly full: the cluster refuses new data"),
+            (_, None) => tracing::info!(free, reserve, "this node's disk has room for data again"),
+            _ => {}
+        }
+        let text = next.map(|FullDisk { free, needed }| format!("{free}/{needed}"));
+        if publish(&fleet, [(ATTRIBUTE, text.as_deref())]).await {
+            published = next;
+        }
+    }
+}
+
+/// Returns `None` if the disk has room. `published` is the previous result.
+fn to_publish(published: Option<FullDisk>, free: u64, reserve: u64) -> Option<FullDisk> {
+    let now = FullDisk { free, needed: reserve * ROOM_PERCENT / 100 };
+    let is_close = |old: u64, new: u64| old.abs_diff(new) <= old / PUBLISHED_CHANGE;
+    match published {
+        None => (free < reserve).then_some(now),
+        Some(_) if free >= now.needed => None,
+        Some(old) if is_close(old.free, free) && is_close(old.needed, now.needed) => published,
+        Some(_) => Some(now),
+    }
+}
+
+impl FullDisk {
+    pub(super) fn of(node: &NodeInfo) -> Option<Self> {
+        numbers(node, ATTRIBUTE).map(|(free, needed)| Self { free, needed })
+    }
+
+    /// Idempotency keys of writes that grow no value may use the reserve, except for one file of the log.
+    pub(super) fn has_room_for_records(self) -> bool {
+        self.free > LOG_RESERVE_BYTES / 2
+    }
+}
+
+impl fmt::Display for FullDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} are free, and the node needs {} for its log and to rewrite its files. Free some space, enlarge the \
+             disk, delete keys, or end agents",
+            Size(self.free),
+            Size(self.needed)
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_holds_copies_of_two_tables() {
+        for (largest, all, copies) in [(0, 0, 0), (10, 10, 10), (10, 13, 13), (10, 900, 20)] {
+            let mut tables = TableStats::default();
+            (tables.largest_bytes, tables.disk_bytes) = (largest, all);
+            assert_eq!(disk_reserve(&tables), LOG_RESERVE_BYTES + copies);
+        }
+    }
+
+    #[test]
+    fn a_disk_is_nearly_full_from_its_reserve_until_a_quarter_more_is_free() {
+        let mut published = None;
+        for (free, shown) in [(100, None), (99, Some(99)), (95, Some(99)), (124, Some(124)), (125, None), (100, None)] {
+            published = to_publish(published, free, 100);
+            assert_eq!(published.map(|disk| disk.free), shown, "{free} bytes");
+        }
+    }
+}
