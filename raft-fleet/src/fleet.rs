@@ -53,8 +53,6 @@ const REACHED_FOR: Duration = Duration::from_secs(15);
 /// The timeout for a change to groups or nodes. Such changes are rare. A change is retried until this timeout, and is
 /// applied only once.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// [`Fleet::drain`] returns an error if the drain makes no progress for this long.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running node of a cluster.
@@ -482,7 +480,8 @@ impl Fleet {
     /// cannot join again with the same data directory.
     ///
     /// Returns when the node has left. If the drain makes no progress for two minutes, this returns an error, and the
-    /// drain continues; [`NodeInfo::drain`] shows its progress.
+    /// drain continues; [`NodeInfo::drain`] shows its progress. While a replica is being copied, the limit is
+    /// [`MAX_COPY_WAIT`](crate::limits::MAX_COPY_WAIT) instead.
     pub fn drain<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), NodeError>> + Send {
         async move {
             self.begin_drain(name).await?;
@@ -517,11 +516,11 @@ impl Fleet {
             let mut seen = None;
             loop {
                 let changed = self.node().view.wait(|cluster| left(cluster, seen));
-                match tokio::time::timeout(DRAIN_TIMEOUT, changed).await {
+                match self.unless_drain_stalls(name, changed).await {
                     Ok(Ok(None)) => return Ok(()),
                     Ok(Ok(progress)) => seen = progress,
                     Ok(Err(cancelled)) => return Err(cancelled),
-                    Err(_) => return Err(still_draining(seen.map_or(0, |drain| drain.replicas), DRAIN_TIMEOUT)),
+                    Err(waited) => return Err(still_draining(seen.map_or(0, |drain| drain.replicas), waited)),
                 }
             }
         }

@@ -207,6 +207,18 @@ pub struct StoppedReplica {
     pub reason: String,
 }
 
+/// A replica on this node whose files are damaged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DamagedReplica {
+    /// The name of the group.
+    pub group: String,
+    /// A description of the damage.
+    pub reason: String,
+    /// Whether the replica was deleted, because its group no longer needs it.
+    pub is_deleted: bool,
+}
+
 /// A disk that hangs or has failed, as its node has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

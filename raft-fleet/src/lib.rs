@@ -73,6 +73,7 @@ pub mod limits {
     pub use crate::fleet::{MAX_ATTRIBUTES_BYTES, MAX_GROUP_NAME_BYTES, MAX_INITIAL_VALUE_BYTES};
     pub use crate::leave_work::{MAX_WORK_BEFORE_DRAINED, MAX_WORK_BEFORE_SHUTDOWN};
     pub use crate::recovery::MAX_PLANNED_GROUPS;
+    pub use crate::recovery::redundancy::MAX_COPY_WAIT;
 }
 
 // Programs may also import these names from the crate's root. Their docs are in the modules above.

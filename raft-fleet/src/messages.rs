@@ -174,7 +174,7 @@ messages! {
     }
 
     /// The reply to `AskHeld`. It lists the requested replicas that are in the node's data directory, whether they are
-    /// running or not. A requested replica that is not listed is lost permanently.
+    /// running or not. A requested replica that is not listed is lost or damaged, and must be replaced.
     pub(crate) struct Held {
         pub(crate) node_id: u64,
         pub(crate) replicas: Vec<u64>,

@@ -117,7 +117,7 @@ messages! {
         Unreachable,
         /// Its node has been unreachable for so long that the cluster is replacing the node's replicas.
         Dead,
-        /// Its node answers, but does not have the replica.
+        /// Its node answers, but does not have the replica, or the replica is damaged.
         Missing,
         /// Its node was removed from the cluster, or has lost its data directory.
         Gone,

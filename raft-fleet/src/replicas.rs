@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rafted_value::{
     ClusterTag, GroupConfig, InitializeError, LogTime, Member, RecoveryPlan as LogRecoveryPlan, ReplicaId, ReplicaSpec,
-    Role, Store, StoredReplica, Transport, UntypedReplica, ValueFactory, messages,
+    Role, StartError, Store, StoredReplica, Transport, UntypedReplica, ValueFactory, messages,
 };
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::cluster::replica_report::LogEnd;
 use crate::cluster::{CLUSTER_GROUP, InitialValue, is_set_aside};
@@ -39,7 +40,6 @@ messages! {
 pub(crate) struct Hosted {
     pub(crate) replica: UntypedReplica,
     pub(crate) type_name: Arc<str>,
-    pub(crate) after: Option<LogEnd>,
 }
 
 impl Hosted {
@@ -76,8 +76,12 @@ impl Hosted {
 
 /// Why a replica could not be created, started or removed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct ReplicaError(String);
+pub(crate) enum ReplicaError {
+    #[error("{0}")]
+    Damaged(String),
+    #[error("{0}")]
+    Other(String),
+}
 
 /// The total number of permits of the semaphore `Replicas::changing`. Each starting replica takes one permit. The total
 /// is so large that starting replicas never use up all permits.
@@ -87,6 +91,8 @@ const START_LOCKS: usize = 64;
 /// [`Replicas::awake`] scans all replicas once in this many calls. The calls in between check only the replicas that
 /// are recorded as awake.
 const CALLS_PER_SCAN: u64 = 30;
+/// How long a damaged replica is still listed after its deletion, so that an operator learns of the faulty disk.
+const DAMAGE_LISTED_FOR: Duration = Duration::from_secs(600);
 
 /// All replicas of this node.
 pub(crate) struct Replicas {
@@ -114,6 +120,10 @@ pub(crate) struct Replicas {
     watchers: Mutex<JoinSet<()>>,
     /// The replicas that have failed, each with the reason. An entry stays until its replica starts or is removed.
     failures: Mutex<BTreeMap<ReplicaId, ReplicaFailure>>,
+    /// The damaged replicas that were deleted lately, each with the time of its deletion.
+    past_damage: Mutex<Vec<(Instant, ReplicaFailure)>>,
+    /// Is notified when a replica has stopped, or has failed to start.
+    pub(crate) ended: Arc<Notify>,
 }
 
 /// A replica that failed to start, or has stopped unexpectedly.
@@ -122,6 +132,8 @@ pub(crate) struct ReplicaFailure {
     pub(crate) group: String,
     pub(crate) incarnation: u64,
     pub(crate) reason: String,
+    /// Whether the replica's files are damaged. It is then replaced instead of restarted (`groups/damage.rs`).
+    pub(crate) is_damaged: bool,
 }
 
 #[derive(Default)]
@@ -178,6 +190,8 @@ impl Replicas {
             awake_calls: AtomicU64::new(0),
             watchers: Mutex::default(),
             failures: Mutex::default(),
+            past_damage: Mutex::default(),
+            ended: Arc::default(),
         }
     }
 
@@ -287,7 +301,9 @@ impl Replicas {
         let stored = self.stored_as(id).ok_or_else(|| failed(format!("replica {id} is not stored here")))?;
         let (group, incarnation) = (stored.group.clone(), stored.incarnation);
         let hosted = self.open(stored).await.inspect_err(|error| {
-            self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason: error.to_string() });
+            let (reason, is_damaged) = (error.to_string(), matches!(error, ReplicaError::Damaged(_)));
+            self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged });
+            self.ended.notify_one();
         })?;
         self.failures.lock().remove(&id);
         if !self.insert(hosted.clone()) {
@@ -318,15 +334,20 @@ impl Replicas {
             config: self.config.clone(),
             is_alone: false,
         };
-        let replica = UntypedReplica::start(&self.store, spec, factory, transport.clone()).await.map_err(failed)?;
-        Ok(Hosted { replica, type_name: detail.type_name.into(), after: detail.after })
+        let started = UntypedReplica::start(&self.store, spec, factory, transport.clone()).await;
+        let replica = started.map_err(|error| match error {
+            // A node cannot register without its replica of the cluster group, so it cannot get that one replaced.
+            StartError::Damaged { reason, .. } if !is_cluster => ReplicaError::Damaged(reason),
+            error => failed(error),
+        })?;
+        Ok(Hosted { replica, type_name: detail.type_name.into() })
     }
 
     /// Adds a running replica. Returns `false` if the node is shutting down: the caller must then stop the replica.
     fn insert(&self, hosted: Hosted) -> bool {
         let id = hosted.id();
         let mut changes = hosted.replica.status_changes();
-        let dirty = self.dirty.clone();
+        let (dirty, ended) = (self.dirty.clone(), self.ended.clone());
         let (woken, awake) = (dirty.clone(), self.awake.clone());
         hosted.replica.on_wake(move || {
             awake.lock().insert(id);
@@ -351,6 +372,7 @@ impl Replicas {
                 dirty.mark(id);
             }
             dirty.mark(id);
+            ended.notify_one();
         });
         true
     }
@@ -361,10 +383,17 @@ impl Replicas {
         if let Some(hosted) = self.withdraw(id) {
             hosted.replica.shutdown().await;
         }
-        if self.stored_as(id).is_some() {
-            self.store.remove_replica(id).await.map_err(failed)?;
+        if self.stored_as(id).is_some()
+            && let Err(error) = self.store.remove_replica(id).await
+        {
+            if self.stored_as(id).is_some() {
+                return Err(failed(error));
+            }
+            // The file may have been missing. If it exists, the node's next start removes it.
+            tracing::warn!(replica = %id, %error, "a file of a deleted replica was not removed");
         }
-        self.failures.lock().remove(&id);
+        let damage = self.failures.lock().remove(&id).filter(|failure| failure.is_damaged);
+        self.past_damage().extend(damage.map(|failure| (Instant::now(), failure)));
         self.dirty.mark(id);
         Ok(())
     }
@@ -428,13 +457,38 @@ impl Replicas {
         for id in all.filter(|hosted| hosted.replica.has_stopped()).map(|hosted| hosted.id()) {
             if let Some(hosted) = self.withdraw(id) {
                 let reason = "the replica has stopped and will be restarted; see this node's log".to_owned();
-                let failure =
-                    ReplicaFailure { group: hosted.group().to_owned(), incarnation: hosted.incarnation(), reason };
-                self.failures.lock().insert(id, failure);
+                let (group, incarnation) = (hosted.group().to_owned(), hosted.incarnation());
+                self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: false });
                 hosted.replica.shutdown().await;
             }
             self.dirty.mark(id);
         }
+    }
+
+    /// Stops the replicas whose tables are damaged, and records their failures. Their data stays.
+    pub(crate) async fn stop_damaged(&self) {
+        let damaged = self.store.table_stats().map(|stats| stats.damaged).unwrap_or_default();
+        for (id, reason) in damaged.into_iter().filter(|(id, _)| !self.is_damaged(*id)) {
+            let Ok(_permit) = self.changing.acquire_many(ALL_PERMITS).await else { return };
+            let Some(StoredReplica { group, incarnation, .. }) = self.stored_as(id) else { continue };
+            tracing::error!(group, replica = %id, reason, "replica is damaged; asking its group to replace it");
+            self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: true });
+            if let Some(hosted) = self.withdraw(id) {
+                hosted.replica.shutdown().await;
+            }
+            self.dirty.mark(id);
+        }
+    }
+
+    pub(crate) fn is_damaged(&self, id: ReplicaId) -> bool {
+        self.failures.lock().get(&id).is_some_and(|failure| failure.is_damaged)
+    }
+
+    /// Locks the list of the damaged replicas that were deleted within [`DAMAGE_LISTED_FOR`].
+    pub(crate) fn past_damage(&self) -> MutexGuard<'_, Vec<(Instant, ReplicaFailure)>> {
+        let mut past = self.past_damage.lock();
+        past.retain(|(deleted, _)| deleted.elapsed() < DAMAGE_LISTED_FOR);
+        past
     }
 
     /// Returns the replicas that failed to start or have stopped unexpectedly, with the reasons.
@@ -464,7 +518,7 @@ impl Replicas {
 }
 
 fn failed(error: impl std::fmt::Display) -> ReplicaError {
-    ReplicaError(error.to_string())
+    ReplicaError::Other(error.to_string())
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::error::NodeFailure;
 use crate::failover::leader_failover::fail_over_silent_nodes;
 use crate::failover::leaderless_monitor::report_leaderless_groups;
 use crate::groups::creation::{found_groups, initialize_groups};
+use crate::groups::damage::report_damage;
 use crate::groups::reconciler::reconcile;
 use crate::groups::replica_gc::clean_up;
 use crate::hibernation::{check_leaders, put_to_sleep, wake_groups};
@@ -42,6 +43,7 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "leaderless groups", node, report_leaderless_groups);
     supervise(tasks, &name, "draining", node, report_drain);
     supervise(tasks, &name, "replica restart", node, restart_stopped_replicas);
+    supervise(tasks, &name, "damage", node, report_damage);
     supervise(tasks, &name, "seeds", node, |node| async move { node.joining.seeds.run().await });
     supervise(tasks, &name, "failover", node, fail_over_silent_nodes);
     supervise(tasks, &name, "own disk", node, watch_own_disk);

@@ -5,16 +5,19 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
-use super::Fleet;
+use super::{ADMIN_TIMEOUT, Fleet};
 use crate::cluster::CLUSTER_GROUP;
 use crate::config::FleetConfig;
-use crate::info::{DiskFault, StoppedReplica};
-use crate::recovery::redundancy::{GroupReplicas, all_replicas};
+use crate::info::{DamagedReplica, DiskFault, StoppedReplica};
+use crate::recovery::redundancy::{GroupReplicas, MAX_COPY_WAIT, ReplicaProblem, all_replicas};
 use crate::recovery::survey::ask_members;
+use crate::replicas::ReplicaFailure;
 
 /// The pause between two surveys. A *survey* asks the nodes for the state of the groups that they lead. The pause gives
 /// replicas time to catch up, and groups time to elect leaders.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
+/// [`Fleet::drain`] returns an error if the drain makes no progress for this long, and no replica is being copied.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Fleet {
     /// The settings with which this node was started.
@@ -46,6 +49,8 @@ impl Fleet {
     /// Returns the replicas that should run on this node but do not, because they failed to start or stopped
     /// unexpectedly. They are sorted by group name. The node tries to restart them every ten seconds. Wait until the
     /// list is empty before you restart another node. Otherwise, the listed groups could lose their majorities.
+    ///
+    /// A [damaged](Fleet::damaged_replicas) replica is not restarted. It is listed until it has been replaced.
     pub fn stopped_replicas(&self) -> Vec<StoppedReplica> {
         let (node, view) = (self.node(), self.node().view.get());
         let belongs_here = |name: &str, incarnation| {
@@ -63,10 +68,48 @@ impl Fleet {
         stopped
     }
 
+    /// Returns this node's damaged replicas, including those that were deleted in the last ten minutes. If the other
+    /// replicas of a group have a majority, they replace a damaged one automatically. Until then, its files are kept.
+    pub fn damaged_replicas(&self) -> Vec<DamagedReplica> {
+        let replicas = &self.node().replicas;
+        let listed = |ReplicaFailure { group, reason, .. }, is_deleted| DamagedReplica { group, reason, is_deleted };
+        let kept = replicas.failures().into_iter().filter(|failure| failure.is_damaged);
+        let deleted = replicas.past_damage().clone().into_iter().map(|(_, failure)| listed(failure, true));
+        kept.map(|failure| listed(failure, false)).chain(deleted).collect()
+    }
+
     /// Returns the disks in the cluster that hang, or have failed in the last ten minutes, sorted by node. A disk hangs
     /// if a write to the log has waited for 5 s. Other nodes then take over the groups that its node leads.
     pub fn disk_faults(&self) -> Vec<DiskFault> {
         self.node().disk_faults.all()
+    }
+
+    /// Waits for `progress` in the drain of `node`. After a timeout, returns how long it has waited.
+    pub(super) async fn unless_drain_stalls<T>(
+        &self,
+        node: &str,
+        progress: impl Future<Output = T>,
+    ) -> Result<T, Duration> {
+        let is_copied = |group: &GroupReplicas| {
+            group.replicas.iter().any(|replica| replica.node == node)
+                && group.lacking().any(|(_, problem)| matches!(problem, ReplicaProblem::Copying { .. }))
+        };
+        let stalled = async {
+            let mut waited = Duration::ZERO;
+            loop {
+                tokio::time::sleep(DRAIN_TIMEOUT).await;
+                waited += DRAIN_TIMEOUT;
+                let groups = self.group_replicas(ADMIN_TIMEOUT).await.unwrap_or_default();
+                if waited >= MAX_COPY_WAIT || !groups.iter().any(is_copied) {
+                    return waited;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            progress = progress => Ok(progress),
+            waited = stalled => Err(waited),
+        }
     }
 
     async fn survey_replicas(&self, timeout: Duration) -> Option<Vec<GroupReplicas>> {

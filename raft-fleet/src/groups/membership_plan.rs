@@ -42,8 +42,8 @@ pub(crate) struct Replica {
     /// Whether the replica is available: its node answers, still uses the data directory `node_id`, and still has the
     /// replica.
     pub(crate) reachable: bool,
-    /// Whether the replica's node reports that it does not have the replica. A lost replica never comes back, so it
-    /// must be replaced.
+    /// Whether the replica's node reports that it does not have the replica, or that the replica is damaged. Such a
+    /// replica must be replaced.
     pub(crate) lost: bool,
     /// Whether its log is close to the leader's.
     pub(crate) caught_up: bool,

@@ -28,7 +28,7 @@ use crate::cluster::replica_report::LogEnd;
 use crate::cluster::{Answer, CLUSTER_GROUP, Command, Query};
 use crate::messages::{GroupMembers, Membership, Released, Stray};
 use crate::node_context::Node;
-use crate::replicas::{Hosted, Replicas};
+use crate::replicas::{Hosted, ReplicaMetadata, Replicas};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of groups in one `CleanedUp` command.
@@ -136,13 +136,14 @@ async fn check_all(node: &Node, doubted: &BTreeSet<ReplicaId>) -> BTreeSet<Repli
                 continue;
             }
         }
-        let Some(hosted) = node.replicas.get(stored.replica).filter(|hosted| is_doubtful(node, hosted)) else {
+        let hosted = node.replicas.get(stored.replica);
+        if !node.replicas.is_damaged(stored.replica) && !hosted.is_some_and(|hosted| is_doubtful(node, &hosted)) {
             continue;
-        };
-        let proves = |(position, members): (LogEnd, BTreeSet<u64>)| may_delete(&hosted, position, &members);
+        }
+        let proves = |(position, members): (LogEnd, BTreeSet<u64>)| may_delete(&stored, position, &members);
         let is_stray = doubted.contains(&stored.replica);
-        if own_members(&node.replicas, &hosted).into_iter().any(proves)
-            || ask_members(node, &hosted, is_stray).await.is_some_and(proves)
+        if own_members(&node.replicas, &stored).into_iter().any(proves)
+            || ask_members(node, &stored, is_stray).await.is_some_and(proves)
         {
             remove(node, stored.replica, &stored.group, "it is not a member of its group").await;
         } else {
@@ -171,9 +172,9 @@ fn is_doubtful(node: &Node, hosted: &Hosted) -> bool {
 
 /// Returns the committed memberships known to this node's other replicas of the same group. A committed membership can
 /// serve as a proof even if it is not the group's latest.
-fn own_members(replicas: &Replicas, hosted: &Hosted) -> Vec<(LogEnd, BTreeSet<u64>)> {
-    let others = replicas.all_of_group(hosted.group()).into_iter();
-    let others = others.filter(|other| other.id() != hosted.id() && other.incarnation() == hosted.incarnation());
+fn own_members(replicas: &Replicas, stored: &StoredReplica) -> Vec<(LogEnd, BTreeSet<u64>)> {
+    let others = replicas.all_of_group(&stored.group).into_iter();
+    let others = others.filter(|other| other.id() != stored.replica && other.incarnation() == stored.incarnation);
     let committed = others.filter_map(|other| {
         let members = other.replica.status().members;
         let position = members.position.filter(|_| members.committed)?;
@@ -184,13 +185,13 @@ fn own_members(replicas: &Replicas, hosted: &Hosted) -> Vec<(LogEnd, BTreeSet<u6
 }
 
 /// Asks the leader of the group for a committed membership.
-async fn ask_members(node: &Node, hosted: &Hosted, is_stray: bool) -> Option<(LogEnd, BTreeSet<u64>)> {
-    let group = hosted.group();
-    let stray = hosted.after.filter(|_| is_stray).map(|after| Stray { replica: hosted.id().get(), after });
-    let request = Membership { group: group.to_owned(), incarnation: hosted.incarnation(), stray };
+async fn ask_members(node: &Node, stored: &StoredReplica, is_stray: bool) -> Option<(LogEnd, BTreeSet<u64>)> {
+    let (group, after) = (stored.group.as_str(), metadata(stored)?.after);
+    let stray = after.filter(|_| is_stray).map(|after| Stray { replica: stored.replica.get(), after });
+    let request = Membership { group: group.to_owned(), incarnation: stored.incarnation, stray };
     let cached = node.leaders.get(group).unwrap_or_default();
     let mut asked: Vec<String> = cached.leader.into_iter().chain(cached.members).collect();
-    if hosted.is_cluster() {
+    if group == CLUSTER_GROUP {
         let view = node.view.get();
         asked.extend(view.voters(node.config.cluster_voters()).into_iter().map(str::to_owned));
     }
@@ -206,8 +207,12 @@ async fn ask_members(node: &Node, hosted: &Hosted, is_stray: bool) -> Option<(Lo
 }
 
 /// Whether a committed membership proves that the replica is not needed, and never will be.
-fn may_delete(hosted: &Hosted, position: LogEnd, members: &BTreeSet<u64>) -> bool {
-    is_proof(hosted.id().get(), hosted.after, position, members)
+fn may_delete(stored: &StoredReplica, position: LogEnd, members: &BTreeSet<u64>) -> bool {
+    metadata(stored).is_some_and(|metadata| is_proof(stored.replica.get(), metadata.after, position, members))
+}
+
+fn metadata(stored: &StoredReplica) -> Option<ReplicaMetadata> {
+    rafted_value::decode(&stored.detail).ok()
 }
 
 /// Whether a committed membership proves that a replica is not needed. `after` is the log position of the membership
@@ -220,10 +225,10 @@ fn is_proof(replica: u64, after: Option<LogEnd>, position: LogEnd, members: &BTr
 /// Handles a leader's message that one of this node's replicas was removed from its group. The proof is the committed
 /// membership whose log position is in the message.
 pub(crate) async fn released(node: &Node, released: Released) {
-    let Some(hosted) = ReplicaId::new(released.replica).and_then(|id| node.replicas.get(id)) else { return };
-    let is_same = hosted.group() == released.group && hosted.incarnation() == released.incarnation;
-    if is_same && may_delete(&hosted, released.position, &BTreeSet::new()) {
-        remove(node, hosted.id(), &released.group, "it has left its group").await;
+    let Some(stored) = ReplicaId::new(released.replica).and_then(|id| node.replicas.stored_as(id)) else { return };
+    let is_same = stored.group == released.group && stored.incarnation == released.incarnation;
+    if is_same && may_delete(&stored, released.position, &BTreeSet::new()) {
+        remove(node, stored.replica, &released.group, "it has left its group").await;
     }
 }
 

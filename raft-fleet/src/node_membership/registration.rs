@@ -236,6 +236,8 @@ async fn read_upgrade_state(node: &Node, timeout: Duration) -> Result<(), Comman
 async fn start_replicas(node: &Node) {
     let view = node.view.get();
     let stored = node.replicas.stored().into_iter().filter(|stored| is_current(&view, stored));
+    // A damaged replica is replaced instead (`groups/damage.rs`).
+    let stored = stored.filter(|stored| !node.replicas.is_damaged(stored.replica));
     let starts = stored.filter(|stored| node.replicas.get(stored.replica).is_none()).map(|stored| async move {
         match node.replicas.start(stored.replica).await {
             // Stop the replica if it became outdated while it was starting. The task that stops outdated replicas would

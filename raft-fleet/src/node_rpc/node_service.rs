@@ -169,13 +169,18 @@ fn last_start(node: &Node, from: &str, request: LastStart) -> KnownStart {
 fn wake(node: &Node, lost: &Lost) {
     let hosted = node.replicas.all_of_group(&lost.group).into_iter();
     let led = hosted.filter(|hosted| hosted.incarnation() == lost.incarnation);
-    for hosted in led.filter(|hosted| hosted.replica.status().role == Role::Leader && hosted.replica.is_asleep()) {
-        node.waking.push(hosted.id(), Instant::now(), false);
+    for hosted in led.filter(|hosted| hosted.replica.status().role == Role::Leader) {
+        if hosted.replica.is_asleep() {
+            node.waking.push(hosted.id(), Instant::now(), false);
+        }
+        // Make the reconciler check the group now.
+        node.replicas.dirty.mark(hosted.id());
     }
 }
 
 fn held(node: &Node, mut replicas: Vec<u64>) -> Held {
-    replicas.retain(|&id| ReplicaId::new(id).and_then(|id| node.replicas.stored_as(id)).is_some());
+    let is_usable = |id| node.replicas.stored_as(id).is_some() && !node.replicas.is_damaged(id);
+    replicas.retain(|&id| ReplicaId::new(id).is_some_and(is_usable));
     Held { node_id: node.start.node_id, replicas }
 }
 

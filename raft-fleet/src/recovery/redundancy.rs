@@ -3,9 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use crate::cluster::{CLUSTER_GROUP, CLUSTER_INCARNATION, Cluster, GroupPhase};
 use crate::messages::{MembersSeen, StoppedAt};
+
+/// How long a caller waits for a replica that is [copying](ReplicaProblem::Copying), but gets no further entries. A
+/// large snapshot takes minutes, and its entries count only at its end. The copy itself has no time limit.
+pub const MAX_COPY_WAIT: Duration = Duration::from_secs(30 * 60);
 
 /// The replicas of a group, as its leader sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]

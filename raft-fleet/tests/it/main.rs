@@ -10,6 +10,7 @@ mod bootstrap;
 mod clients;
 mod clocks;
 mod cluster_recovery;
+mod damage;
 mod draining;
 mod events;
 mod example;

@@ -12,11 +12,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use raft_fleet::limits::MAX_COPY_WAIT;
 use raft_fleet::{ReplicaProblem, StoppedReplica};
 
 /// A replica is *missing* while its group cannot rely on it. If all missing replicas are stalled for this long, the
 /// node counts as ready anyway. Without this timeout, a cluster that cannot repair itself would be down forever. The
-/// timeout is longer than it takes to copy one shard.
+/// timeout does not run while a replica is being copied, for up to [`MAX_COPY_WAIT`].
 pub(crate) const NO_PROGRESS_FOR: Duration = Duration::from_secs(60);
 
 /// The maximum number of groups that a message names.
@@ -29,6 +30,8 @@ pub(crate) struct Readiness {
     caught_up: BTreeSet<String>,
     /// The best progress so far; `None` before the first check.
     progress: Option<CopyProgress>,
+    /// The last check that found a replica being copied.
+    copied_at: Option<Instant>,
 }
 
 /// The best progress that the missing replicas have made in catching up.
@@ -68,9 +71,13 @@ impl Readiness {
         }
         let copied = |lack: &ReplicaProblem| if let ReplicaProblem::Copying { entries } = lack { *entries } else { 0 };
         let entries = lacking.iter().flatten().map(|(_, lack)| copied(lack)).sum();
+        if lacking.iter().flatten().any(|(_, lack)| matches!(lack, ReplicaProblem::Copying { .. })) {
+            self.copied_at = Some(now);
+        }
         match &self.progress {
             Some(best) if count > best.fewest || (count == best.fewest && entries <= best.most_entries) => {
-                if now.saturating_duration_since(best.since) >= NO_PROGRESS_FOR {
+                let since = self.copied_at.map_or(best.since, |at| at.clamp(best.since, best.since + MAX_COPY_WAIT));
+                if now.saturating_duration_since(since) >= NO_PROGRESS_FOR {
                     tracing::warn!(
                         lacking = count,
                         "no missing replica has made progress for {NO_PROGRESS_FOR:?}; the node counts as ready anyway"
@@ -137,7 +144,7 @@ mod tests {
         // node is ready.
         type Row = (u64, Option<Vec<Option<ReplicaProblem>>>, bool);
         let stopped = Some(ReplicaProblem::Stopped);
-        let table: [(&str, Vec<Row>); 10] = [
+        let table: [(&str, Vec<Row>); 11] = [
             ("ready at once if all replicas have caught up", vec![(0, Some(vec![None, None]), true)]),
             ("ready at once if no replicas are assigned", vec![(0, Some(vec![]), true)]),
             (
@@ -169,8 +176,17 @@ mod tests {
                 ],
             ),
             (
+                "a snapshot may take minutes without new entries, but not forever",
+                vec![
+                    (0, Some(vec![copying(0)]), false),
+                    (600, Some(vec![copying(0)]), false),
+                    (601, None, false),
+                    (1_860, Some(vec![copying(0)]), true),
+                ],
+            ),
+            (
                 "a group that appears and disappears does not restart the timeout",
-                vec![(0, Some(vec![no]), false), (30, Some(vec![no, copying(9)]), false), (60, Some(vec![no]), true)],
+                vec![(0, Some(vec![no]), false), (30, Some(vec![no, vote]), false), (60, Some(vec![no]), true)],
             ),
             (
                 "not ready while a replica that had caught up is stopped",

@@ -204,8 +204,8 @@ fn observe(node: &Node, hosted: &Hosted, status: &Status, view: &Cluster) -> Obs
     Observed { leader: status.replica, joint: status.members.is_joint(), replicas }
 }
 
-/// Returns the voters that are lost. If a voter does not answer although its node is reachable, this asks the node
-/// whether it still has the replica.
+/// Returns the members that are lost. If a member does not answer although its node is reachable, this asks the node
+/// whether it still has an undamaged replica.
 ///
 /// The check is skipped for a hibernating group, whose replicas are all silent by design. It is also skipped while no
 /// majority of the voters is caught up, as happens right after an election. Without such a majority, the group cannot
@@ -215,7 +215,7 @@ async fn lost_replicas(node: &Node, status: &Status, observed: &Observed) -> BTr
         return BTreeSet::new();
     }
     let silent = status.unresponsive.keys().filter_map(|id| Some((*id, observed.replicas.get(id)?)));
-    let asked = silent.filter(|(_, replica)| replica.voter && replica.reachable).map(|(id, replica)| async move {
+    let asked = silent.filter(|(_, replica)| replica.reachable).map(|(id, replica)| async move {
         let held = node.call(&replica.node, &AskHeld { replicas: vec![id.get()] }, HELD_TIMEOUT).await.ok()?;
         (held.node_id == replica.node_id && held.replicas.is_empty()).then_some(id)
     });
