@@ -1,6 +1,6 @@
 //! Tests of whole groups. `simulation` runs several nodes in virtual time, `single_replica` tests a replica without
 //! other members, `thread_races` runs the concurrent parts of a replica on real threads, `command_costs` counts the
-//! cost of a command, and `many_groups` tests how the groups of a node take turns.
+//! cost of a command, `many_groups` tests how the groups of a node take turns, and `tables` tests tables in files.
 //!
 //! Unit tests are at the end of the file that they test. `value_harness` and `decider_harness` are also compiled
 //! without `cfg(test)`, because other crates use them to test their values and deciders. A *decider* is code that runs
@@ -10,6 +10,8 @@
 mod command_costs;
 #[cfg(test)]
 mod many_groups;
+#[cfg(test)]
+mod tables;
 #[cfg(test)]
 mod thread_races;
 #[cfg(test)]

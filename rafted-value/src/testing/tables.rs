@@ -1,0 +1,8 @@
+//! Tests of replicas that keep a table in files. They run in virtual time, with the simulated engine on a faulty disk.
+
+mod crashes;
+mod damage;
+mod limits;
+mod transfers;
+mod group;
+mod value;
