@@ -166,6 +166,14 @@ pub trait Value: Wire + Clone + Default {
         Tidied::default()
     }
 
+    /// Like [`Value::long_query`], for a query that is quick unless it waits for the disk. The function runs immediately
+    /// after the value is unlocked. Returns all other queries unchanged.
+    #[doc(hidden)]
+    fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
+        let _ = context;
+        Err(query)
+    }
+
     /// Whether this reply means that the command ran. Return `false` if the value refused the command. The group
     /// records the id of each command to detect duplicates. It records refused commands, too, so that a delayed
     /// duplicate of a refused command does not run. To retry a refused command, the client must raise the attempt

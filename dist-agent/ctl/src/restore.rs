@@ -16,7 +16,7 @@ use std::io::{self, BufReader, Read as _};
 use std::path::Path;
 
 use dist_agent_api::bodies::RestoreQuery;
-use dist_agent_api::routes;
+use dist_agent_api::{Code, routes};
 use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
 use dist_agent_dev::signals;
 use serde_json::json;
@@ -153,14 +153,29 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
     let done = if query.check { "checked" } else { "restored" };
     let mut totals = Totals { moment: survey.moment, ..Totals::default() };
     let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
-    let mut rows = RowCheck::default();
+    let (mut rows, mut has_skipped_keys) = (RowCheck::default(), false);
     let sent = for_each_block(file, done, |block, bytes| {
         if let Block::Agents { agents, .. } = block {
             may_hold = query.hold && !query.check;
             survey.targets.remove(agents);
         }
         let call = routes::RESTORE.at(&[]).query(&query).bytes(bytes.to_vec());
-        let mut answer = retry_for(client.timeout, || client.ask(&call))?.body;
+        let mut answer = match (retry_for(client.timeout, || client.ask(&call)), block) {
+            // A cluster from before forms 4 cannot store these keys. Stopping here would leave the agents on hold.
+            (
+                Err(CtlError::Refused { code: Some(Code::UpgradePending | Code::InvalidRequest), .. }),
+                Block::Requests { .. },
+            ) => {
+                if !std::mem::replace(&mut has_skipped_keys, true) {
+                    eprintln!(
+                        "idempotency keys are left out, because the cluster is too old for them: a retried request \
+                         may run again. To restore them, release the upgrade, and repeat this command."
+                    );
+                }
+                return Ok(());
+            }
+            (answer, _) => answer?.body,
+        };
         if query.check {
             rows.add(block);
             rows.correct(block, &mut answer);

@@ -67,7 +67,7 @@ impl<K: KeyedValue> Shard<K> {
             is_stuck = self.visit_next_cell(goal, schema).is_none();
         }
         // Parking makes the replicas' cells differ, so the leader's `Step::Sweep` may have left some behind.
-        if self.unswept > 0 && self.ownership.served().is_some() && self.cells.parked.has_rows {
+        if self.unswept > 0 && self.ownership.served().is_some() {
             self.sweep_cells();
         }
         tidied.movable_bytes = if is_stuck { 0 } else { self.movable_bytes() };
@@ -247,3 +247,6 @@ impl Leaving {
         known.filter(|known| known.range == range).unwrap_or_else(new)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -102,8 +102,9 @@ impl<K: KeyedValue> Shard<K> {
         let ShardQuery::Get { key, query } = query else { return Err(query) };
         let hash = KeyHash::of(&key);
         let found = (self.table.has_files() && self.ownership.owner(hash) == Owner::Here).then(|| self.find(&key));
+        let has_rows = |rows: Option<&Rows>| rows.and_then(Rows::identity).is_some();
         let (load, found) = match found {
-            Some(Found::Known(Some(record))) if record.value.rows().and_then(Rows::identity).is_some() => {
+            Some(Found::Known(Some(record))) if has_rows(record.value.rows()) || has_rows(record.value.side_rows()) => {
                 (record.value.query_load(&query), Found::Known(Some(record)))
             }
             Some(Found::MaybeParked) => (1, Found::MaybeParked),

@@ -1,5 +1,5 @@
-//! Saves the records of named requests for a backup, and restores them. A page of saved records is a `RowBatch` whose
-//! entries are sorted by hash. Backup files contain these pages, so their format must not change.
+//! Saves the records of named requests for a backup, and restores them. A page of saved records is a `RowBatch`.
+//! Backup files contain these pages, so their format must not change.
 //!
 //! ```text
 //!   receipt:  as a row of the table (`rows/layout.rs`), even if it comes from a page of receipts
@@ -49,20 +49,20 @@ impl PageWriter {
 }
 
 impl RequestCursor {
-    pub(crate) const START: Self = Self { hash: KeyHash(0), place: RequestPlace::Windows(None) };
+    pub(crate) const START: Self = Self { span: None, hash: KeyHash(0), place: RequestPlace::Windows(None) };
 
-    /// Returns the position that follows a shard's range. Each kind of record is read from all shards before the next
-    /// kind, so a split or merge between two pages makes the reader skip nothing.
-    fn after(&self, range: HashRange) -> Option<Self> {
+    /// Returns the next position, once this kind of records is read up to the hash `last`. The span stays the same
+    /// until all kinds are read, so a split or merge between two pages makes the reader skip nothing.
+    fn after(&self, span: HashRange, last: KeyHash) -> Option<Self> {
         use RequestPlace::{Pages, Rows, Windows};
-        let (hash, is_last) = range.upper().0.overflowing_add(1);
-        let place = match (&self.place, is_last) {
+        let is_at_end = last == span.upper();
+        let place = match (&self.place, is_at_end) {
             (Windows(_), false) => Windows(None),
             (Windows(_), true) | (Pages(_), false) => Pages(None),
             (Pages(_), true) | (Rows(_), false) => Rows(Vec::new()),
-            (Rows(_), true) => return None,
+            (Rows(_), true) => return Some(Self { hash: KeyHash(last.0.checked_add(1)?), ..Self::START }),
         };
-        Some(Self { hash: KeyHash(hash), place })
+        Some(Self { span: Some(span), hash: if is_at_end { span.lower() } else { KeyHash(last.0 + 1) }, place })
     }
 }
 
@@ -72,19 +72,24 @@ impl<K: KeyedValue> Shard<K> {
         if let Owner::Moved { wait } = self.ownership.owner(from.hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(from.hash).filter(|_| !wait) };
         }
-        let Some(range) = self.served().and_then(|served| HashRange::new(from.hash, served.upper())) else {
-            return ShardAnswer::Moved { wait: true, to: None };
-        };
-        let mut page = PageWriter::default();
-        let next = match &from.place {
-            RequestPlace::Windows(first) => self.save_windows(&mut page, range, first.as_ref(), now),
-            RequestPlace::Pages(first) => self.save_pages(&mut page, range, first.as_ref(), now),
-            RequestPlace::Rows(first) => self.save_rows(&mut page, range, first, now),
-        };
-        ShardAnswer::SavedRequests(Box::new(RequestPage {
-            entries: page.entries,
-            next: next.or_else(|| from.after(range)),
-        }))
+        let (mut page, mut next) = (PageWriter::default(), Some(from.clone()));
+        while let Some(from) = next.as_ref().filter(|_| !page.is_full())
+            && let Some(served) = self.served().filter(|served| served.contains(from.hash))
+            && let Some(rest) = HashRange::new(from.hash, served.upper())
+            && let span = from.span.unwrap_or(rest)
+            && let Some(range) = span.overlap(rest)
+        {
+            let stop = match &from.place {
+                RequestPlace::Windows(first) => self.save_windows(&mut page, range, first.as_ref(), now),
+                RequestPlace::Pages(first) => self.save_pages(&mut page, range, first.as_ref(), now),
+                RequestPlace::Rows(first) => self.save_rows(&mut page, range, first, now),
+            };
+            next = match stop {
+                Some((hash, place)) => Some(RequestCursor { span: Some(span), hash, place }),
+                None => from.after(span, range.upper()),
+            };
+        }
+        ShardAnswer::SavedRequests(Box::new(RequestPage { entries: page.entries, next }))
     }
 
     /// Adds saved records, up to the first one that the shard does not serve. Existing records stay as they are.
@@ -128,7 +133,7 @@ impl<K: KeyedValue> Shard<K> {
         range: HashRange,
         first: Option<&(String, String)>,
         now: LogTime,
-    ) -> Option<RequestCursor> {
+    ) -> Option<(KeyHash, RequestPlace)> {
         let (first_key, first_client) = first.map_or(("", ""), |(key, client)| (key, client));
         let in_cells = self.cells.cells_of(range).flat_map(|(_, cell)| {
             cell.requests.clients.entries().map(|(key, _)| (KeyHash::of(key.as_str()), key.clone())).sorted()
@@ -142,10 +147,7 @@ impl<K: KeyedValue> Shard<K> {
             for window in clients.windows_from(if key == first_key { first_client } else { "" }) {
                 let client = &*window.name;
                 if page.is_full() {
-                    return Some(RequestCursor {
-                        hash,
-                        place: RequestPlace::Windows(Some((key.into(), client.into()))),
-                    });
+                    return Some((hash, RequestPlace::Windows(Some((key.into(), client.into())))));
                 }
                 let entry =
                     [&[WINDOW_ENTRY], &hash.0.to_be_bytes()[..], client.as_bytes(), &[0], key.as_bytes()].concat();
@@ -164,15 +166,12 @@ impl<K: KeyedValue> Shard<K> {
         range: HashRange,
         first: Option<&(String, NameHash)>,
         now: LogTime,
-    ) -> Option<RequestCursor> {
+    ) -> Option<(KeyHash, RequestPlace)> {
         let first = first.map(|(key, lower)| PageId::new(Key::new(key), *lower));
         for (id, receipts) in self.cells.receipt_pages(range, first.as_ref()) {
             let key = id.key.as_str();
             if page.is_full() {
-                return Some(RequestCursor {
-                    hash: id.hash(),
-                    place: RequestPlace::Pages(Some((key.into(), id.lower))),
-                });
+                return Some((id.hash(), RequestPlace::Pages(Some((key.into(), id.lower)))));
             }
             for receipt in Receipt::all(receipts) {
                 let mut bytes = Vec::new();
@@ -187,11 +186,17 @@ impl<K: KeyedValue> Shard<K> {
         None
     }
 
-    fn save_rows(&self, page: &mut PageWriter, range: HashRange, first: &[u8], now: LogTime) -> Option<RequestCursor> {
+    fn save_rows(
+        &self,
+        page: &mut PageWriter,
+        range: HashRange,
+        first: &[u8],
+        now: LogTime,
+    ) -> Option<(KeyHash, RequestPlace)> {
         let (start, end) = Space::Receipts.range(range);
         for (row, value) in self.table.range(first.max(&start), &end) {
             if page.is_full() {
-                return Some(RequestCursor { hash: hash_of(&row), place: RequestPlace::Rows(row.to_vec()) });
+                return Some((hash_of(&row), RequestPlace::Rows(row.to_vec())));
             }
             page.add(&row, &value, Slot::new(Vec::new(), Some(&value)).live(now).is_some());
         }

@@ -2,7 +2,7 @@
 //! *move* transfers a hash range from a source shard to a target shard, and a *driver* sends the steps of the move to
 //! both shards. Clients send random commands and retry them, and some keys lie at the borders of the moving ranges.
 //! Drivers fail midway, repeat each other's steps, and send outdated steps. The shards' log times differ, and shards
-//! are restored from snapshots.
+//! are restored from snapshots. With odd seeds, all keys are parked before each command.
 
 use std::collections::BTreeMap;
 
@@ -138,6 +138,9 @@ impl World {
     /// Returns a log time for the shard's next command. The leaders' clocks jitter by up to 40 ms. In addition, the
     /// clocks of some shards lag by up to 5 s. Every command in this test expires in less time than that.
     fn stamp(&mut self, shard: u64) -> LogTime {
+        if self.seed % 2 == 1 {
+            self.shards.get_mut(&shard).unwrap().tidy();
+        }
         let behind = self.random.random_range(0..40) + shard % 3 * 2_500;
         LogTime::from_millis(self.now.saturating_sub(behind))
     }
@@ -493,7 +496,7 @@ fn simulate(seed: u64, planted: PlantedBug) -> (u32, u32) {
         let answer = world.shards[&owner].query(ShardQuery::Get { key: key.clone(), query: () });
         assert!(!matches!(answer, ShardAnswer::Moved { .. }), "seed {seed}: {key} has no owner");
     }
-    let listed: usize = world.shards.values().map(|shard| shard.value().iter().count()).sum();
+    let listed: usize = world.shards.values().map(|shard| shard.value().stats().keys as usize).sum();
     assert_eq!(listed, world.model.len(), "seed {seed}");
     (world.moves, world.raced)
 }

@@ -160,7 +160,9 @@ fn compare(shard: &Shard<List>, model: &Model, range: HashRange, keys: &[String]
         };
         assert_eq!(answer, expected, "{what}: {key}");
     }
-    let listed: Vec<&str> = shard.iter().map(|(key, _)| key).collect();
+    let list = ShardQuery::List { prefix: String::new(), after: None, limit: 1_000 };
+    let ShardAnswer::Keys { keys: listed, .. } = shard.query(list) else { panic!("{what}") };
+    assert!(!shard.table().is_empty() || shard.iter().map(|(key, _)| key).eq(&listed), "{what}");
     let expected: Vec<&str> = model.keys.keys().map(String::as_str).collect();
     assert_eq!(listed, expected, "{what}");
     let stats = shard.stats();
@@ -204,6 +206,9 @@ fn simulate(seed: u64) {
         };
         let reply = shard.command_in(&Context::new(LogTime::from_millis(now), step, None), command);
         assert_eq!(reply, expected, "{what}");
+        if seed % 2 == 1 {
+            shard.tidy_table(&Context::new(LogTime::from_millis(now), step, None), u64::MAX);
+        }
         compare(&shard, &model, range, &keys, &what);
         if random.random_range(0..20) == 0 {
             // A shard that is restored from a snapshot must behave like the original, so continue with the restored

@@ -29,6 +29,7 @@ pub const POISON: u32 = 0xdead_beef;
 
 impl KeyedValue for List {
     const NAME: &'static str = "list";
+    const PARKS: bool = true;
     type Command = ListCommand;
     type Reply = u64;
     type Query = ();

@@ -61,7 +61,7 @@ const JITTER_SCALE: u64 = 256;
 /// For a member that lags, the log reaches back over at most this many snapshots and this many entries. Each entry needs
 /// memory in the log's index.
 const MAX_HELD_SNAPSHOTS: usize = 512;
-const MAX_HELD_ENTRIES: u64 = 500_000;
+const MAX_HELD_ENTRIES: u64 = 2_000_000;
 
 /// A number of applied entries, and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

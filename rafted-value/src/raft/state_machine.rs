@@ -381,8 +381,8 @@ impl ReadValue for Shared {
         self.clock.monotonic()
     }
 
-    fn read_value(&self, read: &mut dyn FnMut(&dyn std::any::Any, &Context<'_>)) {
-        self.with_value(|value, context| read(value.as_any(), context));
+    fn read_value(&self, read: &mut dyn FnMut(&dyn std::any::Any, &Context<'_>)) -> Option<()> {
+        self.with_value(|value, context| read(value.as_any(), context))
     }
 }
 

@@ -228,6 +228,7 @@ impl Snapshotter {
     async fn purge(&self, wanted: u64) -> Result<(), ReplicaEnded> {
         let wanted = wanted.max(self.postponed.lock().unwrap_or(0));
         let up_to = self.held_after().await.map_or(wanted, |held| held.min(wanted));
+        self.snapshots.note_purge(up_to);
         *self.postponed.lock() = (up_to < wanted).then_some(wanted);
         for step in steps(self.purged().map_or(0, |last| last + 1), up_to) {
             self.raft.trigger().purge_log(step).await.map_err(|_| ReplicaEnded)?;

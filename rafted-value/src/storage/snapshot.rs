@@ -26,7 +26,6 @@ mod partial_transfers;
 mod file;
 mod rate;
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,7 +37,7 @@ use bytes::Bytes;
 
 use self::file::{MAX_INLINE_BYTES, Pace, SnapshotDir, SnapshotFile, Source, Spool};
 use self::partial_transfers::Receiving;
-use self::with_table::Unexported;
+use self::with_table::{Exports, Unexported};
 use crate::clock::SystemClock;
 use crate::codec::{Coded, Reader, Writer};
 use crate::disk::{Disk, is_transient};
@@ -236,8 +235,7 @@ pub(crate) struct SnapshotStore {
     current: Arc<Mutex<Option<Arc<SnapshotFile>>>>,
     /// `None` if the value has no table, or if the node keeps tables in memory.
     table: Option<Arc<ReplicaTable>>,
-    /// The last entries of the recently exported snapshots.
-    exports: Arc<Mutex<BTreeSet<u64>>>,
+    exports: Arc<Mutex<Exports>>,
 }
 
 impl SnapshotStore {
@@ -385,6 +383,11 @@ impl SnapshotStore {
             let (content, spool) = (content.clone(), self.spool(runtime::random()).paced(pace.clone()));
             match self.run_build(move || rows::write(content.0.write(id, spool)?, id, &content.1)).await? {
                 Err(error) if is_transient(&error) => {
+                    // Commands may wait for the turn of this build, so a replica with a table retries with a new build.
+                    if let Some(table) = &self.table {
+                        table.note_flush(Some(&error));
+                        break Err(error);
+                    }
                     tracing::error!(%error, "snapshot not written; trying again");
                     tokio::time::sleep(FILE_RETRY).await;
                 }

@@ -430,6 +430,13 @@ impl Store {
         self.tables().map(|tables| tables.stats())
     }
 
+    /// The free space on the disk of the tables; `None` if it is unknown, or if this store keeps them in memory.
+    #[doc(hidden)]
+    pub async fn free_disk_bytes(&self) -> Option<u64> {
+        let tables = self.tables()?.clone();
+        self.threads().run(move || tables.free_disk_bytes()).await.ok()?.ok()
+    }
+
     /// Statistics of the log.
     pub fn log_stats(&self) -> WalStats {
         self.inner.wal.stats()
@@ -465,7 +472,10 @@ impl Store {
                 if let Err(error) = store.update_node(|node| node.rolled_back |= is_rolled_back) {
                     tracing::error!(%error, "the directory could not be marked as an old copy: wipe it");
                 }
-                store.tables().inspect(|tables| tables.close());
+                if store.tables().is_some_and(|tables| !tables.close()) {
+                    tracing::info!("a table is still being compacted; the directory stays locked, but you can exit");
+                    return;
+                }
                 // A write of the node file may be in progress, so lock `node` to wait for it. Closing the log unlocks
                 // the directory. Without this wait, another process could open the directory while the write is still
                 // running.

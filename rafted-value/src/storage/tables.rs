@@ -116,9 +116,14 @@ impl Tables {
         self.remove_unclaimed(|other| other == replica, None)
     }
 
-    /// Waits for running writes and compactions, and refuses further ones.
-    pub(crate) fn close(&self) {
-        self.folder.close();
+    /// Waits for running writes and compactions, and refuses further ones. Returns `false` if they take too long.
+    pub(crate) fn close(&self) -> bool {
+        self.folder.close()
+    }
+
+    /// Returns the free space on the disk. This blocks.
+    pub(crate) fn free_disk_bytes(&self) -> io::Result<u64> {
+        self.disk.0.available_bytes(&self.disk.1)
     }
 
     pub(crate) fn stats(&self) -> TableStats {

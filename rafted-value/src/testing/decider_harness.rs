@@ -112,8 +112,9 @@ impl<V: Value> ReadValue for Source<V> {
         self.now
     }
 
-    fn read_value(&self, read: &mut dyn FnMut(&dyn Any, &Context<'_>)) {
+    fn read_value(&self, read: &mut dyn FnMut(&dyn Any, &Context<'_>)) -> Option<()> {
         read(&self.value, &Context::new(self.log_time, 0, self.environment()));
+        Some(())
     }
 }
 

@@ -86,6 +86,11 @@ impl<V: Value> ValueHarness<V> {
         &self.value
     }
 
+    /// Lets the value move all that it can to its table.
+    pub fn tidy(&mut self) {
+        self.value.tidy_table(&Context::new(self.log_time, 0, None), u64::MAX);
+    }
+
     /// The log time of the last command.
     pub fn log_time(&self) -> LogTime {
         self.log_time

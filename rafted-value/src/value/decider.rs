@@ -207,7 +207,7 @@ impl<V: Value> Round<'_, V> {
             if let (Some(value), Some(read)) = (value.downcast_ref(), read.take()) {
                 found = Some(read(value));
             }
-        });
+        })?;
         found
     }
 }

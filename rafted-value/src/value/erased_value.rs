@@ -40,6 +40,8 @@ pub(crate) enum Started {
     Answered(Bytes),
     /// The query has copied its data, and can finish without the value ([`Value::long_query`]).
     Long(RestOfQuery),
+    /// Like `Long`, but the rest runs immediately ([`Value::table_query`]).
+    OnTable(RestOfQuery),
 }
 
 /// The part of a long query that runs after the value is unlocked. It owns a copy of the user's data.
@@ -309,9 +311,13 @@ impl<V: Value> AnyValue for TypedValue<V> {
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String> {
         catch_panic(|| {
             let query: V::Query = decode(query).map_err(|error| error.to_string())?;
-            match self.value.long_query(context, &query) {
-                Some(long) => Ok(Started::Long(RestOfQuery(Some(Box::new(|context| encoded(&long(context))))))),
-                None => encoded(&self.value.query_in(context, query)).map(Started::Answered),
+            let rest = |rest: LongQuery<V::Answer>| RestOfQuery(Some(Box::new(|context| encoded(&rest(context)))));
+            if let Some(long) = self.value.long_query(context, &query) {
+                return Ok(Started::Long(rest(long)));
+            }
+            match self.value.table_query(context, query) {
+                Ok(on_table) => Ok(Started::OnTable(rest(on_table))),
+                Err(query) => encoded(&self.value.query_in(context, query)).map(Started::Answered),
             }
         })?
     }

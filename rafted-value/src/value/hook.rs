@@ -143,7 +143,7 @@ impl<V: Value> Leading<V> {
             if let (Some(value), Some(read)) = (value.downcast_ref(), read.take()) {
                 found = Some(read(value, context));
             }
-        });
+        })?;
         found
     }
 }
@@ -159,7 +159,8 @@ pub(crate) trait ReadValue: Send + Sync {
     fn group(&self) -> &str;
     fn environment(&self) -> Option<&(dyn Any + Send + Sync)>;
     fn monotonic(&self) -> std::time::Duration;
-    fn read_value(&self, read: &mut dyn FnMut(&dyn Any, &Context<'_>));
+    /// Returns `None` if the value's table is damaged. The result of `read` must then be discarded.
+    fn read_value(&self, read: &mut dyn FnMut(&dyn Any, &Context<'_>)) -> Option<()>;
 }
 
 /// One call of a hook. Its command and reply are still encoded.

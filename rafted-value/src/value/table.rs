@@ -64,6 +64,11 @@ impl Table {
         self.rows().next().is_none()
     }
 
+    /// Whether reads may wait for the disk.
+    pub fn has_files(&self) -> bool {
+        self.base.is_some()
+    }
+
     /// Returns the value of a row.
     pub fn get(&self, key: &[u8]) -> Option<Shared> {
         self.changes.get(key).map_or_else(|| self.base.as_ref()?.get(key), Clone::clone)

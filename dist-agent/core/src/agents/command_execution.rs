@@ -235,6 +235,9 @@ impl<'a> CommandExecution<'a> {
                 self.check_quota(&terms);
                 terms.incarnation
             };
+            if self.full.is_some() {
+                Box::pin(self.check_lasting_key()).await?;
+            }
             let range = match self.agents.keyspace.range_of(self.id.as_stored()) {
                 Some(range) => range,
                 None => Box::pin(self.find_range()).await?,
@@ -342,6 +345,13 @@ impl<'a> CommandExecution<'a> {
         {
             self.full = Some(Box::new(AgentError::quota_full(self.id.quota(), bytes, max_bytes)));
         }
+    }
+
+    /// An idempotency key that lasts longer than a day counts as new data, unless the command is a retry.
+    async fn check_lasting_key(&mut self) -> Result<(), AgentError> {
+        let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) else { return Ok(()) };
+        let is_retry = key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await;
+        self.full.take_if(|_| !is_retry).map_or(Ok(()), |full| Err(*full))
     }
 
     /// Whether the command may add data even while a node or its quota is full. An effect (a command from another

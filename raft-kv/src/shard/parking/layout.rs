@@ -13,6 +13,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use itertools::Itertools;
 use rafted_value::{LogTime, Table, decode, encode};
@@ -44,6 +45,10 @@ const MAX_SMALL_BYTES: usize = 1 << 10;
 const MAX_FOUND_KEYS: usize = 2_048;
 const MAX_SCANNED_ROWS: usize = 16_384;
 
+/// How far a poll of an index reads ahead. Polls within this time then need no disk. Reading further would cross the
+/// deleted entries of all keys that have woken.
+const READ_AHEAD: Duration = Duration::from_secs(30);
+
 /// A list of keys, sorted by a time.
 #[derive(Clone, Copy)]
 pub(super) enum Index {
@@ -63,17 +68,18 @@ pub(super) struct Summary {
 }
 
 impl Index {
-    pub(super) fn entries(self, table: &Table) -> impl Iterator<Item = (LogTime, Key)> {
-        table.queue(&[self as u8], &[self as u8 + 1]).filter_map(|(row, _)| {
+    fn entries(self, table: &Table, until: LogTime) -> impl Iterator<Item = (LogTime, Key)> {
+        table.queue(&[self as u8], &after_prefix(&self.row(until, ""))).filter_map(|(row, _)| {
             let (time, key) = row[1..].split_first_chunk()?;
             Some((LogTime::from_millis(u64::from_be_bytes(*time)), text(key)))
         })
     }
 
-    /// Returns the entries up to `now`. While there are none, repeated calls do not read the disk.
+    /// Returns the entries up to `now`. While there are none, repeated calls rarely read the disk.
     pub(super) fn due(self, table: &Table, now: LogTime) -> impl Iterator<Item = (LogTime, Key)> {
         let is_empty = table.is_known_empty(&[self as u8], &after_prefix(&self.row(now, "")));
-        (!is_empty).then(|| self.entries(table)).into_iter().flatten().take_while(move |(time, _)| *time <= now)
+        let entries = (!is_empty).then(|| self.entries(table, now.saturating_add(READ_AHEAD)));
+        entries.into_iter().flatten().take_while(move |(time, _)| *time <= now)
     }
 
     fn row(self, time: LogTime, key: &str) -> Vec<u8> {

@@ -97,12 +97,14 @@ impl<K: KeyedValue> Shard<K> {
         after: Option<&'a str>,
         now: Option<LogTime>,
     ) -> impl Iterator<Item = Key> + use<'a, K> {
-        let expired_by = now.filter(|now| K::EXPIRES_SINCE.is_some() && self.parked_due(*now, range).next().is_some());
+        let has_due = |now| self.cells.has_due(now) || self.parked_due(now, range).next().is_some();
+        let expired_by = now.filter(|now| K::EXPIRES_SINCE.is_some() && has_due(*now));
         let is_live = move |key: &Key| expired_by.is_none_or(|now| self.live_version(key.as_str(), now).is_some());
         self.cells
             .list(range, prefix, after, now)
             .cloned()
             .merge(self.parked_names(range, prefix, after).filter(is_live))
+            .dedup()
     }
 
     /// Returns the keys of the range whose timeouts are due at `now`, the earliest first.
@@ -122,7 +124,9 @@ impl<K: KeyedValue> Shard<K> {
         after: Option<&'a str>,
     ) -> impl Iterator<Item = Key> {
         let names = self.own_range().into_iter().flat_map(move |own| self.parked_names(own, prefix, after));
-        names.filter(move |key| self.summary(key.as_str()).is_some_and(|found| found.label.generation == generation))
+        names
+            .filter(|key| self.cells.record_of(key.as_str()).is_none())
+            .filter(move |key| self.summary(key.as_str()).is_some_and(|found| found.label.generation == generation))
     }
 
     /// Adds the parked keys that the shard serves to the counts of their accounts.
@@ -175,6 +179,7 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.parked.has_clients.then(|| layout::load_clients(&self.table, KeyHash::of(key), key))?.map(Arc::new)
     }
 
+    /// Returns the keys that have a row. Some of them may have woken.
     fn parked_names(
         &self,
         range: HashRange,
@@ -182,10 +187,7 @@ impl<K: KeyedValue> Shard<K> {
         after: Option<&str>,
     ) -> impl Iterator<Item = Key> + use<'_, K> {
         let names = self.has_parked().then(|| layout::names(&self.table, prefix, after));
-        names.into_iter().flatten().filter(move |key| {
-            let hash = KeyHash::of(key.as_str());
-            range.contains(hash) && self.cells.get(hash, key.as_str()).is_none()
-        })
+        names.into_iter().flatten().filter(move |key| range.contains(KeyHash::of(key.as_str())))
     }
 
     fn parked_due(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = (LogTime, Key)> {

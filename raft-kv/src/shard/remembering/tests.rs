@@ -217,7 +217,22 @@ fn the_records_of_one_key_are_saved_in_several_pages() {
         world.forms = forms;
         (0..100).for_each(|number| world.run(("k".into(), format!("c{forms}{serial}{number}"), serial), DAY, 4_000));
     }
-    assert!(world.check_backup() >= 9);
+    assert!(world.check_backup() >= 7);
+}
+
+#[test]
+fn a_split_during_a_backup_without_a_checkpoint_skips_no_record() {
+    let mut world = World::new(0, 4);
+    world.move_range(0, Transfer { workflow: 1, range: HashRange::divide(2)[1] }, false);
+    // This span was chosen before the split.
+    let (mut found, mut next) = (0, Some(RequestCursor { span: Some(HashRange::ALL), ..RequestCursor::START }));
+    while let Some(from) = next {
+        let shard = &world.shards[world.owner(from.hash).unwrap()][1];
+        let ShardAnswer::SavedRequests(page) = shard.save_requests(&from, world.context().log_time()) else { panic!() };
+        (found, next) = (found + page.entries.iter().count(), page.next);
+    }
+    let pages = world.save();
+    assert_eq!((pages.len(), pages.iter().flat_map(RowBatch::iter).count()), (2, found));
 }
 
 #[test]

@@ -35,22 +35,28 @@ impl Shared {
         let requests = QueryRequests::new(&state.sessions);
         let clock = || LogTime::from_millis(self.query_time().as_millis().saturating_sub(age));
         let context = self.context(&state).with_host(&requests).with_clock(&clock);
-        let long = match state.value.start_query(&context, query).map_err(|reason| self.failure(reason))? {
+        let (long, is_quick) = match state.value.start_query(&context, query).map_err(|reason| self.failure(reason))? {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
-            Started::Long(long) => long,
+            Started::Long(long) => (long, false),
+            Started::OnTable(rest) => (rest, true),
         };
         self.check_supported(&requests)?;
         let (shared, log_time, index) = (self.clone(), context.log_time(), context.index());
         let (version, keeps_log) =
             (self.factory.snapshot_version(state.sessions.version_in_use()), context.keeps_log());
-        Ok(Answer::Later(Box::new(move || {
+        drop(state);
+        let rest = move |shared: &Self| {
             let no_sessions = Sessions::default();
             let requests = QueryRequests::new(&no_sessions);
             let context = Context::new(log_time, index, shared.factory.environment());
             let context = context.with_host(&requests).with_written(version, keeps_log);
-            let answer = shared.count_processor_time(|| long.run(&context)).map_err(|reason| shared.failure(reason))?;
+            let answer = long.run(&context).map_err(|reason| shared.failure(reason))?;
             shared.check_answer(answer, &requests)
-        })))
+        };
+        if is_quick {
+            return rest(self).map(Answer::Ready);
+        }
+        Ok(Answer::Later(Box::new(move || shared.count_processor_time(|| rest(&shared)))))
     }
 
     /// Returns [`Context::query_time`]. The confirmed time keeps one fast clock from ending a lease early.
@@ -91,6 +97,10 @@ impl Shared {
         let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return Ok(Answer::Ready(answer)),
             Started::Long(long) => long,
+            Started::OnTable(rest) => {
+                drop(state);
+                return rest.run(&context).map(Answer::Ready).map_err(QueryError::Failed);
+            }
         };
         let shared = self.clone();
         Ok(Answer::Later(Box::new(move || {

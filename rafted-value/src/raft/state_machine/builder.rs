@@ -7,6 +7,7 @@ use openraft::storage::RaftSnapshotBuilder;
 
 use super::snapshot_permit::{BuildPermit, Built};
 use super::{Shared, Snapshot};
+use crate::disk::is_transient;
 use crate::raft::snapshot_schedule::Amount;
 use crate::raft_types::{SnapshotMeta, Types};
 use crate::stats;
@@ -80,6 +81,11 @@ impl RaftSnapshotBuilder<Types> for Builder {
                     self.end(Built::Failed);
                 }
                 // Return an empty snapshot. openraft ignores it, because it is not newer than the current snapshot.
+                Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: self.snapshots.nothing() })
+            }
+            // Dropping the permit makes the snapshotter retry.
+            Err(error) if is_transient(&error) => {
+                self.build_permit = None;
                 Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: self.snapshots.nothing() })
             }
             Err(error) => Err(error),

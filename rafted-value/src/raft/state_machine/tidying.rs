@@ -3,7 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
+use super::builder::is_of_value;
 use super::{Machine, Shared};
+use crate::disk::is_transient;
 use crate::storage::snapshot::{Content, SnapshotBody, SnapshotStore};
 use crate::storage::tables::{ReplicaTable, Turn};
 use crate::value::Context;
@@ -83,9 +85,10 @@ impl Machine {
             let shared = self.shared.clone();
             let (content, _) = self.threads.run(move || shared.freeze(version)).await?;
             match self.shared.save(&self.snapshots, content, turn).await {
-                // The next regular snapshot reports a value that cannot be written.
-                Err(error) if !super::builder::is_of_value(&error) => return Err(error),
-                _ => {}
+                Err(error) if is_of_value(&error) || is_transient(&error) => {
+                    self.shared.table().inspect(|table| table.note_flush(Some(&error)));
+                }
+                saved => drop(saved?),
             }
         }
         Ok(())

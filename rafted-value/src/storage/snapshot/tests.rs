@@ -4,10 +4,11 @@
 use super::*;
 use crate::disk::RealDisk;
 use crate::raft_types::{StoredMembership, log_id};
+use crate::sessions::session_table::Sessions;
 use crate::storage::wal::{ReplicaRecord, WalConfig};
 use crate::testing::single_replica::eventually;
-use crate::value::Value;
-use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
+use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceWriter};
+use crate::value::{LogTime, Value};
 
 const REPLICA: u64 = 7;
 

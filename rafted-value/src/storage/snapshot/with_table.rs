@@ -1,6 +1,7 @@
 //! Saves, loads, sends and receives the snapshots of a value that has a table. `rows.rs` explains the order of the
 //! steps.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -21,6 +22,15 @@ pub(super) struct Unexported {
     pub(super) base: TreeBase,
     /// The snapshot's last entry.
     pub(super) index: u64,
+}
+
+/// Keeps exports and purges apart. An export is useless without the entries that follow it.
+#[derive(Default)]
+pub(super) struct Exports {
+    /// The last entries of the recently exported snapshots.
+    ends: BTreeSet<u64>,
+    /// The end of the latest requested purge. openraft may delay a purge, but cannot cancel it.
+    purge_end: u64,
 }
 
 impl SnapshotStore {
@@ -89,8 +99,14 @@ impl SnapshotStore {
     /// Returns the last entry of the oldest exported snapshot that ends at `index` or later. Forgets earlier exports.
     pub(crate) fn oldest_export_since(&self, index: u64) -> Option<u64> {
         let mut exports = self.exports.lock();
-        exports.retain(|last| *last >= index);
-        exports.first().copied()
+        exports.ends.retain(|last| *last >= index);
+        exports.ends.first().copied()
+    }
+
+    /// Records that the entries up to `index` will be purged.
+    pub(crate) fn note_purge(&self, index: u64) {
+        let mut exports = self.exports.lock();
+        exports.purge_end = exports.purge_end.max(index);
     }
 }
 
@@ -103,8 +119,8 @@ impl SnapshotBody {
     /// Returns a copy with all rows. Its file is removed when the copy is dropped.
     pub(crate) async fn export(mut self) -> io::Result<Self> {
         let Some(Unexported { store, base, index }) = self.0.unexported.take() else { return Ok(self) };
-        store.exports.lock().insert(index);
-        if store.wal.state(store.replica).and_then(|log| log.last_purged).is_some_and(|last| last.index > index) {
+        store.exports.lock().ends.insert(index);
+        if store.exports.lock().purge_end > index {
             return Err(io::Error::other("the entries after this snapshot are already purged"));
         }
         let (needed, (_, room)) = (base.tree.bytes(), store.log_size().await);
@@ -112,7 +128,7 @@ impl SnapshotBody {
             return Err(io::Error::other(format!("its copy needs {needed} bytes, but the disk has {room} free")));
         }
         let (source, waiting) = (self.0.source.clone(), Arc::new(()));
-        let caller = Arc::downgrade(&waiting);
+        let (caller, table) = (Arc::downgrade(&waiting), store.table.clone());
         let export = move || {
             let id = runtime::random();
             let (frames, copy) = rows::copy_value(&source, id, store.spool(id))?;
@@ -121,7 +137,9 @@ impl SnapshotBody {
             let copy = rows::write_changes(copy, rows.map(|(key, value)| (key, Some(value))))?;
             store.check_table().map(|()| copy)
         };
-        self.0.source = self.0.threads.run(export).await??;
+        self.0.source = self.0.threads.run(export).await?.inspect_err(|error| {
+            table.filter(|_| error.kind() == io::ErrorKind::InvalidData).inspect(|table| table.fail(error));
+        })?;
         Ok(self)
     }
 }

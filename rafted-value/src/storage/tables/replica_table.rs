@@ -67,7 +67,7 @@ impl TableState {
     }
 
     pub(super) fn stall_reason(&self) -> Option<String> {
-        let of_flush = self.failed_flush.lock().clone();
+        let of_flush = self.failed_flush.lock().clone().filter(|_| self.usage.changes.load(Relaxed) > 0);
         of_flush.map(|(reason, _)| reason).or_else(|| self.failed_compaction.lock().clone())
     }
 }
@@ -145,12 +145,18 @@ impl ReplicaTable {
                 flushed.inspect_err(|error| self.fail_unless_transient(error)).map(|()| tree.latest())
             }
         };
-        *self.state.failed_flush.lock() = flushed.as_ref().err().map(|error| {
-            tracing::error!(%error, "rows not written to their files; they stay in memory and in the snapshot");
-            (format!("its files cannot be written: {error}"), self.tables.clock.monotonic() + RETRY)
-        });
+        self.note_flush(flushed.as_ref().err());
         self.may_compact.notify_one();
         flushed.ok()
+    }
+
+    /// Records whether a flush, or its snapshot, has failed.
+    pub(crate) fn note_flush(&self, error: Option<&io::Error>) {
+        *self.state.failed_flush.lock() = error.map(|error| {
+            tracing::error!(%error, "a table or its snapshot was not written; nothing is lost, and the write is retried");
+            (format!("its files cannot be written: {error}"), self.tables.clock.monotonic() + RETRY)
+        });
+        self.wake().notify_one();
     }
 
     /// Compacts the tree whenever it has changed. This never returns.
@@ -238,8 +244,9 @@ impl ReplicaTable {
         total > self.tables.shares.changes && self.is_above_average(own, total) && self.may_flush()
     }
 
+    /// Whether changes are waiting for the retry of a flush.
     pub(crate) fn has_failed_flush(&self) -> bool {
-        self.state.failed_flush.lock().is_some()
+        self.usage.changes.load(Relaxed) > 0 && self.state.failed_flush.lock().is_some()
     }
 
     fn may_flush(&self) -> bool {

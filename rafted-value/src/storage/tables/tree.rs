@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{fmt, io};
 
 use parking_lot::{Mutex, RwLock};
@@ -17,6 +18,9 @@ const MAX_UNMERGED: usize = 24;
 
 /// All files are rewritten once `1 / DELETED_SHARE` of their content is deleted.
 const DELETED_SHARE: u64 = 3;
+
+/// How long closing waits for a compaction, which cannot be interrupted.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The folder of all trees of a node.
 pub(super) struct Folder {
@@ -84,8 +88,8 @@ impl Folder {
         Self { engine, threads, is_open: RwLock::new(true) }
     }
 
-    pub(super) fn close(&self) {
-        *self.is_open.write() = false;
+    pub(super) fn close(&self) -> bool {
+        self.is_open.try_write_for(CLOSE_TIMEOUT).map(|mut is_open| *is_open = false).is_some()
     }
 
     fn while_open<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {

@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 
 use super::Shared;
 
-/// Beyond this number, the gap with the lowest key is forgotten.
+/// Beyond this number, a new gap replaces one whose key has the same first byte. So one kind of row cannot take the
+/// gaps of the others.
 const MAX_GAPS: usize = 1_024;
 
 /// The end of each gap, by its start. Gaps neither overlap nor touch.
@@ -29,8 +30,11 @@ impl Gaps {
             (start, end) = (start.min(from.clone()), end.max(to.clone()));
             gaps.remove(&from);
         }
-        if gaps.len() >= MAX_GAPS {
-            *gaps = gaps.without_min().1;
+        let kind = start.get(..1).unwrap_or_default();
+        if gaps.len() >= MAX_GAPS
+            && let Some(other) = gaps.get_next(kind).map(|(other, _)| other.clone()).filter(|key| key.starts_with(kind))
+        {
+            gaps.remove(&other);
         }
         gaps.insert(start, end);
     }

@@ -1,0 +1,273 @@
+//! Sends the same commands and queries to two replicas of a shard, of which only one parks. No result may differ.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rafted_value::{Value, decode, encode, encode_to_vec};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::keyed_value::{Label, Outcome};
+use crate::shard::{
+    ChangesSince, Cursor, Frozen, Once, Precondition, PrefixScan, Run, ShardAnswer, ShardCommand, ShardId, ShardQuery,
+    ShardReply, Step, StepTaken, Tally, Transfer,
+};
+
+rafted_value::messages! {
+    #[derive(Default)]
+    struct Item { bytes: Vec<u8>, until: Option<u64>, is_working: bool }
+}
+
+impl KeyedValue for Item {
+    const NAME: &'static str = "item";
+    const PARKS: bool = true;
+    const EXPIRES_SINCE: Option<u32> = Some(0);
+    /// The next value. The reply is the previous one.
+    type Command = Option<Self>;
+    type Reply = Option<Self>;
+    type Query = ();
+    type Answer = Self;
+
+    fn command(current: Option<&Self>, _: &str, next: Option<Self>) -> Outcome<Self, Option<Self>> {
+        next.map_or(Outcome::remove(current.cloned()), |next| Outcome::set(next, current.cloned()))
+    }
+
+    fn query(&self, _: &str, (): ()) -> Self {
+        self.clone()
+    }
+
+    fn size(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        self.until.map(LogTime::from_millis)
+    }
+
+    fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
+        Outcome::remove(())
+    }
+
+    fn has_work(&self) -> bool {
+        self.is_working
+    }
+
+    fn account(key: &str) -> Option<&str> {
+        key.get(..1)
+    }
+
+    fn label(&self) -> Label {
+        Label::new(self.size() % 2, 0, self.until.is_some())
+    }
+}
+
+#[test]
+fn a_split_sees_a_heavy_key_among_many_parked_ones() {
+    let (mut shard, context) = (Shard::<Item>::default(), Context::new(LogTime::default(), 1, None));
+    shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL }));
+    for (key, bytes) in (0..5_000).map(|number| (number.to_string(), 1)).chain([("heavy".to_owned(), 5 << 20)]) {
+        let command = Some(Item { bytes: vec![0; bytes], ..Item::default() });
+        shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
+    }
+    for bytes in [0, u64::MAX] {
+        shard.tidy(&context, bytes);
+        let weigh = |offset| shard.weigh(LogTime::default(), KeyHash(KeyHash::of("heavy").0 + offset));
+        assert!(weigh(0).0 < 1 << 20 && weigh(0).1 >= 5 << 20, "{:?}", weigh(0));
+        assert!(weigh(1).0 >= 5 << 20 && weigh(1).1 < 1 << 20, "{:?}", weigh(1));
+    }
+    assert_eq!(shard.cells.parked.keys, 5_001);
+}
+
+/// Two shards. Each has a replica that never parks, and one that does.
+struct World {
+    shards: [[Shard<Item>; 2]; 2],
+    random: StdRng,
+    now: u64,
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut world = Self { shards: Default::default(), random: StdRng::seed_from_u64(seed), now: 1 << 40 };
+        world.take(0, Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL });
+        world
+    }
+
+    fn context(&self) -> Context<'static> {
+        Context::new(LogTime::from_millis(self.now), self.now, None)
+    }
+
+    fn send(&mut self, at: usize, command: ShardCommand<Option<Item>>) -> ShardReply<Option<Item>> {
+        let context = self.context();
+        let [plain, parked] =
+            self.shards[at].each_mut().map(|shard| match shard.command_in(&context, command.clone()) {
+                ShardReply::Taken(Ok(taken)) => ShardReply::Taken(Ok(StepTaken { unswept: 0, ..taken })),
+                reply => reply,
+            });
+        assert_eq!(plain, parked, "{command:?}");
+        if self.random.random_bool(0.7) {
+            self.shards[at][1].tidy(&context, [0, 200, u64::MAX][self.random.random_range(0..3)]);
+        }
+        plain
+    }
+
+    fn take(&mut self, at: usize, step: Step) -> StepTaken {
+        let ShardReply::Taken(taken) = self.send(at, ShardCommand::Take(step)) else { panic!() };
+        taken.unwrap()
+    }
+
+    fn put(&mut self, at: usize, key: String, once: Option<Once>, command: Option<Item>) {
+        self.send(at, ShardCommand::Run(Run { key, precondition: Precondition::None, once, command }));
+    }
+
+    fn key(&mut self) -> String {
+        format!("{}{}", ["a", "b"][self.random.random_range(0..2)], self.random.random_range(0..25))
+    }
+
+    fn work(&mut self) {
+        for _ in 0..25 {
+            let (key, random) = (self.key(), &mut self.random);
+            self.now += random.random_range(1..1_000);
+            let bytes = vec![random.random(); [0, 5, 1_500][random.random_range(0..3)]];
+            let until = random.random_bool(0.4).then(|| self.now + random.random_range(0..40_000));
+            let item = Some(Item { bytes, until, is_working: random.random_bool(0.1) });
+            let once = Once { client: "client".into(), serial: random.random_range(1..3), fingerprint: 0 };
+            let once = random.random_bool(0.4).then(|| once.kept_for(Duration::from_secs(60)));
+            let (at, choice) = (random.random_range(0..2), random.random_range(0..30));
+            match choice {
+                0 => drop(self.send(at, ShardCommand::RemovePrefix { prefix: key, limit: 3 })),
+                1 | 2 => drop(self.send(at, ShardCommand::Tick { limit: 3 })),
+                3 => self.shards[at][1] = decode(&encode(&self.shards[at][1]).unwrap()).unwrap(),
+                _ => (0..2).for_each(|at| self.put(at, key.clone(), once.clone(), item.clone().filter(|_| choice > 8))),
+            }
+        }
+        self.compare("a");
+    }
+
+    fn compare(&mut self, prefix: &str) {
+        let (key, context) = (self.key(), self.context());
+        let queries = [
+            ShardQuery::Get { key: key.clone(), query: () },
+            ShardQuery::Versions(vec![key.clone()]),
+            ShardQuery::Room { key: key.clone(), once: Once { client: "client".into(), serial: 1, fingerprint: 0 } },
+            ShardQuery::List { prefix: prefix.into(), after: None, limit: 1_000 },
+            ShardQuery::List { prefix: String::new(), after: Some(key), limit: 7 },
+            ShardQuery::Accounts,
+        ];
+        for replicas in &self.shards {
+            let [plain, parked] = replicas.each_ref().map(|shard| {
+                let answers = queries.clone().map(|query| shard.query_in(&context, query));
+                let (tally, mut of_account) = (shard.tally(), shard.keys_of("a", 1, None).collect::<Vec<_>>());
+                of_account.sort();
+                let counts = format!("{:?}", tally.changes_since(&Tally::default()));
+                let timers = (shard.next_deadline(), shard.due(context.log_time()));
+                (answers, counts, of_account, timers, shard.cells.totals(), scans(shard, &context, prefix))
+            });
+            assert_eq!(plain, parked);
+        }
+    }
+
+    /// Moves a range while commands continue. Returns whether the move was completed instead of aborted.
+    fn move_range(&mut self, from: usize, transfer: Transfer, may_abort: bool) -> bool {
+        let (to, workflow, mut chunk) = (1 - from, transfer.workflow, 0);
+        self.take(to, Step::Receive { id: ShardId { keyspace: 0, shard: to as u64 }, transfer });
+        self.take(from, Step::Send { transfer });
+        let mut copy = |world: &mut Self, round| {
+            let mut cursor = Cursor::Start;
+            while cursor != Cursor::End {
+                let source = &world.shards[from][usize::from(world.random.random_bool(0.8))];
+                let exported = source.export(&world.context(), workflow, round, chunk, cursor).unwrap();
+                (chunk, cursor) = (chunk + 1, exported.to.clone());
+                assert!(matches!(world.send(to, ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
+            }
+            world.work();
+        };
+        copy(self, 0);
+        let StepTaken { round, last_version, log_time, .. } = self.take(from, Step::Freeze { workflow, finished: 0 });
+        copy(self, round);
+        if may_abort && self.random.random_bool(0.3) {
+            self.take(to, Step::Abandon { workflow });
+            self.take(from, Step::Unfreeze { workflow });
+            return false;
+        }
+        let keys = |world: &Self| world.shards.iter().map(|[_, parked]| parked.stats().keys).sum::<u64>();
+        let before = keys(self);
+        self.take(to, Step::Own { workflow, frozen: Frozen { round, last_version, log_time } });
+        self.take(from, Step::Drop { workflow, target: None });
+        assert_eq!(keys(self), before);
+        true
+    }
+}
+
+/// Reads all keys with a prefix in each of the three ways that have pages.
+fn scans(shard: &Shard<Item>, context: &Context<'_>, prefix: &str) -> BTreeMap<String, Vec<u64>> {
+    let (mut found, query) = (BTreeMap::<_, Vec<u64>>::new(), encode_to_vec(&()).unwrap());
+    let Some(range) = shard.served() else { return found };
+    let mut note = |key: String, number| found.entry(key).or_default().push(number);
+    let (limit, mut next) = (shard.stats().keys as u32 / 4 + 1, Some(None));
+    while let Some(after) = next {
+        let scan = ShardQuery::Scan { range, after, limit, query: Some(query.clone()) };
+        let ShardAnswer::Scanned(page) = shard.query_in(context, scan) else { panic!() };
+        page.keys.into_iter().for_each(|(key, item)| note(key, item.unwrap().size()));
+        next = page.next.map(Some);
+    }
+    let mut next = Some((range.lower(), None));
+    while let Some((lower, after)) = next {
+        let scan = PrefixScan { prefix: prefix.into(), lower, after, limit, query: query.clone() };
+        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(context, &scan) else { panic!() };
+        page.keys.into_iter().for_each(|(key, _)| note(key, 0));
+        let rest = (page.upper < range.upper()).then(|| (KeyHash(page.upper.0 + 1), None));
+        next = page.next.map(|key| (lower, Some(key))).or(rest);
+    }
+    let mut next = Some(range);
+    while let Some(range) = next {
+        let asked = ChangesSince { prefix: prefix.into(), range, since: None };
+        let ShardAnswer::ChangedCells(page) = shard.changed_cells(context, &asked) else { panic!() };
+        page.ranges.into_iter().flat_map(|(_, keys)| keys).for_each(|(key, version)| note(key, version));
+        next = page.next.and_then(|lower| HashRange::new(lower, range.upper()));
+    }
+    found
+}
+
+#[test]
+fn parking_changes_no_result_and_leaves_no_rows_behind() {
+    let parts = HashRange::divide(3);
+    for seed in 0..12 {
+        let (mut world, mut owner) = (World::new(seed), 0);
+        world.work();
+        world.move_range(0, Transfer { workflow: 1, range: parts[2] }, false);
+        for workflow in 2..10 {
+            owner ^= usize::from(world.move_range(owner, Transfer { workflow, range: parts[1] }, true));
+            (0..workflow % 2).for_each(|_| world.work());
+        }
+        world.now += 61_000;
+        for at in 0..2 {
+            world.send(at, ShardCommand::RemovePrefix { prefix: String::new(), limit: 1_000 });
+            let (context, shard) = (world.context(), &mut world.shards[at][1]);
+            while shard.tidy(&context, u64::MAX).has_more {}
+            assert!(shard.cells.parked.has_rows && shard.table.is_empty(), "seed {seed}: {:?}", shard.table);
+        }
+    }
+}
+
+#[test]
+fn many_parked_keys_are_scanned_in_pages_and_split_in_halves() {
+    let mut world = World::new(0);
+    (0..5_000).for_each(|number| world.put(0, format!("a{number}"), None, Some(Item::default())));
+    world.compare("a12");
+    let at = world.shards[0][1].split_at(LogTime::default(), false).unwrap();
+    world.move_range(0, Transfer { workflow: 1, range: HashRange::new(at, KeyHash(u32::MAX)).unwrap() }, false);
+    world.compare("a");
+    assert!((2_300..2_700).contains(&world.shards[1][1].stats().keys));
+}
+
+#[test]
+fn the_least_recently_written_keys_are_parked_and_only_after_the_upgrade() {
+    let mut world = World::new(0);
+    (0..100).for_each(|number| world.put(0, format!("a{number:02}"), None, Some(Item::default())));
+    let (context, shard) = (world.context(), &mut world.shards[0][0]);
+    shard.tidy(&context.with_version(Shard::<Item>::version_in(3)), u64::MAX);
+    assert!(shard.table.is_empty());
+    shard.tidy(&context, shard.movable_bytes() / 2);
+    assert!(shard.iter().map(|(key, _)| key).eq((50..100).map(|number| format!("a{number}"))));
+}
