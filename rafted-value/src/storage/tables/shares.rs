@@ -1,5 +1,5 @@
-//! Divides the memory of a node. The shares add up to less than the whole, because snapshots, requests in flight and
-//! the allocator need the rest.
+//! Divides the memory of a node. The shares add up to little more than a third, because a process needs about twice
+//! their sum: snapshots keep old copies, and the allocator cannot reuse the memory of small items for large ones.
 
 /// The memory that a node needs without any data.
 const RESERVED_BYTES: u64 = 64 << 20;
@@ -28,7 +28,7 @@ impl Shares {
     pub(crate) fn of(total: u64) -> Self {
         let free = total.saturating_sub(RESERVED_BYTES);
         let share = |divisor: u64| (free / divisor).max(MIN_SHARE_BYTES);
-        Self { total, movable: free / 5, changes: share(7), cache: share(8), log_cache: share(16) }
+        Self { total, movable: free / 7, changes: share(10), cache: share(12), log_cache: share(24) }
     }
 
     /// Returns the size from which a table's changes are worth a file.
