@@ -134,7 +134,8 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "DIST_AGENT_MAX_KEPT_LOG", value_name = "SIZE", default_value = "10GiB", value_parser = size)]
     pub(crate) max_kept_log: u64,
     /// The memory of the whole node, such as 512MiB or 10GiB. To stay within it, the node moves idle data to its data
-    /// directory. The default is three quarters of the cgroup's limit, or otherwise half of the machine's memory
+    /// directory. It needs about 64MiB without any data. The default is three quarters of the cgroup's limit, or
+    /// otherwise half of the machine's memory
     #[arg(long, env = "DIST_AGENT_MAX_MEMORY", value_name = "SIZE", value_parser = max_memory)]
     pub(crate) max_memory: Option<u64>,
     /// The maximum size of the data that this node has in memory, such as 512MiB or 10GiB. Data that is only on the

@@ -10,7 +10,7 @@ pub fn size(given: &str) -> Result<u64, String> {
         _ => None,
     };
     let (Some(unit), Ok(number)) = (unit, number.parse::<u64>()) else {
-        return Err(format!("{given:?} is not a number with MiB or GiB"));
+        return Err(format!("{given:?} is not a whole number with MiB or GiB"));
     };
     number.checked_mul(unit).ok_or_else(|| format!("{given:?} is too large"))
 }

@@ -87,7 +87,7 @@ impl AgentError {
     pub(crate) fn quota_full(quota: &str, bytes: u64, max_bytes: u64) -> Self {
         let reason = format!(
             "the quota {quota:?} is full, so it refuses commands that add data: its agents have {bytes} bytes, and its \
-             limit is {max_bytes} bytes. {QUOTA_FULL}"
+             limit is {max_bytes} bytes. An idempotency key that lasts longer than a day counts as data. {QUOTA_FULL}"
         );
         Self::Overloaded { reason, retry_after: CACHE_LEASE }
     }
