@@ -132,7 +132,7 @@ pub struct Disk {
     #[arg(long, value_name = "SIZE")]
     pub max_memory: Option<String>,
     /// The time after which a phase fails, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 1_800)]
     pub phase_limit: u64,
 }
 

@@ -95,7 +95,10 @@ mod tests {
             let mut left = None;
             let slow = |request: Request| {
                 left = Some(timeout_of(request.headers()).unwrap().as_secs());
-                async { tokio::time::sleep(Duration::from_secs(60)).await.into_response() }
+                async {
+                    tokio::time::sleep(Duration::from_secs(60)).await;
+                    ().into_response()
+                }
             };
             let status = bodies.answer(request, slow).await.status().as_u16();
             (status, left)

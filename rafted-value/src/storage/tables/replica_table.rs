@@ -49,6 +49,9 @@ pub(crate) struct ReplicaTable {
     usage: Usage,
     /// How much space in the files the changes free.
     freed_bytes: AtomicU64,
+    /// The movable bytes when the node last had room for changes. Without room, only the growth since then is moved.
+    /// Otherwise a large backlog, as after an upgrade, would take all room, and commands would wait for each flush.
+    backlog_bytes: AtomicU64,
     may_compact: Notify,
     /// Keeps the directory locked while files are written.
     _wal: Wal,
@@ -78,8 +81,9 @@ impl ReplicaTable {
         let state = tables.replicas.lock().entry(replica).or_default().clone();
         let mut starts = state.starts.clone().lock_owned().await;
         *starts += 1;
-        let (usage, freed_bytes, may_compact) = Default::default();
-        Arc::new(Self { tables, state, replica, start: *starts, usage, freed_bytes, may_compact, _wal: wal })
+        let (usage, freed_bytes, backlog_bytes, may_compact) = Default::default();
+        let start = *starts;
+        Arc::new(Self { tables, state, replica, start, usage, freed_bytes, backlog_bytes, may_compact, _wal: wal })
     }
 
     pub(crate) async fn turn(&self) -> io::Result<Turn> {
@@ -202,6 +206,9 @@ impl ReplicaTable {
 /// The replica's share of the node's memory.
 impl ReplicaTable {
     pub(crate) fn report(&self, movable_bytes: u64, table: &Table) {
+        if !self.is_short() || self.usage.movable.load(Relaxed) == 0 {
+            self.backlog_bytes.store(movable_bytes, Relaxed);
+        }
         self.set_usage(|usage| &usage.movable, movable_bytes);
         self.set_usage(|usage| &usage.changes, table.memory_bytes());
         self.freed_bytes.store(table.freed_bytes(), Relaxed);
@@ -213,10 +220,11 @@ impl ReplicaTable {
         let (own, total) = (self.usage.movable.load(Relaxed), self.tables.usage.movable.load(Relaxed));
         let excess = total.saturating_sub(limit);
         let is_largest = excess > 0 && self.is_largest(|usage| &usage.movable);
+        let most = if self.is_short() { own.saturating_sub(self.backlog_bytes.load(Relaxed)) } else { own };
         if excess > limit / 4 && (is_largest || self.is_above_average(own, total)) {
-            return excess.min(URGENT_STEP_BYTES).min(own);
+            return excess.min(URGENT_STEP_BYTES).min(most);
         }
-        if is_largest { (excess + limit / 64).min(STEP_BYTES).min(own) } else { 0 }
+        if is_largest { (excess + limit / 64).min(STEP_BYTES).min(most) } else { 0 }
     }
 
     pub(crate) fn min_flush_bytes(&self) -> u64 {
@@ -241,7 +249,7 @@ impl ReplicaTable {
     /// Whether the replica must flush before it changes further rows.
     pub(crate) fn must_flush(&self) -> bool {
         let (own, total) = (self.usage.changes.load(Relaxed), self.tables.usage.changes.load(Relaxed));
-        total > self.tables.shares.changes && self.is_above_average(own, total) && self.may_flush()
+        total > self.max_change_bytes() && self.is_above_average(own, total) && self.may_flush()
     }
 
     /// Whether changes are waiting for the retry of a flush.
@@ -254,7 +262,13 @@ impl ReplicaTable {
     }
 
     fn is_short(&self) -> bool {
-        self.tables.usage.changes.load(Relaxed) > self.tables.shares.changes / 2
+        self.tables.usage.changes.load(Relaxed) > self.max_change_bytes() / 2
+    }
+
+    /// Each flush writes a snapshot of the data that is still in memory. So a large backlog needs large flushes.
+    fn max_change_bytes(&self) -> u64 {
+        let shares = self.tables.shares;
+        shares.changes.max(self.tables.usage.movable.load(Relaxed).saturating_sub(shares.movable) / 2)
     }
 
     /// Whether a flush would make a rewrite of the tree due.
@@ -289,5 +303,41 @@ impl ReplicaTable {
 impl Drop for ReplicaTable {
     fn drop(&mut self) {
         self.report(0, &Table::default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::TokioClock;
+    use crate::disk::RealDisk;
+    use crate::storage::engine;
+    use crate::storage::tables::Shares;
+
+    #[tokio::test]
+    async fn a_backlog_is_moved_in_few_flushes_for_which_no_command_waits() {
+        let (dir, shares) = (tempfile::tempdir().unwrap(), Shares::of(384 << 20));
+        let engine = engine::simulated(Arc::new(RealDisk), dir.path().to_owned());
+        let (threads, disk) = (Threads::of(tokio::runtime::Handle::current()), dir.path().to_owned());
+        let clock = Arc::new(TokioClock::default());
+        let tables = Tables::open((engine, shares), (Arc::new(RealDisk), disk), (threads, clock), |_| true).unwrap();
+        let table = ReplicaTable::start(tables, Wal::memory(), 1).await;
+        let (row, mut movable, mut flushes) = (Arc::<[u8]>::from(vec![0; 1 << 20]), 5_000_u64 << 20, 0);
+        while movable > shares.movable {
+            let mut rows = Table::default();
+            table.report(movable, &rows);
+            while table.bytes_to_move() > 0 {
+                movable -= row.len() as u64;
+                rows.set(movable.to_be_bytes().into(), Some(row.clone()));
+                table.report(movable, &rows);
+                assert!(!table.must_flush());
+            }
+            if movable > shares.movable {
+                table.report(movable + 100, &rows);
+                assert!(table.is_flush_due() && table.bytes_to_move() == 100, "growth is still moved");
+            }
+            flushes += 1;
+            assert!(flushes < 30);
+        }
     }
 }
