@@ -372,7 +372,7 @@ impl SnapshotStore {
     }
 
     /// Saves the snapshot `id`. `table` was taken out of `content`.
-    async fn write(&self, content: Content, table: Table, id: u64) -> io::Result<SnapshotBody> {
+    async fn write(&self, content: Content, table: Table, mut id: u64) -> io::Result<SnapshotBody> {
         // A command that has met damage may have changed the value wrongly.
         self.check_table()?;
         let (meta, tree) = (content.meta.clone(), tree_of(&table));
@@ -380,7 +380,7 @@ impl SnapshotStore {
         let throttle = self.throttle.clone();
         let pace: Pace = Arc::new(move |bytes| throttle.after_writing(bytes));
         let written = loop {
-            let (content, spool) = (content.clone(), self.spool(runtime::random()).paced(pace.clone()));
+            let (content, spool) = (content.clone(), self.spool(id).paced(pace.clone()));
             match self.run_build(move || rows::write(content.0.write(id, spool)?, id, &content.1)).await? {
                 Err(error) if is_transient(&error) => {
                     // Commands may wait for the turn of this build, so a replica with a table retries with a new build.
@@ -390,6 +390,7 @@ impl SnapshotStore {
                     }
                     tracing::error!(%error, "snapshot not written; trying again");
                     tokio::time::sleep(FILE_RETRY).await;
+                    id = runtime::random();
                 }
                 written => break written,
             }
