@@ -37,6 +37,7 @@ async fn no_message_overtakes_those_that_the_old_node_forwards() {
         if add(&device, 0).await.node == "n3" {
             // Call each worker from a different node, including the node that the worker will leave.
             let caller = &nodes[devices.len() % 4];
+            println!("{} calls {name}", caller.fleet.name());
             devices.push(within("found", caller.devices.whereis(&name)).await.unwrap().unwrap());
         }
     }
@@ -45,6 +46,12 @@ async fn no_message_overtakes_those_that_the_old_node_forwards() {
     for device in devices {
         callers.spawn(count(device, must_stop.clone()));
     }
+    // Some callers run on n3. Once n3 has left the cluster, they would get no more replies.
+    let (callers_run, ended) = tokio::sync::watch::channel(());
+    nodes[3].fleet.on_leave(move || {
+        let mut ended = ended.clone();
+        async move { _ = ended.changed().await }
+    });
     within("the drain begins", nodes[0].fleet.begin_drain("n3")).await.unwrap();
     within("all workers have left", async {
         while nodes[3].workers.overview().registries[0].here > 0 {
@@ -54,5 +61,6 @@ async fn no_message_overtakes_those_that_the_old_node_forwards() {
     .await;
     must_stop.store(true, Ordering::Relaxed);
     assert!(callers.join_all().await.iter().all(|has_moved| *has_moved));
+    drop(callers_run);
     shutdown(nodes).await;
 }
