@@ -4,6 +4,9 @@
 /// The memory that a node needs without any data.
 const RESERVED_BYTES: u64 = 64 << 20;
 
+/// The memory that the threads of a busy node keep in their allocator's caches, whatever the size of the data.
+const THREAD_CACHE_BYTES: u64 = 128 << 20;
+
 /// The minimum of each cache, and of the limit on changes.
 const MIN_SHARE_BYTES: u64 = 256 << 10;
 
@@ -27,6 +30,7 @@ pub(crate) struct Shares {
 impl Shares {
     pub(crate) fn of(total: u64) -> Self {
         let free = total.saturating_sub(RESERVED_BYTES);
+        let free = free - THREAD_CACHE_BYTES.min(free / 2);
         let share = |divisor: u64| (free / divisor).max(MIN_SHARE_BYTES);
         Self { total, movable: free / 7, changes: share(10), cache: share(12), log_cache: share(24) }
     }
