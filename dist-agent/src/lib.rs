@@ -49,6 +49,11 @@ pub mod requests {
     pub use raft_kv::request::KeyChange;
 }
 
+/// The recent changes of an agent, which [`Agents::history`] returns.
+pub mod history {
+    pub use dist_agent_core::history::{ALL_MODULES, Cause, Change, Encoded, Page, SentEffect, Setting, TimerChange};
+}
+
 /// The encoding of an agent's types as bytes and as JSON. [`messages!`] implements the traits in this module. Use the
 /// module's functions when a new version of an agent has to read data of an older version.
 pub mod wire {

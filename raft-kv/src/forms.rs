@@ -26,5 +26,7 @@ pub(crate) const DECISIONS_SINCE: u32 = SHARD.at(3);
 pub(crate) const SEQUENCES_SINCE: u32 = SHARD.at(4);
 /// Rows can be moved and staged (`rows.rs`), and keys can be parked (`parking.rs`).
 pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);
+/// Keys can have histories (`history.rs`).
+pub(crate) const HISTORY_SINCE: u32 = SHARD.at(4);
 /// Receipts are rows (`receipt_rows.rs`). Requests can be kept for more than a day, and restored from a backup.
 pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rafted_value::{Context, LogTime, Wire};
 
+use crate::history::{HistoryEntry, Recorder};
 use crate::rows::Rows;
 
 pub use self::older::{OlderForm, OlderForms};
@@ -265,6 +266,54 @@ pub trait KeyedValue: Wire + Clone {
         None
     }
 
+    /// Returns a third field of the type [`Rows`]. A command may move its content to [`KeyedValue::rows`].
+    #[doc(hidden)]
+    fn draft_rows(&self) -> Option<&Rows> {
+        None
+    }
+
+    /// Returns the same field as [`KeyedValue::draft_rows`].
+    #[doc(hidden)]
+    fn draft_rows_mut(&mut self) -> Option<&mut Rows> {
+        None
+    }
+
+    /// Returns the name under which the history of this key is switched on.
+    #[doc(hidden)]
+    fn history_group(_key: &str) -> Option<&str> {
+        None
+    }
+
+    /// Like [`KeyedValue::command_in`], for a type with histories.
+    #[doc(hidden)]
+    fn recorded_command(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: Self::Command,
+        _: &mut Recorder,
+    ) -> Outcome<Self, Self::Reply> {
+        Self::command_in(context, current, key, command)
+    }
+
+    /// Like [`KeyedValue::timeout`], for a type with histories.
+    #[doc(hidden)]
+    fn recorded_timeout(context: &Context<'_>, current: &Self, key: &str, _: &mut Recorder) -> Outcome<Self, ()> {
+        Self::timeout(context, current, key)
+    }
+
+    /// Returns the entry for a value that is removed with all keys of a prefix.
+    #[doc(hidden)]
+    fn removal_entry(&self, _: &Context<'_>, _key: &str) -> Option<HistoryEntry> {
+        None
+    }
+
+    /// Answers an encoded query about a key's history, which is complete after the time `earliest`.
+    #[doc(hidden)]
+    fn read_history(_: &Context<'_>, _: Option<&Self>, _key: &str, _earliest: Option<LogTime>, _: &[u8]) -> Vec<u8> {
+        Vec::new()
+    }
+
     /// Returns the log time at which [`KeyedValue::timeout`] should run, if any. The result must depend on the value
     /// alone.
     fn deadline(&self) -> Option<LogTime> {
@@ -356,13 +405,25 @@ pub struct Deciding<'a, V> {
     /// An output of `decide`. Set the cell to `true` if this node's program does not have the code that the command
     /// needs. Another replica is then asked to lead the shard.
     pub hands_over: &'a Cell<bool>,
+    /// Whether the key has a history.
+    #[doc(hidden)]
+    pub has_history: bool,
 }
 
 impl<'a, V> Deciding<'a, V> {
     /// Creates the inputs for a test of [`KeyedValue::decide`].
     pub fn new(basis: Basis<'a, V>, context: Context<'a>, hands_over: &'a Cell<bool>) -> Self {
         let max_bytes = rafted_value::MAX_DECIDED_BYTES;
-        Self { basis, context, now: Duration::ZERO, random: 1, max_bytes, is_overdue: false, hands_over }
+        Self {
+            basis,
+            context,
+            now: Duration::ZERO,
+            random: 1,
+            max_bytes,
+            is_overdue: false,
+            hands_over,
+            has_history: false,
+        }
     }
 }
 

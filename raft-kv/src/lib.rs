@@ -17,6 +17,7 @@ mod shard;
 mod blocking;
 mod policy;
 mod keyed_value;
+mod history;
 mod rows;
 mod hash;
 mod forms;
@@ -67,13 +68,15 @@ pub use crate::{
     blocking::{BeingRead, run_blocking, with_pauses},
     error::is_request_name,
     hash::HashRange,
+    history::rules::{ALL_GROUPS, HistoryRule},
+    history::{History, HistoryEntry, Recorder, first_version_after},
     keyed_value::Label,
     kv::KnownShards,
     kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,
     kv::keyspace::{PrefixCursor, Subscription},
     routing::admission::Permit,
-    rows::{RowChanges, batch::RowBatch},
+    rows::{RowChanges, RowWrite, batch::RowBatch},
     shard::{
         Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
         Position, Remembered, ShardActivity, TEXT, Tally, Tenure, Ticked, time_of_version,
@@ -94,7 +97,8 @@ pub use crate::{
     },
     routing::dispatcher::KEYSPACES_GROUP,
     shard::{
-        Chunk, Cursor, Destination, Ending, Fragment, Frozen, KEPT_FOR, Once, Progress, Refused, Removed, Run, Scanned,
-        Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, Step, StepRefused, StepTaken, Transfer, WINDOW,
+        Chunk, Cursor, Destination, Ending, Fragment, Frozen, HistoryAnswer, HistoryQuery, KEPT_FOR, KeepHistory, Once,
+        Progress, Refused, Removed, Run, Scanned, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, Step,
+        StepRefused, StepTaken, Transfer, WINDOW,
     },
 };

@@ -5,6 +5,7 @@
 //! stores that value, it moves the writes to the table. So rows change only together with their value, and a command
 //! that keeps the value, or panics, changes no row.
 
+mod rebuilding;
 mod collection;
 pub(crate) mod batch;
 pub(crate) mod layout;
@@ -17,6 +18,7 @@ use self::layout::{Staged, after_prefix, rows_prefix};
 use crate::hash::{KeyHash, fingerprint};
 
 pub use self::collection::{Collection, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, RowError};
+pub use self::rebuilding::RowWrite;
 
 /// The memory that a row needs in addition to its key and value.
 pub(crate) const OVERHEAD_BYTES_PER_ROW: u64 = 130;

@@ -33,6 +33,9 @@ mod copying;
 mod decisions;
 mod timeouts;
 mod sequences;
+mod running;
+mod recording;
+mod erasing;
 mod saved_requests;
 mod remembering;
 mod moving_rows;
@@ -42,6 +45,7 @@ mod cells;
 mod load;
 mod changes;
 mod named_requests;
+mod history_rows;
 mod receipt_rows;
 mod receipts;
 mod keys;
@@ -50,6 +54,7 @@ mod idempotency;
 mod archive;
 mod schema_upgrade;
 mod message;
+mod history_messages;
 mod change_clock;
 mod forwarding;
 mod ownership;
@@ -69,29 +74,30 @@ use self::changes::Changes;
 use self::checkpoints::Checkpoints;
 use self::copying::Partial;
 use self::decisions::ShardDecider;
+use self::erasing::ERASED_PER_COMMAND;
 use self::forwarding::Redirects;
-use self::idempotency::{KeptReply, Retention, Verdict};
+use self::history_rows::Histories;
+use self::idempotency::Retention;
 use self::journal::Journal;
 use self::keys::Record;
 use self::load::QueryLoads;
-use self::named_requests::Rules;
-use self::ownership::{Owner, Ownership};
+use self::ownership::Ownership;
 use self::parking::Parking;
 use self::receipt_rows::ReceiptRows;
-use self::row_store::RowUpdate;
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::forms::{
-    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, ROWS_SINCE, SEQUENCES_SINCE, SHARD,
-    SHARED_ENTRIES_SINCE,
+    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, ROWS_SINCE,
+    SEQUENCES_SINCE, SHARD, SHARED_ENTRIES_SINCE,
 };
 use crate::hash::{HashRange, KeyHash};
-use crate::keyed_value::{KeyedValue, Next, Outcome};
-use crate::rows::Rows;
+use crate::history::VERSIONS_PER_MILLISECOND_BITS;
+use crate::keyed_value::KeyedValue;
 
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub use self::forwarding::Destination;
+pub use self::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 pub use self::idempotency::{
     KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
     MIN_KEPT_FOR, PROGRAM, TEXT, WINDOW,
@@ -122,9 +128,10 @@ pub struct Shard<K: KeyedValue> {
     received: Cells<K>,
     /// The rows of the keys in `cells` and `received`, their receipts, and the parked keys.
     table: Table,
-    /// The rows of `Space::Garbage`. They stay in memory, because each command with rows reads them.
+    /// The rows of `Space::Garbage` and `Space::Erasures`. They stay in memory, because many commands read them.
     garbage_rows: Table,
     receipts: ReceiptRows,
+    histories: Histories,
     parking: Parking,
     /// The log time, in µs, up to which writers have used the rate that a move allows them (`moving_rows.rs`).
     rate_used_until: u64,
@@ -175,6 +182,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             table: Table::default(),
             garbage_rows: Table::default(),
             receipts: ReceiptRows::default(),
+            histories: Histories::default(),
             parking: Parking::default(),
             rate_used_until: 0,
             partial: None,
@@ -220,7 +228,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             self.checkpoints.clean(context.log_time(), is_tick);
         }
         let is_paused = self.checkpoints.is_paused();
-        match command {
+        let reply = match command {
             _ if is_paused && is_tick => ShardReply::Ticked(Ticked { more: true, ..Ticked::default() }),
             ShardCommand::Run(_)
             | ShardCommand::RemovePrefix { .. }
@@ -248,7 +256,10 @@ impl<K: KeyedValue> Value for Shard<K> {
                 ShardReply::Taken(taken.map(|()| self.step_taken(context)))
             }
             ShardCommand::Timeouts { keys, more } => self.run_decided_timeouts(context, keys, more),
-        }
+            ShardCommand::KeepHistory(rule) => self.keep_history(context, &rule),
+        };
+        self.continue_erasures(context.log_time(), ERASED_PER_COMMAND);
+        reply
     }
 
     fn query_in(&self, context: &Context<'_>, query: Self::Query) -> Self::Answer {
@@ -298,6 +309,9 @@ impl<K: KeyedValue> Value for Shard<K> {
         let needs_receipt_rows = matches!(command, ShardCommand::RestoreRequests(_))
             || matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.is_kept_long());
         if needs_receipt_rows && version >> SCHEMA_BITS < RECEIPT_ROWS_SINCE {
+            return None;
+        }
+        if matches!(command, ShardCommand::KeepHistory(_)) && version >> SCHEMA_BITS < HISTORY_SINCE {
             return None;
         }
         let has_retention = matches!(command, ShardCommand::Run(Run { once: Some(once), .. }) if once.has_retention());
@@ -377,7 +391,13 @@ impl<K: KeyedValue> Shard<K> {
     pub fn stats(&self) -> ShardStats {
         let (keys, bytes) = self.cells.totals();
         let (phase, noted) = (self.ownership.phase().clone(), self.changed.len() as u64);
-        ShardStats { keys, bytes: bytes.saturating_add(self.receipts.bytes()), load: self.load, phase, noted }
+        ShardStats {
+            keys,
+            bytes: bytes.saturating_add(self.receipts.bytes() + self.histories.bytes()),
+            load: self.load,
+            phase,
+            noted,
+        }
     }
 
     /// Estimates the memory that this replica needs for its keys and their idempotency records, in bytes. Includes the
@@ -483,109 +503,9 @@ impl<K: KeyedValue> Shard<K> {
         self.checkpoints.needs_cleaning(now)
             || self.has_garbage(now)
             || self.receipts.is_overdue(CLEANED_AFTER, now)
+            || self.overdue_history(CLEANED_AFTER, now).is_some()
             || self.has_expired_parked_clients(earlier)
             || (has_receipts(context) && self.cells.has_expired_requests(earlier))
-    }
-
-    /// Runs a user's command. Sets `has_run` if the command counts as run ([`Outcome::ran`]).
-    fn run(
-        &mut self,
-        context: &Context<'_>,
-        run: Run<K::Command>,
-        rules: Rules,
-        has_run: &mut bool,
-    ) -> ShardReply<K::Reply> {
-        let Run { key, precondition, once, command } = run;
-        let hash = KeyHash::of(&key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        let now = context.log_time();
-        self.wake(hash, &key);
-        let has_rows = |value: &K| value.rows().into_iter().chain(value.side_rows()).find_map(Rows::identity).is_some();
-        if self.is_throttled(hash, now)
-            && (once.as_ref().is_some_and(|once| rules.gives_receipt(once)) || self.value(&key).is_none_or(has_rows))
-        {
-            return ShardReply::Moved { wait: true, to: None };
-        }
-        self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
-        let mut slot = None;
-        if let Some(once) = &once {
-            self.wake_clients(hash, &key);
-            match self.check_request(&self.cells, (hash, &key), once, (rules, now)) {
-                (Verdict::Run, found) => slot = found,
-                (Verdict::Ran(kept), _) => return repeat_reply(&kept),
-                (Verdict::Refused(refused), _) => return ShardReply::Refused(refused),
-            }
-        }
-        self.remove_if_expired(context, hash, &key);
-        if precondition != Precondition::None
-            && let found = self.cells.get(hash, &key).map(|record| record.version)
-            && !precondition.holds(found)
-        {
-            if let Some(once) = once {
-                let kept = KeptReply::PreconditionFailed { version: found };
-                self.record_request((hash, &key), (once, slot), kept, (rules, now));
-                self.mark_changed(hash, &key);
-            }
-            return ShardReply::Refused(Refused::PreconditionFailed { version: found });
-        }
-        let before = context.is_hooked().then(|| self.cells.record_of(&key).cloned());
-        let next_version = self.next_version(now);
-        let (reply, version, ran, rows) = self.cells.update(hash, &key, (next_version, now), |current| {
-            let value = current.map(|record| &record.value);
-            let context = context.with_table(&self.table, next_version);
-            let Outcome { mut next, reply, load, ran } = K::command_in(&context, value, &key, command);
-            let rows = RowUpdate::take(value, &mut next);
-            self.load = self.load.saturating_add(u64::from(load));
-            let version = match &next {
-                Next::Keep => current.map(|record| record.version),
-                Next::Set(_) => Some(next_version),
-                Next::Remove => None,
-            };
-            if version != current.map(|record| record.version) {
-                self.journal.add(&key, now);
-            }
-            (next, (load, (reply, version, ran, rows)))
-        });
-        if version.is_none() {
-            self.erase_parked(hash, &key);
-        }
-        self.update_rows(&key, rows, now);
-        (self.last_version, *has_run) = (next_version, ran);
-        self.mark_changed(hash, &key);
-        if let Some(before) = before.filter(|_| ran) {
-            self.notify_hook(context, &key, before);
-        }
-        if let Some(once) = once
-            && ran
-        {
-            self.record_request((hash, &key), (once, slot), to_kept_reply(&reply, version), (rules, now));
-        }
-        ShardReply::Ran(VersionedReply { reply, version, repeated: false })
-    }
-
-    fn remove_prefix(&mut self, context: &Context<'_>, prefix: &str, limit: u32) -> ShardReply<K::Reply> {
-        let Some(range) = self.ownership.served() else {
-            return ShardReply::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None };
-        };
-        let limit = clamp_limit(limit);
-        let mut keys: Vec<Key> = self.sorted_keys(range, prefix, None, None).take(limit.saturating_add(1)).collect();
-        let more = keys.len() > limit;
-        keys.truncate(limit);
-        for key in &keys {
-            let hash = KeyHash::of(key.as_str());
-            self.wake(hash, key.as_str());
-            let rows = RowUpdate::take(self.value(key.as_str()), &mut Next::Remove);
-            self.cells.apply(hash, key.as_str(), Next::Remove, 0, (1, LogTime::default()));
-            self.erase_parked(hash, key.as_str());
-            self.update_rows(key.as_str(), rows, context.log_time());
-            self.mark_changed(hash, key.as_str());
-            self.journal.add(key.as_str(), context.log_time());
-        }
-        let count = keys.len() as u64;
-        self.load = self.load.saturating_add(count);
-        ShardReply::Removed(Removed { range, count, more })
     }
 
     /// Reports to the hook that a command or timeout ran on a key.
@@ -618,17 +538,9 @@ const SCHEMA_MASK: u32 = (1 << SCHEMA_BITS) - 1;
 /// The number of cells that one `Step::Sweep` frees. They hold some tens of thousands of keys.
 const SWEPT_AT_ONCE: u64 = 32;
 
-/// Each command also cleans up: it removes expired records of named requests from up to this many keys. A command adds
-/// at most one such record, so expired records do not pile up.
-const FORGOTTEN_PER_COMMAND: usize = 4;
-
 /// If a record of a named request has been expired for this long, the shard gets a `Tick` command that removes it. This
 /// cleans up shards that get no other commands.
 const CLEANED_AFTER: Duration = Duration::from_secs(60);
-
-/// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below
-/// 2^53, so a JSON number can represent it exactly.
-const VERSIONS_PER_MILLISECOND_BITS: u32 = 10;
 
 /// Returns the [`KeyedValue::VERSION`] with which the current command or timeout was written. After you have published
 /// a program that uses some version, do not change that version's behaviour: all later programs must compute the same
@@ -649,27 +561,6 @@ pub fn time_of_version(version: u64) -> LogTime {
 
 fn clamp_limit(limit: u32) -> usize {
     limit.min(MAX_KEYS_PER_REQUEST) as usize
-}
-
-fn to_kept_reply<R: rafted_value::Wire>(reply: &R, version: Option<u64>) -> KeptReply {
-    match encode(reply) {
-        Ok(bytes) => KeptReply::Reply { bytes: Arc::from(&bytes[..]), version },
-        Err(_) => KeptReply::Gone,
-    }
-}
-
-fn repeat_reply<R: rafted_value::Wire>(kept: &KeptReply) -> ShardReply<R> {
-    match kept {
-        KeptReply::PreconditionFailed { version } => {
-            ShardReply::Refused(Refused::PreconditionFailed { version: *version })
-        }
-        KeptReply::Gone => ShardReply::Refused(Refused::AlreadyDone),
-        KeptReply::Reply { bytes, version } => match decode(bytes) {
-            Ok(reply) => ShardReply::Ran(VersionedReply { reply, version: *version, repeated: true }),
-            // The reply was stored by a program with a different reply format.
-            Err(_) => ShardReply::Refused(Refused::AlreadyDone),
-        },
-    }
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ pub(crate) mod saved_cell;
 mod row_queries;
 pub mod size_warning;
 mod decision;
-mod due_timeout;
+pub(crate) mod due_timeout;
 mod restoring;
 pub(crate) mod sender;
 pub(crate) mod results;
-mod patch;
+pub(crate) mod patch;
 pub mod message;
 pub mod module_registry;
 pub(crate) mod module_events;
@@ -439,6 +439,8 @@ rafted_value::messages! {
         Refuse,
         /// The state is replaced by this value, but the command does not count as run. Needs the data formats 4.
         SetAndRefuse(S),
+        /// Like `Remove`, but the agent's history, messages and remembered replies are deleted, too.
+        Erase,
     }
 }
 
@@ -486,6 +488,12 @@ impl<S, R> Outcome<S, R> {
         Self::new(StateChange::Remove, reply)
     }
 
+    /// Like [`Outcome::remove`], but also deletes the agent's history, messages and remembered replies. Its effects are
+    /// still carried out. If the agent has dead letters, the command is refused.
+    pub fn erase(reply: R) -> Self {
+        Self::new(StateChange::Erase, reply)
+    }
+
     /// Sets or removes the agent's timer. The default is [`OnTick::Keep`].
     #[must_use]
     pub fn on_tick(mut self, on_tick: OnTick) -> Self {
@@ -514,7 +522,7 @@ impl<S, R> Outcome<S, R> {
         match self.next {
             StateChange::Keep | StateChange::Refuse => before,
             StateChange::Set(state) | StateChange::SetAndRefuse(state) => Some(state),
-            StateChange::Remove => None,
+            StateChange::Remove | StateChange::Erase => None,
         }
     }
 

@@ -28,6 +28,7 @@ mod requests;
 mod query_all;
 mod listing;
 mod backup;
+mod histories;
 mod ending;
 pub mod keys;
 mod querying;

@@ -24,6 +24,8 @@ pub(crate) const LOSSLESS_SINCE: u32 = CELL.at(LOSSLESS_FORMS);
 pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
 /// An agent and its feed can have rows, and its effects can have follow-ups.
 pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
+/// A decision can name its reason, and can erase the agent.
+pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3]);
@@ -58,6 +60,8 @@ pub const LOSSLESS_FORMS: u32 = 4;
 pub(crate) const QUOTA_BYTES_FORMS: u32 = 4;
 /// Agents with methods can run.
 pub const ROWS_FORMS: u32 = 4;
+/// Agents can have histories, and can be rewound and erased.
+pub const HISTORY_FORMS: u32 = 4;
 /// Idempotency keys can be kept for more than a day, and backups contain them.
 pub const LASTING_KEYS_FORMS: u32 = 4;
 

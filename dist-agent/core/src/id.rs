@@ -6,6 +6,9 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
+/// The module whose agents store the states of live workers.
+pub(crate) const WORKER_STATES: &str = "worker-state";
+
 /// The maximum length of a quota's or module's name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 

@@ -19,6 +19,7 @@ pub mod quotas;
 pub mod blob;
 pub mod agent;
 // These topics have the rank of `agent`. Their submodules that send requests have the rank of `agents`.
+pub mod history;
 pub mod methods;
 pub mod collections;
 pub mod effects;

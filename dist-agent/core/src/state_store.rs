@@ -216,7 +216,7 @@ rafted_value::messages! {
 }
 
 impl Agent for WorkerState {
-    const MODULE: &'static str = "worker-state";
+    const MODULE: &'static str = crate::id::WORKER_STATES;
     type Command = StateCommand;
     type Reply = StateReply;
     type Query = ();

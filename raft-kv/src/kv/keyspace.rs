@@ -1,6 +1,7 @@
 //! A keyspace: commands and queries by key, lists, bulk removal and counts.
 
 mod at_checkpoint;
+mod histories;
 mod many;
 mod watch;
 mod watch_prefix;

@@ -5,8 +5,10 @@
 //!   rows:     0 | hash | generation | collection id | row key   -->  the row
 //!   garbage:  1 | the rest of the first key to delete           -->  the key at which the deletion ends
 //!   staged:   2 | hash | stamp                                  -->  generation | count | until
-//!   receipts: 3 | hash | id of the request                      -->  the receipt without its name
-//!   marks:    4 | hash | id of the sender                       -->  the mark without its name
+//!   receipts: 3 | hash | id of the key | id of the request      -->  the receipt without its name
+//!   marks:    4 | hash | id of the key | id of the sender       -->  the mark without its name
+//!   history:  6 and 7: see `history/layout.rs`
+//!   erasures: 8 | the rest of the prefix of a history           -->  the next row to erase
 //! ```
 //!
 //! One index is sorted by time instead. A move does not copy it, because the target derives it from the rows.
@@ -15,9 +17,17 @@
 //!   expiries: 5 | time | the key of a receipt or mark           -->  the length of that row's value
 //! ```
 
+use ring::digest::{SHA256, digest};
+
 use crate::hash::{HashRange, KeyHash};
 
 pub(crate) const EXPIRIES: u8 = 5;
+pub(crate) const AGES: u8 = 7;
+
+/// A move sends the rules for histories as if they were a row with this key.
+pub(crate) const HISTORY_RULES: &[u8] = &[9];
+
+pub(crate) const KEY_ID_BYTES: usize = 12;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Space {
@@ -26,10 +36,13 @@ pub(crate) enum Space {
     Staged = 2,
     Receipts = 3,
     Marks = 4,
+    History = 6,
+    Erasures = 8,
 }
 
 impl Space {
-    pub(crate) const ALL: [Self; 5] = [Self::Rows, Self::Garbage, Self::Staged, Self::Receipts, Self::Marks];
+    pub(crate) const ALL: [Self; 7] =
+        [Self::Rows, Self::Garbage, Self::Staged, Self::Receipts, Self::Marks, Self::History, Self::Erasures];
 
     /// Returns the start and the end of the keys that belong to these hashes.
     pub(crate) fn range(self, hashes: HashRange) -> (Vec<u8>, Vec<u8>) {
@@ -71,6 +84,11 @@ impl Staged {
 
 pub(crate) fn rows_prefix(hash: KeyHash, generation: u64) -> Vec<u8> {
     Space::Rows.key(hash, &generation.to_be_bytes())
+}
+
+/// Returns an id that distinguishes a user's key from others with the same hash, even if they were made to collide.
+pub(crate) fn key_id(key: &str) -> [u8; KEY_ID_BYTES] {
+    digest(&SHA256, key.as_bytes()).as_ref().first_chunk().copied().unwrap_or_default()
 }
 
 pub(crate) fn hash_of(key: &[u8]) -> KeyHash {

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table};
+use rafted_value::{Candidate, Decider, Decision, Late, LogTime, MAX_DECIDED_BYTES, Round, Table};
 
 use self::planned_rows::PlannedRows;
 use super::keys::Record;
@@ -37,6 +37,7 @@ use super::message::{DueKey, Run, ShardCommand};
 use super::parking::Found;
 use super::{SCHEMA_BITS, SCHEMA_MASK, Shard, clamp_limit};
 use crate::forms::DECISIONS_SINCE;
+use crate::history::rules::HistoryRules;
 use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next};
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
@@ -73,6 +74,9 @@ struct Plan<K: KeyedValue> {
     last_for_all: u64,
     /// The keys for which a decision is running, or for which a late result is waiting.
     busy: Vec<Busy<K>>,
+    /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
+    rules: HistoryRules,
+    rules_read_after: Option<(u64, u64)>,
 }
 
 /// A key with pending commands.
@@ -137,6 +141,7 @@ struct DecisionInputs<K> {
     rows: Option<Box<PlannedRows>>,
     is_settled: bool,
     is_overdue: bool,
+    has_history: bool,
 }
 
 /// The next step for a command, as returned by [`Plan::begin`].
@@ -162,7 +167,8 @@ impl<K> BaseValue<K> {
 
 impl<K: KeyedValue> Default for ShardDecider<K> {
     fn default() -> Self {
-        Self { plan: Mutex::new(Plan { keys: HashMap::new(), last_for_all: 0, busy: Vec::new() }) }
+        let (keys, busy, rules) = Default::default();
+        Self { plan: Mutex::new(Plan { keys, last_for_all: 0, busy, rules, rules_read_after: None }) }
     }
 }
 
@@ -173,6 +179,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             plan.forget_ended(round.ended());
             plan.forget_late(round.monotonic(), &commands);
             commands.iter().for_each(|candidate| plan.forget_rejected(candidate));
+            plan.read_rules(round);
             plan.read_applied(round, &commands)
         };
         let mut loaded_bytes = 0;
@@ -306,7 +313,16 @@ impl<K: KeyedValue> ShardDecider<K> {
                 let (random, is_overdue) = (round.random(), *is_overdue);
                 let no_rows = Table::default();
                 let context = context.with_table(rows.as_ref().map_or(&no_rows, |rows| &rows.table), random);
-                let deciding = Deciding { basis, context, now, random, max_bytes, is_overdue, hands_over: &hands_over };
+                let deciding = Deciding {
+                    basis,
+                    context,
+                    now,
+                    random,
+                    max_bytes,
+                    is_overdue,
+                    hands_over: &hands_over,
+                    has_history: inputs.has_history,
+                };
                 // The `KeyedValue` implementation should catch panics in user code, and return them as results. A panic
                 // that reaches this point is a bug in that implementation. The command then goes into the log
                 // unchanged.
@@ -367,6 +383,16 @@ impl<K: KeyedValue> Plan<K> {
             && matches!(planned.expected, Expected::Predicted { since, .. } if since <= rejected_in)
         {
             planned.expected = Expected::Applied;
+        }
+    }
+
+    /// Renews the copy of the rules, if a command for the whole shard may have changed them.
+    fn read_rules(&mut self, round: &Round<'_, Shard<K>>) {
+        let term = round.context().term();
+        if self.rules_read_after < Some((term, self.last_for_all))
+            && let Some(rules) = round.read(|shard| shard.histories.rules.clone())
+        {
+            (self.rules, self.rules_read_after) = (rules, round.is_current().then(|| (term, round.ended())));
         }
     }
 
@@ -451,7 +477,8 @@ impl<K: KeyedValue> Plan<K> {
             Some(Expected::Unknown) => (round.number(), None, None),
         };
         let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
-        let inputs = DecisionInputs { since, base, rows, is_settled, is_overdue };
+        let has_history = self.rules.earliest(|| K::history_group(key), LogTime::default()).is_some();
+        let inputs = DecisionInputs { since, base, rows, is_settled, is_overdue, has_history };
         match late {
             // The writes of the new value continue the rows that its decision has read.
             Some(LateResult { decided: decided @ Decided::Command { next: Next::Set(_), .. }, rows, .. }) => {

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use super::change_clock::ReadAt;
 use super::forwarding::Destination;
+use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::step::{Cursor, Phase, Step, StepRefused};
 use crate::hash::{HashRange, KeyHash};
 use crate::rows::batch::RowBatch;
@@ -79,6 +80,8 @@ rafted_value::messages! {
         StageRows(Box<StagedRows>),
         /// Adds records of named requests from a backup (`saved_requests.rs`).
         RestoreRequests(Box<RowBatch>),
+        /// Sets how long some keys keep their histories.
+        KeepHistory(Box<KeepHistory>),
     }
 
     /// The arguments of [`ShardCommand::StageRows`].
@@ -214,6 +217,8 @@ rafted_value::messages! {
         Staged,
         /// The result of `RestoreRequests`: how many of the first entries the shard has handled.
         RestoredRequests(u32),
+        /// The reply to [`ShardCommand::KeepHistory`]: the highest hash that the shard serves.
+        KeepsHistory(KeyHash),
     }
 
     /// The reply to a command, and the version of the value after the command.
@@ -350,6 +355,8 @@ rafted_value::messages! {
         SavedRequests(Box<RequestCursor>),
         /// Estimates the sizes of the two parts of a split at this hash.
         Weigh(KeyHash),
+        /// A query about histories.
+        History(Box<HistoryQuery>),
     }
 
     /// The answer of a shard to a query.
@@ -418,6 +425,8 @@ rafted_value::messages! {
         SavedRequests(Box<RequestPage>),
         /// The answer to [`ShardQuery::Weigh`]: the bytes of the lower part, and of the upper part.
         Weighed((u64, u64)),
+        /// The answer to [`ShardQuery::History`].
+        History(Box<HistoryAnswer>),
     }
 
     /// The position at which a page of saved requests begins.

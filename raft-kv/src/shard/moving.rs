@@ -8,8 +8,9 @@ use super::forwarding::Destination;
 use super::message::StepTaken;
 use super::ownership::KeyAction;
 use super::step::{MAX_TIME_JUMP, Phase, Step, StepRefused};
-use super::{SWEPT_AT_ONCE, Shard};
+use super::{SWEPT_AT_ONCE, Shard, time_of_version};
 use crate::keyed_value::KeyedValue;
+use crate::rows::layout::HISTORY_RULES;
 
 impl<K: KeyedValue> Shard<K> {
     /// Takes a step, unless the shard's phase, log time or checkpoints forbid it.
@@ -56,6 +57,9 @@ impl<K: KeyedValue> Shard<K> {
                 } else {
                     self.round = changed;
                 }
+                if !self.histories.rules.0.is_empty() {
+                    self.round.rows.insert(HISTORY_RULES.into());
+                }
             }
             KeyAction::Join(range) => {
                 if let Step::Own { frozen, .. } = step {
@@ -66,12 +70,13 @@ impl<K: KeyedValue> Shard<K> {
                     // time, this shard would accept a retry, and run the request a second time.
                     context.advance_log_time(LogTime::from_millis(frozen.log_time));
                 }
+                self.adopt_history_rules(served.is_none(), context.log_time());
                 self.redirects.remove_overlapping(range);
                 let received = std::mem::take(&mut self.received);
                 self.cells.add(range, received);
             }
             KeyAction::ForgetReceived => {
-                self.partial = None;
+                (self.partial, self.histories.received_rules) = Default::default();
                 let received = std::mem::take(&mut self.received);
                 self.discard(received);
             }
@@ -94,6 +99,14 @@ impl<K: KeyedValue> Shard<K> {
             }
         }
         Ok(self.step_taken(context))
+    }
+
+    fn adopt_history_rules(&mut self, is_new_shard: bool, now: LogTime) {
+        let (received, now) = (std::mem::take(&mut self.histories.received_rules), self.next_version(now));
+        match is_new_shard {
+            true => self.histories.rules = received,
+            false => self.histories.rules.merge(&received, time_of_version(now)),
+        }
     }
 
     /// Returns the reply to a successful step.
@@ -126,7 +139,7 @@ impl<K: KeyedValue> Shard<K> {
         self.garbage.push(cells);
         self.expect_parked_strays();
         if self.own_range().is_none() {
-            (self.table, self.garbage_rows) = Default::default();
+            (self.table, self.garbage_rows, self.histories) = Default::default();
             self.receipts.clear();
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Either;
-use rafted_value::LogTime;
+use rafted_value::{LogTime, encode};
 
 use super::Shard;
 use super::row_store::{Doomed, SWEPT_PER_TICK};
@@ -19,7 +19,7 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::rows::OVERHEAD_BYTES_PER_ROW;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::Space;
+use crate::rows::layout::{HISTORY_RULES, Space};
 
 /// Rows are added to a chunk until it has this size.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -42,7 +42,11 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Makes the next round copy this entry of the table.
     pub(super) fn mark_row_changed(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
-        let bytes = (key.len() + value.map_or(0, <[u8]>::len)) as u64 + OVERHEAD_BYTES_PER_ROW;
+        self.add_to_backlog(key, value.map_or(0, <[u8]>::len), now);
+    }
+
+    pub(super) fn add_to_backlog(&mut self, key: &[u8], value_bytes: usize, now: LogTime) {
+        let bytes = (key.len() + value_bytes) as u64 + OVERHEAD_BYTES_PER_ROW;
         self.changed.rows.insert(key.into());
         self.changed.row_bytes += bytes;
         if let Some(rate) = self.bytes_per_milli() {
@@ -79,11 +83,18 @@ impl<K: KeyedValue> Shard<K> {
     ) -> impl Iterator<Item = (Arc<[u8]>, Option<Arc<[u8]>>)> {
         if round > 0 {
             let keys = self.round.rows.range::<_, [u8]>((Included(from), Unbounded));
-            return Either::Left(keys.map(|key| (key.clone(), self.table_of(key).get(key))));
+            return Either::Left(keys.map(|key| (key.clone(), self.changed_row(key))));
         }
         let ranges = Space::ALL.map(|space| space.range(range)).into_iter();
         let rows = ranges.flat_map(move |(start, end)| self.table_of(&start).range(from.max(&start), &end));
         Either::Right(rows.map(|(key, value)| (key, Some(value))))
+    }
+
+    fn changed_row(&self, key: &[u8]) -> Option<Arc<[u8]>> {
+        match key {
+            HISTORY_RULES => encode(&self.histories.rules).ok().map(|rules| Arc::from(&rules[..])),
+            _ => self.table_of(key).get(key),
+        }
     }
 
     /// Returns the rows of one chunk, and the key at which the next chunk begins.

@@ -15,7 +15,7 @@
 //! 4. the keys and receipts that were recorded as changed during a move
 //! 5. the new owners of ranges that have moved to other shards
 //! 6. the checkpoints, without their copies of the keys
-//! 7. the table of rows, unless the replica stores it, its changes during a move, and the totals of its receipts
+//! 7. the table of rows, unless the replica stores it, its changes during a move, and its totals
 //! ```
 
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use super::cells::Cell;
 use super::checkpoints::{Checkpoints, Lease};
 use super::copying::Partial;
 use super::forwarding::Destination;
+use super::history_rows::Histories;
 use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::ownership::Ownership;
@@ -94,6 +95,7 @@ enum Piece<K: Archive> {
         totals: Box<StoredTotals>,
     },
     ReceiptRows(Box<ReceiptRows>),
+    Histories(Box<Histories>),
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -182,6 +184,9 @@ fn write_rows<K: KeyedValue, V: Wire>(
     if shard.receipts.is_in_use {
         write(Piece::ReceiptRows(Box::new(shard.receipts.clone())))?;
     }
+    if shard.histories != Histories::default() {
+        write(Piece::Histories(Box::new(shard.histories.clone())))?;
+    }
     let counters = [shard.round.row_bytes, shard.changed.row_bytes, shard.rate_used_until];
     if counters != [0; 3] {
         write(Piece::RowCounters(Box::new(counters)))?;
@@ -220,6 +225,7 @@ fn read_as<K: KeyedValue, V: Wire>(
                 if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
             }
             Piece::ReceiptRows(totals) => shard.receipts = *totals,
+            Piece::Histories(histories) => shard.histories = *histories,
             Piece::Rows(rows) => shard.write_rows(&rows),
             Piece::Parked { is_received, totals } => {
                 if is_received { &mut shard.received } else { &mut shard.cells }.parked =

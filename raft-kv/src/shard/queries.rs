@@ -44,6 +44,7 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Versions(keys) => self.versions(context, &keys),
             ShardQuery::Weigh(at) => ShardAnswer::Weighed(self.weigh(context.log_time(), at)),
             ShardQuery::SavedRequests(from) => self.save_requests(&from, context.log_time()),
+            ShardQuery::History(query) => self.answer_history(context, *query),
             ShardQuery::Room { key, once } => self.room(context, &key, &once),
             ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),

@@ -13,9 +13,11 @@ use ring::digest::{Context as Hasher, SHA256};
 use super::idempotency::{KEPT_FOR, has_expired};
 use super::receipts::{NameHash, Receipt};
 use crate::hash::KeyHash;
-use crate::rows::layout::{EXPIRIES, Space, hash_of};
+use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 
 const NAME_BYTES: usize = size_of::<NameHash>();
+/// This many bytes of a row's id depend only on the user's key, so that an erasure finds the key's rows.
+const OWNER_BYTES: usize = 4;
 /// The length of a row's key: its space, hash and id.
 const ROW_KEY_BYTES: usize = 1 + size_of::<u32>() + NAME_BYTES;
 /// The length of the space and the time in an entry of the index.
@@ -59,6 +61,11 @@ impl Slot {
     /// Returns the receipt, unless it has expired.
     pub(super) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
         self.stored().filter(|receipt| !has_expired(receipt.time(), now))
+    }
+
+    /// If this row has replaced a client's window (`erasing.rs`), returns the highest serial in that window.
+    pub(super) fn erased_up_to(&self, now: LogTime) -> Option<u64> {
+        self.live(now).filter(|receipt| receipt.is_mark()).map(|receipt| receipt.mark().0[0])
     }
 
     fn stored(&self) -> Option<Receipt<'_>> {
@@ -162,7 +169,12 @@ pub(super) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
     let mut hasher = Hasher::new(&SHA256);
     hasher.update(&name.to_le_bytes());
     hasher.update(key.as_bytes());
-    space.key(KeyHash::of(key), &hasher.finish().as_ref()[..NAME_BYTES])
+    [&prefix_of(space, KeyHash::of(key), &key_id(key)), &hasher.finish().as_ref()[OWNER_BYTES..NAME_BYTES]].concat()
+}
+
+/// Returns the prefix of all receipts or marks of one key.
+pub(super) fn prefix_of(space: Space, hash: KeyHash, key_id: &[u8]) -> Vec<u8> {
+    space.key(hash, &key_id[..OWNER_BYTES])
 }
 
 /// Returns the value of the row for an encoded receipt.

@@ -130,6 +130,10 @@ impl<'a> Receipt<'a> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
     }
 
+    pub(super) fn is_mark(self) -> bool {
+        self.kind() & IS_MARK == IS_MARK
+    }
+
     /// Returns the epoch and the content of a mark.
     pub(super) fn mark(self) -> ([u64; 2], &'a [u8]) {
         ([self.word(2), self.word(3)], self.reply)

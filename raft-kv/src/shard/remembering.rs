@@ -7,7 +7,7 @@ use rafted_value::{Context, LogTime};
 
 use super::archive::Key;
 use super::cells::Cells;
-use super::idempotency::{KEPT_FOR, KeptReply, MAX_KEPT_FOR, PROGRAM, Retention, Verdict, has_expired};
+use super::idempotency::{KEPT_FOR, KeptReply, MAX_KEPT_FOR, Retention, Verdict, has_expired};
 use super::message::{Once, Refused, ShardReply};
 use super::named_requests::Rules;
 use super::ownership::Owner;
@@ -47,11 +47,16 @@ impl<K: KeyedValue> Shard<K> {
         let verdict = cells.check(hash, key, once, rules, now);
         let is_new = matches!(verdict, Verdict::Run | Verdict::Refused(Refused::TooManyClients));
         let may_have_row = rules.has_rows && (once.serial == 0 || self.receipts.bytes() > 0);
-        if !is_new || !may_have_row || once.client.starts_with(PROGRAM) {
+        if !is_new || !may_have_row {
             return (verdict, None);
         }
         let has_window = cells.knows(hash, key, &once.client, now);
-        let slot = (once.serial == 0 || !has_window).then(|| self.slot(Space::Receipts, key, hash_name(&once.client)));
+        let lowest = || Some(cells.clients_of(key)?.windows_from(&once.client).first()?.requests().next()?.0);
+        let is_outside_window = !has_window || Some(once.serial) < lowest();
+        let slot = is_outside_window.then(|| self.slot(Space::Receipts, key, hash_name(&once.client)));
+        if let Some(highest) = slot.as_ref().and_then(|slot| slot.erased_up_to(now)) {
+            return (if once.serial <= highest { Verdict::Refused(Refused::SerialTooOld) } else { verdict }, None);
+        }
         match slot.as_ref().filter(|_| once.serial == 0).and_then(|slot| slot.live(now)) {
             Some(receipt) => (receipt.verdict(once.fingerprint), None),
             None => (verdict, slot.filter(|_| !has_window)),
@@ -153,7 +158,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     /// Like `mark_changed`, but for one receipt in a page of the key (`receipts.rs`).
-    fn mark_page_changed(&mut self, hash: KeyHash, key: &str, receipt: Option<NameHash>) {
+    pub(super) fn mark_page_changed(&mut self, hash: KeyHash, key: &str, receipt: Option<NameHash>) {
         if let Some(name) = receipt
             && self.is_copying(hash)
         {

@@ -6,16 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, Table};
+use rafted_value::{Context, LogTime, Table, decode};
 
 use super::Shard;
 use super::message::{ShardReply, StagedRows};
 use super::ownership::Owner;
 use super::receipt_rows::{Slot, is_receipt};
 use crate::hash::{HashRange, KeyHash};
+use crate::history::layout::{cost_of, is_history, part_of};
 use crate::keyed_value::{KeyedValue, Next};
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
+use crate::rows::layout::{HISTORY_RULES, Space, Staged, after_prefix, hash_of, rows_prefix};
 use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, Rows, draw_id};
 
 /// A command that changes rows deletes this many rows of garbage, plus one for each row that it writes.
@@ -35,6 +36,9 @@ const DELETIONS_PER_PROBE: u64 = 32;
 pub(super) struct Doomed {
     keys: Vec<Arc<[u8]>>,
     receipts: Vec<Slot>,
+    /// Rows of histories with their lengths, and the cost of their entries.
+    history: Vec<(Arc<[u8]>, usize)>,
+    entries: usize,
     bytes: usize,
 }
 
@@ -43,11 +47,14 @@ impl Doomed {
     pub(super) fn take(rows: impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)>, limit: usize) -> (Self, Option<Arc<[u8]>>) {
         let mut doomed = Self::default();
         for (key, value) in rows {
-            if doomed.cost() >= limit {
+            if doomed.cost() >= limit && (!is_history(&key) || part_of(&key) == 0) {
                 return (doomed, Some(key));
             }
             if is_receipt(&key) {
                 doomed.receipts.push(Slot::new(key.to_vec(), Some(&value)));
+            } else if is_history(&key) {
+                doomed.entries += cost_of(&key, &value);
+                doomed.history.push((key, value.len()));
             } else {
                 doomed.keys.push(key);
                 doomed.bytes += value.len();
@@ -57,16 +64,16 @@ impl Doomed {
     }
 
     fn cost(&self) -> usize {
-        // A receipt has a second row in the index of expiries.
-        self.keys.len() + 2 * self.receipts.len() + self.bytes / SWEPT_BYTES_PER_ROW
+        // A receipt or an entry has a second row in an index.
+        self.keys.len() + 2 * (self.receipts.len() + self.entries) + self.bytes / SWEPT_BYTES_PER_ROW
     }
 }
 
 /// Staged rows become garbage if no further rows, and no value for them, arrive for this long.
 const STAGED_FOR: Duration = Duration::from_secs(3_600);
 
-/// A key's rows and its side rows, each before and after a command that has changed them.
-pub(super) struct RowUpdate([Option<(Rows, Rows)>; 2]);
+/// A key's rows, side rows and draft, each before and after a command that has changed them.
+pub(super) struct RowUpdate([Option<(Rows, Rows)>; 3]);
 
 impl RowUpdate {
     /// Takes the row writes out of a key's next value. Returns `None` if the rows are unchanged.
@@ -80,22 +87,62 @@ impl RowUpdate {
             (before.and_then(Rows::identity) != after.as_deref().and_then(Rows::identity))
                 .then(|| (before.cloned().unwrap_or_default(), after.map(Rows::take_unwritten).unwrap_or_default()))
         };
+        let generation = next.as_deref().and_then(K::rows).and_then(Rows::generation);
+        // A draft that has become the key's rows is no garbage.
+        let draft = current.and_then(K::draft_rows).filter(|draft| draft.generation() != generation);
         let changes = [
             change(current.and_then(K::rows), next.as_deref_mut().and_then(K::rows_mut)),
-            change(current.and_then(K::side_rows), next.and_then(K::side_rows_mut)),
+            change(current.and_then(K::side_rows), next.as_deref_mut().and_then(K::side_rows_mut)),
+            change(draft, next.and_then(K::draft_rows_mut)),
         ];
         changes.iter().any(Option::is_some).then_some(Self(changes))
     }
 }
 
+/// Whether a row belongs to `Shard::garbage_rows`.
+fn is_in_memory(key: &[u8]) -> bool {
+    key.first().is_some_and(|space| [Space::Garbage as u8, Space::Erasures as u8].contains(space))
+}
+
 impl<K: KeyedValue> Shard<K> {
-    /// Writes the rows of a value that was just stored.
-    pub(super) fn update_rows(&mut self, key: &str, update: Option<RowUpdate>, now: LogTime) {
-        let Some(RowUpdate(changes)) = update else { return };
-        changes.into_iter().flatten().for_each(|change| self.replace_rows(key, change, now));
+    /// Writes the rows of a value that was just stored. If the change `is_recorded`, the ranges that the key's rows have
+    /// dropped do not become garbage, and are returned instead.
+    pub(super) fn update_rows(
+        &mut self,
+        key: &str,
+        update: Option<RowUpdate>,
+        is_recorded: bool,
+        now: LogTime,
+    ) -> RowBatch {
+        let mut kept = RowBatch::default();
+        let Some(RowUpdate([rows, others @ ..])) = update else { return kept };
+        if let Some(change) = rows {
+            self.replace_rows(key, change, is_recorded.then_some(&mut kept), now);
+        }
+        others.into_iter().flatten().for_each(|change| self.replace_rows(key, change, None, now));
+        kept
     }
 
-    fn replace_rows(&mut self, key: &str, (before, mut after): (Rows, Rows), now: LogTime) {
+    pub(super) fn add_garbage(&mut self, start: &[u8], end: &[u8], now: LogTime) {
+        let entry = Space::Garbage.counterpart(start);
+        if self.garbage_rows.get(&entry).is_none_or(|known| *known < *end) {
+            self.write_row(&entry, Some(end), now);
+        }
+    }
+
+    /// Returns an unfinished erasure (`erasing.rs`), and its position.
+    pub(super) fn next_erasure(&self) -> Option<(Vec<u8>, Arc<[u8]>)> {
+        let (start, end) = Space::Erasures.range(self.served().filter(|_| self.garbage_rows.memory_bytes() > 0)?);
+        self.garbage_rows.range(&start, &end).next().map(|(erasure, position)| (erasure.to_vec(), position))
+    }
+
+    fn replace_rows(
+        &mut self,
+        key: &str,
+        (before, mut after): (Rows, Rows),
+        mut kept: Option<&mut RowBatch>,
+        now: LogTime,
+    ) {
         let hash = KeyHash::of(key);
         let written = after.write_to(&mut self.table, key);
         if let Some(prefix) = after.prefix(hash).filter(|_| self.is_copying(hash)) {
@@ -110,7 +157,10 @@ impl<K: KeyedValue> Shard<K> {
             after.ranges(hash).iter().for_each(|(start, end)| drop(self.table.queue(start, end)));
         }
         for (start, end) in after.garbage_since(&before, hash) {
-            self.write_row(&Space::Garbage.counterpart(&start), Some(&end), now);
+            match &mut kept {
+                Some(kept) => kept.push(&start, Some(&end)),
+                None => self.add_garbage(&start, &end, now),
+            }
         }
         if after.generation() != before.generation()
             && self.staged(hash, after.stamp()).is_some_and(|staged| Some(staged.generation) == after.generation())
@@ -147,9 +197,9 @@ impl<K: KeyedValue> Shard<K> {
         ShardReply::Staged
     }
 
-    /// Whether [`Self::clean_rows`] has work to do.
+    /// Whether a tick would delete garbage, or continue an erasure.
     pub(super) fn has_garbage(&self, now: LogTime) -> bool {
-        self.resting(Space::Garbage).next().is_some() || self.abandoned(now).is_some()
+        self.resting(Space::Garbage).next().is_some() || self.abandoned(now).is_some() || self.next_erasure().is_some()
     }
 
     pub(super) fn clean_rows(&mut self, now: LogTime) {
@@ -180,6 +230,7 @@ impl<K: KeyedValue> Shard<K> {
         doomed.keys.iter().for_each(|key| self.table_of_mut(key).write(key, None));
         self.table.note_freed(doomed.bytes as u64);
         let cost = doomed.cost();
+        doomed.history.iter().for_each(|(row, length)| self.histories.delete(&mut self.table, row, *length));
         doomed.receipts.into_iter().for_each(|slot| self.receipts.write(&mut self.table, slot, None));
         cost
     }
@@ -190,6 +241,11 @@ impl<K: KeyedValue> Shard<K> {
             if is_receipt(key) {
                 let slot = self.receipts.find(&self.table, key.to_vec());
                 self.receipts.write(&mut self.table, slot, value);
+            } else if is_history(key) {
+                self.table.get(key).inspect(|old| self.histories.delete(&mut self.table, key, old.len()));
+                value.inspect(|value| self.histories.add(&mut self.table, key, value));
+            } else if key == HISTORY_RULES {
+                self.histories.received_rules = value.and_then(|rules| decode(rules).ok()).unwrap_or_default();
             } else {
                 self.table_of_mut(key).write(key, value);
             }
@@ -202,11 +258,11 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     pub(super) fn table_of(&self, key: &[u8]) -> &Table {
-        if key.starts_with(&[Space::Garbage as u8]) { &self.garbage_rows } else { &self.table }
+        if is_in_memory(key) { &self.garbage_rows } else { &self.table }
     }
 
     fn table_of_mut(&mut self, key: &[u8]) -> &mut Table {
-        if key.starts_with(&[Space::Garbage as u8]) { &mut self.garbage_rows } else { &mut self.table }
+        if is_in_memory(key) { &mut self.garbage_rows } else { &mut self.table }
     }
 
     fn staged(&self, hash: KeyHash, stamp: u64) -> Option<Staged> {
@@ -238,7 +294,7 @@ impl<K: KeyedValue> Shard<K> {
         table.queue(&start, &gap.0).chain(table.queue(&gap.1, &end))
     }
 
-    fn write_row(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
+    pub(super) fn write_row(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
         self.table_of_mut(key).write(key, value);
         if self.is_copying(hash_of(key)) {
             self.mark_row_changed(key, value, now);

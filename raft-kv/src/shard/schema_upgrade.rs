@@ -46,6 +46,7 @@ impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
             ShardCommand::RemovePrefix { prefix, limit } => ShardCommand::RemovePrefix { prefix, limit },
             ShardCommand::StageRows(page) => ShardCommand::StageRows(page),
             ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page),
+            ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule),
             ShardCommand::Take(step) => ShardCommand::Take(step),
             ShardCommand::Install(chunk) => ShardCommand::Install(chunk),
             ShardCommand::Pause { id } => ShardCommand::Pause { id },
@@ -78,6 +79,7 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
             }
             ShardCommand::StageRows(page) => ShardCommand::StageRows(page.clone()),
             ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page.clone()),
+            ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule.clone()),
             ShardCommand::Take(step) => ShardCommand::Take(*step),
             ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
             ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },

@@ -138,6 +138,8 @@ impl<K: KeyedValue> Shard<K> {
             let Position { epoch, serial, .. } = position;
             mark = Mark { epoch, serial, failure: K::is_failure(reply).then(|| kept().unwrap_or_default()) };
         }
+        // An erasure writes receipts, which makes the slot outdated.
+        let slot = if self.is_being_erased(&key) { self.slot(Space::Marks, &key, name) } else { slot };
         // Renew the mark even if nothing ran. So a request can be retried for many days, and its outcome stays known.
         self.write_receipt(slot, Some(value_of(&mark.encode(name, now))), now);
         reply

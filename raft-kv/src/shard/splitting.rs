@@ -59,11 +59,11 @@ impl<K: KeyedValue> Shard<K> {
         measures.into_iter().find_map(|measure| find_split_hash(range, &cells, measure, |lower| within(measure, lower)))
     }
 
-    /// Returns where the parked keys and the receipts are, as `(hash, keys, bytes)`, sorted by hash.
+    /// Returns where the parked keys, receipts and histories are, as `(hash, keys, bytes)`, sorted by hash.
     fn table_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
         let mut weights = self.parked_weights(range);
-        let receipts = self.receipts.sample(&self.table).filter(|(hash, _)| range.contains(*hash));
-        weights.extend(receipts.map(|(hash, bytes)| (hash, 0, bytes)));
+        let rows = self.receipts.sample(&self.table).chain(self.histories.sample(&self.table));
+        weights.extend(rows.filter(|(hash, _)| range.contains(*hash)).map(|(hash, bytes)| (hash, 0, bytes)));
         weights.sort_unstable();
         weights
     }

@@ -12,6 +12,7 @@ use super::remembering::DELETED_AFTER;
 use super::row_store::{RowUpdate, SWEPT_PER_TICK};
 use super::{Shard, clamp_limit, has_receipts, written_version};
 use crate::hash::KeyHash;
+use crate::history::Recorder;
 use crate::keyed_value::{KeyedValue, Next, Outcome};
 
 /// Limits the cleanup in one *tick*, the command that runs timeouts. A shard keeps records of the requests that have
@@ -41,7 +42,7 @@ impl<K: KeyedValue> Shard<K> {
         let mut ticked = Ticked { more: more || self.has_more_to_clean(context.log_time()), ..Ticked::default() };
         for (key, _) in due {
             let Some(current) = self.woken(&key) else { continue };
-            self.run_timeout(context, key, &current, K::timeout, &mut ticked);
+            self.run_timeout(context, key, &current, K::recorded_timeout, &mut ticked);
         }
         ShardReply::Ticked(ticked)
     }
@@ -60,14 +61,15 @@ impl<K: KeyedValue> Shard<K> {
             let Some(current) = self.woken(&key) else { continue };
             match command {
                 Some(command) => {
-                    let run = |context: &Context<'_>, current: &K, key: &str| {
-                        let Outcome { next, load, ran, .. } = K::command_in(context, Some(current), key, command);
+                    let run = |context: &Context<'_>, current: &K, key: &str, recorder: &mut Recorder| {
+                        let Outcome { next, load, ran, .. } =
+                            K::recorded_command(context, Some(current), key, command, recorder);
                         Outcome { next, load, ran, reply: () }
                     };
                     self.run_timeout(context, key, &current, run, &mut ticked);
                 }
                 None if current.value.deadline().is_some_and(|due| due <= context.log_time()) => {
-                    self.run_timeout(context, key, &current, K::timeout, &mut ticked);
+                    self.run_timeout(context, key, &current, K::recorded_timeout, &mut ticked);
                 }
                 None => {}
             }
@@ -83,7 +85,7 @@ impl<K: KeyedValue> Shard<K> {
             && self.cells.has_due(now)
             && let Some(current) = self.cells.get(hash, key).filter(|record| record.has_expired(|| now)).cloned()
         {
-            self.run_timeout(context, key.to_owned(), &current, K::timeout, &mut Ticked::default());
+            self.run_timeout(context, key.to_owned(), &current, K::recorded_timeout, &mut Ticked::default());
         }
     }
 
@@ -97,6 +99,8 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Removes garbage rows and expired records of requests. Users' commands do this, too, but an idle shard gets none.
     fn clean(&mut self, context: &Context<'_>) {
+        self.trim_histories(context.log_time(), SWEPT_PER_TICK / 2);
+        self.continue_erasures(context.log_time(), SWEPT_PER_TICK / 2);
         self.clean_rows(context.log_time());
         self.receipts.delete_expired(&mut self.table, context.log_time(), SWEPT_PER_TICK / 2);
         if has_receipts(context) {
@@ -105,7 +109,9 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn has_more_to_clean(&self, now: LogTime) -> bool {
-        self.has_garbage(now) || self.receipts.is_overdue(DELETED_AFTER, now)
+        self.has_garbage(now)
+            || self.receipts.is_overdue(DELETED_AFTER, now)
+            || self.overdue_history(DELETED_AFTER, now).is_some()
     }
 
     fn run_timeout(
@@ -113,14 +119,16 @@ impl<K: KeyedValue> Shard<K> {
         context: &Context<'_>,
         key: String,
         current: &Arc<Record<K>>,
-        run: impl FnOnce(&Context<'_>, &K, &str) -> Outcome<K, ()>,
+        run: impl FnOnce(&Context<'_>, &K, &str, &mut Recorder) -> Outcome<K, ()>,
         ticked: &mut Ticked,
     ) {
         let version = self.next_version(context.log_time());
+        let mut recorder = self.recorder(&key, context.log_time());
         // Catching a panic is safe: the user's code gets only a shared reference to the current value, so it cannot
         // leave the value half changed.
-        let outcome =
-            catch_unwind(AssertUnwindSafe(|| run(&context.with_table(&self.table, version), &current.value, &key)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            run(&context.with_table(&self.table, version), &current.value, &key, &mut recorder)
+        }));
         let Ok(mut outcome) = outcome else {
             ticked.failed.push(key);
             return;
@@ -138,8 +146,8 @@ impl<K: KeyedValue> Shard<K> {
             self.erase_parked(hash, &key);
         }
         self.cells.apply(hash, &key, outcome.next, version, (outcome.load, now));
-        self.update_rows(&key, rows, now);
         self.last_version = version;
+        self.finish_change(&key, rows, recorder, now);
         self.mark_changed(hash, &key);
         if context.is_hooked() {
             self.notify_hook(context, &key, Some(current.clone()));

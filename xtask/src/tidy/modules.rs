@@ -11,7 +11,8 @@ use super::source::{Source, Violation, find_word, line_of};
 
 /// The topics of `dist-agent-core` span two layers. Each has the rank of the module `agent`, except for the submodule
 /// that is named here, if any, which has the rank of `agents`.
-const TOPICS: [(&str, &str); 5] = [
+const TOPICS: [(&str, &str); 6] = [
+    ("history", "-"),
     ("methods", "-"),
     ("collections", "-"),
     ("effects", "delivery"),

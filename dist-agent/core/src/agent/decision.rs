@@ -41,7 +41,9 @@ use super::{Moment, StateChange, due_timeout, patch, running_handlers};
 use crate::effects::EffectKind;
 use crate::effects::outbox::check_size;
 use crate::error::cause::UPGRADE_FIRST;
-use crate::forms::{LOSSLESS_SINCE, ROWS_SINCE};
+use crate::forms::{HISTORY_SINCE, LOSSLESS_SINCE, ROWS_SINCE};
+use crate::history::entry::Reason;
+use crate::history::recording::MAX_MESSAGE_BYTES;
 use crate::id::AgentId;
 use crate::versions::FIRST_VERSION;
 use crate::versions::stored_state::{HandlerError, StoredState};
@@ -157,6 +159,8 @@ impl From<Undecided> for Decided<AgentCell> {
 /// decision is applied.
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
     let may_grow = command.may_grow();
+    let has_history = deciding.has_history && written_version(&deciding.context) >= HISTORY_SINCE;
+    let reason = has_history.then(|| Reason::of(&command)).flatten();
     let Call { caller, answers, then, mut command } = match Call::try_from(command) {
         Ok(call) => call,
         // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
@@ -187,8 +191,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
     let mut decision = if deciding.is_overdue {
         decide_timed_out(deciding, &id)
     } else if find_refusal(context, current, &command).is_some() {
-        // Skip the handler, because the replicas will refuse the command. Either the command's deadline has passed, or
-        // the command was meant for a quota (tenant) that has since been deleted and created again.
+        // Skip the handler, because the replicas will refuse the command. See `find_refusal` for the reasons.
         //
         // The log entry still needs a decision, so use a placeholder that is valid only in Raft term 0. No leader has
         // that term, so the placeholder is never applied. If the replicas unexpectedly do not refuse the command, they
@@ -228,8 +231,18 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
     if !has_hook || decision.outcome.is_err() {
         command.command = Vec::new();
     }
-    let decision = Box::new(Decision { answers: answers.map(Box::new), ..decision });
-    Decided::Command { command: AgentCommand::Decided { decision, command }.with_rows(), next }
+    decision.answers = answers.map(Box::new);
+    let command = match (reason, &mut decision.outcome) {
+        (Some(mut reason), Ok(outcome)) if outcome.next != StateChange::Refuse => {
+            if outcome.bytes() + command.command.len() + MAX_MESSAGE_BYTES + MAX_HEAD_BYTES > deciding.max_bytes {
+                reason.command.iter_mut().for_each(|called| called.bytes = None);
+            }
+            let rows = outcome.rows.take();
+            AgentCommand::Recorded { decision: Box::new((decision, rows, reason)), command }
+        }
+        _ => AgentCommand::Decided { decision: Box::new(decision), command }.with_rows(),
+    };
+    Decided::Command { command, next }
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
@@ -248,6 +261,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         // The agent was restored from a backup, and its timer is paused for a limited time (`restoring.rs`). This
         // timeout marks the end of the pause, so no handler runs.
         _ if cell.held_until().is_some() => return Decided::Unchanged,
+        _ if cell.rewinding().is_some() => return Decided::Unchanged,
         Schedule::Timeout { due } if due <= at.tick() => due,
         // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.
         Schedule::Deactivate { due, .. } if due <= at.tick() => return Decided::Unchanged,

@@ -16,6 +16,7 @@ use super::timers::{Schedule, ticks_of};
 use super::{Moment, StateChange};
 use crate::effects::outbox::check_size;
 use crate::forms::RETRIES_TIMEOUTS_SINCE;
+use crate::history::erasing;
 use crate::versions::stored_state::HandlerError;
 
 /// Runs the handler of a due timeout on this replica.
@@ -120,6 +121,12 @@ pub(super) fn store(
         StateChange::Keep | StateChange::Refuse => (cell.version, cell.state.clone(), cell.form),
         StateChange::Set(state) | StateChange::SetAndRefuse(state) => (handled.version, Some(state), handled.form),
         StateChange::Remove => return Ok(cell.end_agent(context, outgoing, ())),
+        StateChange::Erase => {
+            erasing::check_letters(Some(cell))?;
+            let mut ended = cell.end_agent(context, outgoing, ());
+            erasing::mark(&mut ended.next, cell.activation.incarnation);
+            return Ok(ended);
+        }
     };
     let (activation, tick_millis, Outgoing { outbox, extras }) = (cell.activation, cell.tick_millis, outgoing);
     Ok(Outcome::set(
@@ -143,7 +150,7 @@ fn retry_later(
 }
 
 /// Returns the schedule that retries a failed timeout.
-pub(super) fn retried(cell: &AgentCell, moment: Moment) -> Schedule {
+pub(crate) fn retried(cell: &AgentCell, moment: Moment) -> Schedule {
     cell.schedule.retry_later(moment.tick(), ticks_of(TIMEOUT_RETRY_AFTER, cell.tick_interval()))
 }
 

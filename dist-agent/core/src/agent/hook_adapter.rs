@@ -39,6 +39,7 @@ impl KeyedHook<AgentCell> for HookAdapter {
             | AgentCommand::From { command, .. }
             | AgentCommand::WithoutGrowth { command, .. }
             | AgentCommand::DecidedWithRows { command, .. }
+            | AgentCommand::Recorded { command, .. }
             | AgentCommand::Decided { command, .. } => command,
             _ => return,
         };
@@ -49,8 +50,8 @@ impl KeyedHook<AgentCell> for HookAdapter {
 
     async fn timeout_ran(&self, key: &KeyEvent<'_, AgentCell>) {
         // An agent without a state has already ended. Its timer then runs no handler, and only deletes leftover data,
-        // so the hook is not called.
-        if key.before.is_some_and(|cell| cell.state.is_some()) {
+        // so the hook is not called. A step of a rewind runs no handler either.
+        if key.before.is_some_and(|cell| cell.state.is_some() && cell.rewinding().is_none()) {
             self.dispatch(key, RanBytes::Timeout).await;
         }
     }

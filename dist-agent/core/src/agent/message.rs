@@ -20,6 +20,8 @@ use crate::effects::VersionedCommand;
 use crate::effects::dead_letter::LETTERS_KEPT_FOR;
 use crate::effects::outbox::{Buried, EffectId, Outbox, OutboxEpoch};
 use crate::forms::KEEPS_LETTERS_SINCE;
+use crate::history::Rewound;
+use crate::history::entry::{Reason, RewindRequest, Rewinding, Task};
 use crate::listeners::feed::{Feed, KEPT_AFTER_END};
 use crate::listeners::stored_feed::StoredFeed;
 use crate::versions::stored_state::{HandlerError, StoredState};
@@ -68,6 +70,7 @@ rafted_value::messages! {
     pub struct Extras {
         feed: Option<StoredFeed>,
         claims: Vec<Claim>,
+        task: Option<Task>,
     }
 
     /// Records that a process is passing this effect to a *sink*, which is user code that talks to an external system.
@@ -168,6 +171,12 @@ rafted_value::messages! {
         TimeoutWithRows(Box<DecidedTimeout>, Box<RowChanges>),
         /// Replaces an effect that its target has rejected with the effect's `or_else`.
         OrElse(EffectId),
+        /// Replaces `Decided` and `DecidedWithRows` if the agent has a history.
+        Recorded { decision: Box<(Decision, Option<Box<RowChanges>>, Reason)>, command: UserCommand },
+        /// Begins or continues a rewind.
+        Rewind(RewindRequest),
+        /// Erases the agent. Without `force`, it must have no pending effects and no dead letters.
+        Erase { incarnation: u64, force: bool },
     }
 
     /// An operator's change to an outbox.
@@ -268,6 +277,8 @@ rafted_value::messages! {
         Declined(Vec<u8>),
         /// Replaces `Settled` if effects have failed under the lossless rules. Also the reply to [`Repair::GiveUp`].
         Buried { all: bool, buried: Box<Buried> },
+        /// The reply to [`AgentCommand::Rewind`].
+        Rewound(Rewound),
     }
 
     /// Why a command did not run.
@@ -292,6 +303,8 @@ rafted_value::messages! {
         NotFound,
         /// The command creates an agent, which exists already.
         Exists,
+        /// The agent is being rewound.
+        Rewinding,
     }
 
     /// A query to an agent.
@@ -471,11 +484,37 @@ impl Outgoing {
 impl Extras {
     /// Returns `None` if there is nothing to store.
     pub(crate) fn new(feed: Option<StoredFeed>, claims: Vec<Claim>) -> Option<Box<Self>> {
-        (feed.is_some() || !claims.is_empty()).then(|| Box::new(Self { feed, claims }))
+        (feed.is_some() || !claims.is_empty()).then(|| Box::new(Self { feed, claims, task: None }))
     }
 }
 
 impl AgentCell {
+    /// Returns the cell of an agent that does not exist.
+    pub(crate) fn blank(incarnation: u64) -> Self {
+        let (activation, schedule) = (Activation { incarnation, reservation: NO_RESERVATION }, Schedule::Idle);
+        let (version, state, outbox, name, form, extras, rows) = Default::default();
+        Self { activation, version, tick_millis: 1, schedule, state, outbox, name, form, extras, rows }
+    }
+
+    pub(crate) fn task(&self) -> Option<&Task> {
+        self.extras.as_ref()?.task.as_ref()
+    }
+
+    pub(crate) fn with_task(self, task: Option<Task>) -> Self {
+        let (feed, claims) = self.extras.map(|extras| (extras.feed, extras.claims)).unwrap_or_default();
+        let extras =
+            if task.is_some() { Some(Box::new(Extras { feed, claims, task })) } else { Extras::new(feed, claims) };
+        Self { extras, ..self }
+    }
+
+    pub(crate) fn rewinding(&self) -> Option<&Rewinding> {
+        if let Task::Rewind(rewinding) = self.task()? { Some(rewinding) } else { None }
+    }
+
+    pub(crate) fn rewinding_mut(&mut self) -> Option<&mut Rewinding> {
+        if let Task::Rewind(rewinding) = self.extras.as_mut()?.task.as_mut()? { Some(rewinding) } else { None }
+    }
+
     pub(crate) fn feed(&self) -> Option<&StoredFeed> {
         self.extras.as_ref()?.feed.as_ref()
     }

@@ -21,7 +21,7 @@ const HEAD_BYTES: usize = 8;
 
 /// Returns the patch that turns `old` into `new`. Returns `None` if either state is smaller than [`MIN_BYTES`], or if
 /// the patch would be larger than 50 % of `new`.
-pub(super) fn make(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn make(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
     if old.len() < MIN_BYTES || new.len() < MIN_BYTES {
         return None;
     }
@@ -38,7 +38,7 @@ pub(super) fn make(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
 
 /// Applies `patch` to `old`, and returns the new state. Returns `None` if the patch is invalid for `old`, or if the new
 /// state would be larger than `max_bytes`.
-pub(super) fn apply(old: &[u8], patch: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
+pub(crate) fn apply(old: &[u8], patch: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
     let length = |at: usize| Some(u32::from_le_bytes(patch.get(at..at + 4)?.try_into().ok()?) as usize);
     let (begin, total) = (length(0)?, length(4)?);
     if total > max_bytes || begin > total || begin > old.len() {

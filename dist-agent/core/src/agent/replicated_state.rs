@@ -39,11 +39,12 @@
 
 use std::time::Duration;
 
-use raft_kv::{Decided, Deciding, KeyedValue, Label, Next, OlderForms, Outcome, Rows};
+use raft_kv::{Decided, Deciding, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Rows};
 use rafted_value::{Context, LogTime};
 
 use super::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Outgoing, Refusal, Repair, TYPE_NAME,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Decision, Outgoing, Refusal, Repair, TYPE_NAME,
+    UserCommand,
 };
 use super::module_registry::{Inputs, Registry};
 use super::results::{
@@ -57,6 +58,8 @@ use super::{decision, due_timeout, restoring};
 use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::effects::settling;
 use crate::forms::{CELL, LEADER_DECIDES_SINCE, SAVED_VERSION};
+use crate::history::entry::Reason;
+use crate::history::{Cause, erasing, reading, recording, rewinding};
 use crate::listeners::feed::{Feed, Position};
 use crate::listeners::stored_feed::StoredFeed;
 use crate::versions::stored_state::HandlerError;
@@ -137,10 +140,45 @@ impl KeyedValue for AgentCell {
         key: &str,
         command: AgentCommand,
     ) -> Outcome<Self, AgentReply> {
-        let mut outcome = run(context, current, key, command);
-        store_messages(context, key, &mut outcome.next);
-        report_new_effects(context, current, key, &outcome.next);
+        Self::recorded_command(context, current, key, command, &mut Recorder::default())
+    }
+
+    fn recorded_command(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: AgentCommand,
+        recorder: &mut Recorder,
+    ) -> Outcome<Self, AgentReply> {
+        let reason = recorder.earliest.and_then(|_| Reason::of(&command));
+        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
+            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
+            None => run(context, current, key, command, recorder),
+        };
+        let reply = match &outcome.reply {
+            AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
+            _ => None,
+        };
+        finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
         outcome
+    }
+
+    fn history_group(key: &str) -> Option<&str> {
+        key.split('/').nth(1)
+    }
+
+    fn removal_entry(&self, context: &Context<'_>, key: &str) -> Option<HistoryEntry> {
+        recording::entry(context, key, (Some(self), &Next::Remove), (Cause::End.into(), None))
+    }
+
+    fn read_history(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        earliest: Option<LogTime>,
+        query: &[u8],
+    ) -> Vec<u8> {
+        reading::answer(context, (key, current), earliest, query).unwrap_or_default()
     }
 
     fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
@@ -249,6 +287,14 @@ impl KeyedValue for AgentCell {
         Some(&mut self.feed_mut()?.rows)
     }
 
+    fn draft_rows(&self) -> Option<&Rows> {
+        self.rewinding()?.draft.as_ref()
+    }
+
+    fn draft_rows_mut(&mut self) -> Option<&mut Rows> {
+        self.rewinding_mut()?.draft.as_mut()
+    }
+
     /// The leader carries out waiting effects, and reports dead letters and large agents.
     fn has_work(&self) -> bool {
         self.may_be_near_limit() || self.stays_in_memory()
@@ -260,7 +306,8 @@ impl KeyedValue for AgentCell {
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.held_until().or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
+        let paused_until = self.rewinding().map(|rewinding| rewinding.next_step).or(self.held_until());
+        paused_until.or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
     }
 
     fn account(key: &str) -> Option<&str> {
@@ -272,6 +319,19 @@ impl KeyedValue for AgentCell {
     }
 
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
+        Self::recorded_timeout(context, current, key, &mut Recorder::default())
+    }
+
+    fn recorded_timeout(
+        context: &Context<'_>,
+        current: &Self,
+        key: &str,
+        recorder: &mut Recorder,
+    ) -> Outcome<Self, ()> {
+        if let Some(running) = current.rewinding() {
+            let next = rewinding::step(context, (key, Some(current)), running.request, recorder).next;
+            return Outcome { next, ..Outcome::keep(()) };
+        }
         let moment = current.moment(context);
         let mut outcome = match current.schedule {
             _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
@@ -284,10 +344,50 @@ impl KeyedValue for AgentCell {
             Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
             _ => Outcome::keep(()),
         };
-        store_messages(context, key, &mut outcome.next);
-        report_new_effects(context, Some(current), key, &outcome.next);
+        let cause = if matches!(current.schedule, Schedule::Timeout { .. }) { Cause::Timer } else { Cause::Expiry };
+        let reason = recorder.earliest.filter(|_| current.held_until().is_none()).map(|_| (cause.into(), None));
+        finish(context, (key, Some(current)), &mut outcome.next, reason, recorder);
         outcome
     }
+}
+
+/// Completes the next cell of a command or timeout. With a reason and the reply, it also records the change.
+fn finish(
+    context: &Context<'_>,
+    (key, current): (&str, Option<&AgentCell>),
+    next: &mut Next<AgentCell>,
+    reason: Option<(Reason, Option<&[u8]>)>,
+    recorder: &mut Recorder,
+) {
+    erasing::finish(context, next, recorder);
+    store_messages(context, key, next);
+    report_new_effects(context, current, key, next);
+    if let Some(reason) = reason.filter(|_| !recorder.erases) {
+        recorder.entry = recording::entry(context, key, (current, next), reason);
+    }
+}
+
+/// While an agent is being rewound, it can only be deleted, and its effects continue.
+fn run_during_rewind(
+    context: &Context<'_>,
+    cell: &AgentCell,
+    key: &str,
+    command: AgentCommand,
+    recorder: &mut Recorder,
+) -> Outcome<AgentCell, AgentReply> {
+    if matches!(command, AgentCommand::Rewind(_) | AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
+        return run(context, Some(cell), key, command, recorder);
+    }
+    if Reason::of(&command).is_some() {
+        return refuse(Refusal::Rewinding);
+    }
+    let outcome = run(context, Some(cell), key, command, recorder);
+    let next = match outcome.next {
+        Next::Keep => return outcome,
+        Next::Set(next) => next,
+        Next::Remove => AgentCell::blank(cell.activation.incarnation),
+    };
+    Outcome { next: Next::Set(next.with_task(cell.task().cloned())), ..outcome }
 }
 
 fn run(
@@ -295,27 +395,30 @@ fn run(
     current: Option<&AgentCell>,
     key: &str,
     command: AgentCommand,
+    recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
+    let apply = |mut decision: Decision, command: UserCommand| match decision.answers.take() {
+        None => run_decided(context, current, key, &command, decision),
+        Some(effect) => settling::answer(context, current, (*effect, command.incarnation), |settled| {
+            run_decided(context, settled, key, &command, decision)
+        }),
+    };
     match command {
-        AgentCommand::Decided { mut decision, command } => match decision.answers.take() {
-            None => run_decided(context, current, key, &command, *decision),
-            Some(effect) => settling::answer(context, current, (*effect, command.incarnation), |settled| {
-                run_decided(context, settled, key, &command, *decision)
-            }),
+        AgentCommand::Decided { decision, command } => apply(*decision, command),
+        AgentCommand::DecidedWithRows { decision, command } => apply(decision.0.with(decision.1), command),
+        AgentCommand::Recorded { decision, command } => match *decision {
+            (decision, Some(rows), _) => apply(decision.with(rows), command),
+            (decision, None, _) => apply(decision, command),
         },
+        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), request, recorder),
+        AgentCommand::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
         AgentCommand::DecidedTimeout(decided) => match current {
             Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
             None => refuse(Refusal::TooLate),
         },
-        AgentCommand::DecidedWithRows { decision, command } => run(
-            context,
-            current,
-            key,
-            AgentCommand::Decided { decision: Box::new(decision.0.with(decision.1)), command },
-        ),
         AgentCommand::TimeoutWithRows(mut decided, rows) => {
             decided.decision = decided.decision.with(rows);
-            run(context, current, key, AgentCommand::DecidedTimeout(decided))
+            run(context, current, key, AgentCommand::DecidedTimeout(decided), recorder)
         }
         AgentCommand::OrElse(effect) => settling::or_else(context, (key, current), effect),
         AgentCommand::Drop { incarnation } => match current {

@@ -18,12 +18,13 @@ use super::timers::Schedule;
 use super::{Moment, StateChange, patch};
 use crate::effects::outbox::{MAX_EFFECTS, MAX_EFFECTS_FOR_FOLLOW_UPS, Outbox, OutboxFull, check_size};
 use crate::forms::{LOSSLESS_SINCE, REFUSES_SINCE, TELLS_SINCE};
+use crate::history::erasing;
 use crate::id::AgentId;
 use crate::listeners::feed::Feed;
 use crate::versions::stored_state::HandlerError;
 
 /// The maximum size of a state that is rebuilt from a patch. Valid states are always smaller.
-const MAX_PATCHED_BYTES: usize = 64 << 20;
+pub(crate) const MAX_PATCHED_BYTES: usize = 64 << 20;
 
 impl StateName {
     /// Whether this name matches the agent's current state.
@@ -82,7 +83,7 @@ pub(crate) fn run_decided(
     }
 }
 
-/// Returns a refusal if the command's deadline has passed, or if the command has a lower *incarnation* than the agent.
+/// Refuses a command that is too late, meets a rewind, or has a lower *incarnation* than the agent.
 /// An incarnation is a number that increases when a quota is deleted and created again. Commands and agents both carry
 /// the incarnation of their quota.
 pub(crate) fn find_refusal(
@@ -92,6 +93,9 @@ pub(crate) fn find_refusal(
 ) -> Option<Refusal> {
     if current.is_some_and(|cell| cell.activation.incarnation > command.incarnation) {
         return Some(Refusal::OldIncarnation);
+    }
+    if current.and_then(AgentCell::rewinding).is_some() {
+        return Some(Refusal::Rewinding);
     }
     let is_late = command.origin.is_some_and(|origin| context.log_time().as_millis() > origin.use_by);
     is_late.then_some(Refusal::TooLate)
@@ -108,6 +112,8 @@ pub(crate) fn run_handled(
 ) -> Outcome<AgentCell, AgentReply> {
     let is_lossless = written_version(context) >= LOSSLESS_SINCE;
     let is_effect = is_lossless && command.origin.is_some_and(|origin| origin.hops > 0);
+    let erases = outcome.as_ref().is_ok_and(|handled| handled.next == StateChange::Erase);
+    let outcome = erasing::check_letters(known.filter(|_| erases)).map_err(HandlerError::Malformed).and(outcome);
     let mut handled = match outcome {
         Ok(handled) => handled,
         Err(HandlerError::OutboxFull) => return refuse(Refusal::TooManyEffects),
@@ -161,6 +167,9 @@ pub(crate) fn run_handled(
         Some(cell) => Outcome { ran, ..change(context, cell, (handled, outgoing), command, moment, name) },
         None => activate(context, (handled, outgoing), command, moment, name),
     };
+    if erases && outcome.ran {
+        erasing::mark(&mut outcome.next, command.incarnation);
+    }
     if let Some(reply) = declined.filter(|_| outcome.ran) {
         outcome.reply = AgentReply::Declined(reply);
     }
@@ -231,7 +240,7 @@ fn change(
         StateChange::Keep if cell.state.is_none() => return cell.end_agent(context, outgoing, reply),
         StateChange::Keep => (cell.version, cell.state.clone(), cell.form),
         StateChange::Set(state) | StateChange::SetAndRefuse(state) => (handled.version, Some(state), handled.form),
-        StateChange::Remove => return cell.end_agent(context, outgoing, reply),
+        StateChange::Remove | StateChange::Erase => return cell.end_agent(context, outgoing, reply),
     };
     let (activation, Outgoing { outbox, extras }) = (cell.activation, outgoing);
     Outcome::set(
@@ -251,7 +260,7 @@ fn activate(
         StateChange::Set(state) | StateChange::SetAndRefuse(state) => {
             (Some(state), Some(Schedule::Idle.after_command(handled.on_tick, moment.tick())))
         }
-        StateChange::Keep | StateChange::Remove | StateChange::Refuse => {
+        StateChange::Keep | StateChange::Remove | StateChange::Erase | StateChange::Refuse => {
             (None, outgoing.schedule_after_end(context, moment))
         }
     };

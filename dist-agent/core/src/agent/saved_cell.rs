@@ -57,7 +57,7 @@ impl AgentCell {
     }
 
     fn has_rows(&self) -> bool {
-        self.rows.stamp() != 0 || self.feed().is_some_and(|feed| feed.rows.stamp() != 0)
+        self.rows.stamp() != 0 || self.task().is_some() || self.feed().is_some_and(|feed| feed.rows.stamp() != 0)
     }
 
     pub(crate) fn has_saved_rows(bytes: &[u8]) -> bool {
@@ -157,6 +157,7 @@ fn needs_version_5(command: &AgentCommand) -> bool {
     use AgentCommand::*;
     match command {
         Repair { .. } | WithoutGrowth { .. } | DecidedWithRows { .. } | TimeoutWithRows(..) | OrElse(_) => true,
+        Recorded { .. } | Rewind(_) | Erase { .. } => true,
         From { sender, .. } => matches!(**sender, Sender::Asking { .. }),
         Restore(saved) | RestoreHeld(saved) => is_of_version_5(&saved.cell),
         _ => false,

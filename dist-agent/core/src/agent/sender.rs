@@ -41,6 +41,20 @@ impl From<Call> for AgentCommand {
     }
 }
 
+impl From<Sender> for Caller {
+    fn from(sender: Sender) -> Self {
+        match sender {
+            Sender::Agent(agent) | Sender::Asking { agent, .. } => {
+                AgentId::from_stored(&agent).map_or(Self::Unknown, Self::Agent)
+            }
+            Sender::Sink { name, .. } => Self::Sink(name),
+            Sender::Client { name, role } => {
+                ROLES.get(usize::from(role)).map_or(Self::Unknown, |&role| Self::Client { name, role })
+            }
+        }
+    }
+}
+
 impl AgentCommand {
     /// Converts a command for a handler to [`AgentCommand::WithoutGrowth`].
     pub(crate) fn without_growth(self) -> Self {
@@ -66,16 +80,11 @@ impl TryFrom<AgentCommand> for Call {
             AgentCommand::FromProgram(command) => (Caller::Program, None, command),
             AgentCommand::User(command) => (Caller::Unknown, None, command),
             AgentCommand::From { sender, command } => match *sender {
-                Sender::Agent(id) => (AgentId::from_stored(&id).map_or(Caller::Unknown, Caller::Agent), None, command),
                 Sender::Asking { agent, then } => {
-                    let caller = AgentId::from_stored(&agent).map_or(Caller::Unknown, Caller::Agent);
-                    return Ok(Self { caller, answers: None, then: Some(then), command });
+                    return Ok(Self { caller: Sender::Agent(agent).into(), answers: None, then: Some(then), command });
                 }
                 Sender::Sink { name, answers } => (Caller::Sink(name), answers, command),
-                Sender::Client { name, role } => {
-                    let known = ROLES.get(usize::from(role));
-                    (known.map_or(Caller::Unknown, |&role| Caller::Client { name, role }), None, command)
-                }
+                other => (other.into(), None, command),
             },
             AgentCommand::WithoutGrowth { sender, command } => match *sender {
                 Some(sender) => return Self::try_from(AgentCommand::From { sender: Box::new(sender), command }),

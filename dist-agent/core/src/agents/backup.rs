@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::{Agents, malformed, unexpected_answer};
-use crate::agent::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
+use super::{Agents, malformed};
+use crate::agent::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Restore, Restored};
 use crate::agent::module_registry::Registry;
 use crate::agent::saved_cell::is_of_version_5;
 use crate::error::AgentError;
@@ -162,13 +162,7 @@ impl Agents {
         match self.inner.keyspace.command(key, command).timeout(timeout).await? {
             AgentReply::Restored { is_written } => Ok(Restored { is_written, was_changed: false, is_held: false }),
             AgentReply::RestoredHeld(restored) => Ok(restored),
-            AgentReply::Refused(Refusal::OldIncarnation) => {
-                self.inner.quotas.forget(id.quota());
-                let reason = format!("the quota {:?} was just deleted and created again", id.quota());
-                Err(AgentError::NotHappened { reason })
-            }
-            AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(&id, reason)),
-            _ => Err(unexpected_answer()),
+            reply => Err(self.refusal(&id, reply)),
         }
     }
 }

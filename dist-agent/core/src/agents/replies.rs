@@ -12,8 +12,8 @@ use crate::error::AgentError;
 use crate::error::cause::{EXISTS, TOO_MANY_EFFECTS};
 use crate::id::AgentId;
 
-/// The retry delay that is suggested to callers when an agent has too many undelivered effects (outgoing messages).
-const EFFECTS_RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The retry delay that is suggested to callers when an agent has too many pending effects, or is being rewound.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
@@ -29,13 +29,18 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
         AgentReply::Refused(Refusal::Exists) => Err(malformed(id, format!("the agent {id} {EXISTS}"))),
         AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
             reason: format!("the agent {id} {TOO_MANY_EFFECTS}"),
-            retry_after: EFFECTS_RETRY_AFTER,
+            retry_after: RETRY_AFTER,
         }),
+        AgentReply::Refused(Refusal::Rewinding) => Err(being_rewound(id)),
         AgentReply::Refused(Refusal::TooLate) => {
             Err(AgentError::NotHappened { reason: "the effect expired before it arrived".to_owned() })
         }
         _ => Err(AgentError::Unknown { reason: "the shard's reply does not match the command".to_owned() }),
     }
+}
+
+pub(super) fn being_rewound(id: &AgentId) -> AgentError {
+    AgentError::Overloaded { reason: format!("the agent {id} is being rewound"), retry_after: RETRY_AFTER }
 }
 
 /// Decodes a reply or an answer, and extracts the result of the method that was called.

@@ -321,13 +321,19 @@ async fn drop_agents(
             let (prefix, after) = (format!("{name}/"), cursors.get(quota).map(String::as_str));
             let keys: Vec<String> = copy.keys_of(&prefix, *incarnation, after).take(share).collect();
             next.extend(keys.get(share - 1).map(|last| (quota.clone(), last.clone())));
-            found.extend(keys.into_iter().map(|key| (key, *incarnation)));
+            found.extend(keys.into_iter().map(|key| (copy.has_history(&key), key, *incarnation)));
         }
         Some((found, next))
     };
     let (found, next) = run_blocking(search).await.unwrap_or_default();
-    let end = |(key, incarnation): (String, u64)| {
-        let dropped = keyspace.command(&key, AgentCommand::Drop { incarnation }).timeout(TIMEOUT).into_future();
+    let end = |(has_history, key, incarnation): (bool, String, u64)| {
+        // No request could read or erase the history of an agent without a quota.
+        let command = if has_history {
+            AgentCommand::Erase { incarnation, force: true }
+        } else {
+            AgentCommand::Drop { incarnation }
+        };
+        let dropped = keyspace.command(&key, command).timeout(TIMEOUT).into_future();
         // Ignore errors. If agents are left after the last search, the searches begin again.
         async move { drop(dropped.await) }
     };

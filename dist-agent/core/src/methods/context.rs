@@ -38,6 +38,7 @@ pub(crate) struct Actions {
     /// The oldest version of the module that can read the commands of the new timers.
     pub(crate) version: u32,
     pub(crate) ends: bool,
+    pub(crate) erases: bool,
     /// Whether the handler has returned [`Context::commit`].
     pub(crate) is_committed: bool,
 }
@@ -110,12 +111,22 @@ impl<'a, A: Agent> Context<'a, A> {
         self.actions.borrow_mut().ends = true;
     }
 
+    /// Like [`Context::end`], but also deletes the agent's history, messages and remembered replies. Its effects are
+    /// still carried out. If the agent has dead letters, the command is refused.
+    pub fn erase(&mut self) {
+        self.actions.borrow_mut().erases = true;
+    }
+
     /// Returns the outcome that stores the state, with its collections and the actions of this context.
     #[doc(hidden)]
     pub fn commit(&mut self, state: A, reply: A::Reply) -> Outcome<A, A::Reply> {
         let mut actions = self.actions.borrow_mut();
         actions.is_committed = true;
-        let outcome = if actions.ends { Outcome::remove(reply) } else { Outcome::set(state, reply) };
+        let outcome = match (actions.erases, actions.ends) {
+            (true, _) => Outcome::erase(reply),
+            (false, true) => Outcome::remove(reply),
+            (false, false) => Outcome::set(state, reply),
+        };
         Outcome { effects: std::mem::take(&mut actions.effects), told: std::mem::take(&mut actions.told), ..outcome }
     }
 }

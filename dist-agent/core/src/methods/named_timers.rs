@@ -79,13 +79,45 @@ impl NamedTimers {
     /// If the timer is due, returns its command, and the timers after it has fired. A repeating timer skips the periods
     /// that it has missed.
     pub(crate) fn fire(mut self, name: &str, now: LogTime) -> Option<(VersionedCommand, Self)> {
-        let mut timer = self.cancel(name).filter(|timer| timer.due <= now)?;
+        Some((self.advance(name, now)?, self))
+    }
+
+    /// If the timer is due, treats it as fired, and returns `true`. If its handler has set it again, the successor is
+    /// in `later`, and replaces it.
+    pub(crate) fn skip(&mut self, name: &str, now: LogTime, later: &Self) -> bool {
+        let was_due = self.advance(name, now).is_some();
+        if let Some(successor) = later.get(name).filter(|_| was_due && self.get(name).is_none()) {
+            self.set(name, &successor).expect("the timer was stored before, and replaces another one");
+        }
+        was_due
+    }
+
+    fn get(&self, name: &str) -> Option<StoredTimer> {
+        decode(&self.0.get(&by_name(name))?).ok()
+    }
+
+    fn advance(&mut self, name: &str, now: LogTime) -> Option<VersionedCommand> {
+        let mut timer = self.get(name).filter(|timer| timer.due <= now)?;
+        self.cancel(name);
         if let Some(late) = now.as_millis().saturating_sub(timer.first.as_millis()).checked_rem(timer.period) {
             timer.due = LogTime::from_millis(now.as_millis().saturating_add(timer.period - late));
             self.set(name, &timer).ok()?;
         }
-        Some((timer.command, self))
+        Some(timer.command)
     }
+}
+
+impl StoredTimer {
+    /// Whether this timer has replaced `before` because its command has failed.
+    pub(crate) fn is_retry_of(&self, before: &Self) -> bool {
+        let late = self.due.as_millis().saturating_sub(self.first.as_millis()).checked_rem(self.period);
+        self.first == before.first && late != Some(0)
+    }
+}
+
+/// Returns the name and the timer in a row, unless the row belongs to the index by time.
+pub(crate) fn read_timer(key: &[u8], value: &[u8]) -> Option<(String, StoredTimer)> {
+    Some((String::from_utf8_lossy(key.strip_prefix(b"n")?).into_owned(), decode(value).ok()?))
 }
 
 fn by_name(name: &str) -> Vec<u8> {

@@ -203,6 +203,7 @@ pub(super) fn encode_outcome<A: Agent, R>(
             if is_refusal { StateChange::SetAndRefuse(bytes) } else { StateChange::Set(bytes) }
         }
         StateChange::Remove => StateChange::Remove,
+        StateChange::Erase => StateChange::Erase,
         StateChange::Refuse
             if outcome.effects.is_empty() && outcome.told.is_empty() && outcome.on_tick == OnTick::Keep =>
         {

@@ -67,7 +67,9 @@ fn fire_timers(
         (bytes, room) = (bytes + size, room - one.effect_bytes());
         rows.write_to(&mut table, inputs.id.as_stored());
         all.append(one);
-        if all.next == StateChange::Remove || clock().saturating_sub(began) > MAX_SHARED_TIME {
+        if matches!(all.next, StateChange::Remove | StateChange::Erase)
+            || clock().saturating_sub(began) > MAX_SHARED_TIME
+        {
             break;
         }
     }

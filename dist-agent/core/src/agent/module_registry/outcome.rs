@@ -7,7 +7,8 @@ use crate::agent::StateChange;
 use crate::agent::timers::OnTick;
 use crate::caller::Caller;
 use crate::effects::{EffectKind, VersionedCommand};
-use crate::forms::RETRIES_TIMEOUTS_SINCE;
+use crate::error::cause::UPGRADE_FIRST;
+use crate::forms::{HISTORY_SINCE, RETRIES_TIMEOUTS_SINCE};
 use crate::listeners;
 use crate::listeners::feed::Told;
 use crate::versions::stored_state::{HandlerError, StoredState};
@@ -43,6 +44,9 @@ impl HandlerOutcome {
     /// Refuses an outcome that the format of the current log entry does not allow. Call this right after a handler.
     pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
         listeners::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
+        if self.next == StateChange::Erase && written_version(context) < HISTORY_SINCE {
+            return Err(HandlerError::Malformed(format!("erasing an agent needs newer data formats: {UPGRADE_FIRST}")));
+        }
         Ok(self)
     }
 

@@ -145,6 +145,7 @@ fn narrow_outcome<R>(Outcome { next, reply, on_tick, effects, told }: Outcome<Wi
         StateChange::SetAndRefuse(state) => StateChange::SetAndRefuse(narrow(state)),
         StateChange::Keep => StateChange::Keep,
         StateChange::Remove => StateChange::Remove,
+        StateChange::Erase => StateChange::Erase,
         StateChange::Refuse => StateChange::Refuse,
     };
     Outcome { next, reply, on_tick, effects, told }

@@ -1,0 +1,71 @@
+//! The *history* of a key: one *entry* for each change of its value. The value's type writes and reads the content of
+//! the entries. The shard stores them as rows, moves them with their key, and deletes them when they are too old
+//! (`shard/recording.rs`). They outlive the value.
+//!
+//! Rows that a recorded change drops all at once are not copied. They stay in the table until the entry is deleted.
+
+pub(crate) mod rules;
+pub(crate) mod layout;
+
+use rafted_value::{LogTime, Table};
+
+use self::layout::{GARBAGE_PART, part_of, prefix, row_key, split_first_part, version_of};
+
+/// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below
+/// 2^53, so a JSON number can represent it exactly.
+pub(crate) const VERSIONS_PER_MILLISECOND_BITS: u32 = 10;
+
+/// Returns the lowest version whose time is later than `time`.
+pub fn first_version_after(time: LogTime) -> u64 {
+    time.as_millis().saturating_add(1).saturating_mul(1 << VERSIONS_PER_MILLISECOND_BITS)
+}
+
+/// The entry for one change.
+#[derive(Debug)]
+pub struct HistoryEntry {
+    /// The content. Replicas may encode it differently.
+    pub bytes: Vec<u8>,
+    /// An estimate of the size, which must be the same on all replicas. Limits on work use only this number.
+    pub weight: u32,
+}
+
+/// Connects one change of a value with the key's history.
+#[derive(Debug, Default)]
+pub struct Recorder {
+    /// The history has all changes after this time. It is `None` if the key has no history.
+    pub earliest: Option<LogTime>,
+    /// An output: the entry for this change.
+    pub entry: Option<HistoryEntry>,
+    /// An output: whether the key's history and its remembered replies must be deleted (`shard/erasing.rs`).
+    pub erases: bool,
+}
+
+/// Reads the entries of one key. Each entry has the version of its change as its id.
+#[derive(Debug)]
+pub struct History<'a> {
+    table: &'a Table,
+    prefix: Vec<u8>,
+    first: u64,
+}
+
+impl<'a> History<'a> {
+    /// Opens the history of a key. Older entries than `earliest` are hidden, because some may be deleted.
+    pub fn open(table: &'a Table, (group, key): (&str, &str), earliest: LogTime) -> Self {
+        Self { table, prefix: prefix(group, key), first: first_version_after(earliest) }
+    }
+
+    /// Returns the entries from the id `start` up to, but not including, `end`.
+    pub fn entries(&self, start: u64, end: u64) -> impl DoubleEndedIterator<Item = (u64, HistoryEntry)> {
+        let rows = self.table.range(&row_key(&self.prefix, start.max(self.first), 0), &row_key(&self.prefix, end, 0));
+        rows.filter(|(row, _)| part_of(row) == 0).map(|(row, first)| self.join(version_of(&row), &first))
+    }
+
+    fn join(&self, version: u64, first: &[u8]) -> (u64, HistoryEntry) {
+        let mut entry = split_first_part(first).1.to_vec();
+        if first.len() == layout::PART_BYTES {
+            let [start, end] = [1, GARBAGE_PART].map(|part| row_key(&self.prefix, version, part));
+            self.table.range(&start, &end).for_each(|(_, part)| entry.extend_from_slice(&part));
+        }
+        (version, HistoryEntry { bytes: entry, weight: layout::weight_of(first) })
+    }
+}
