@@ -28,6 +28,7 @@ pub struct FleetConfig {
     sleep_after: Option<Duration>,
     release_after: Duration,
     max_kept_log_bytes: u64,
+    erase_within: Duration,
 }
 
 /// A builder for [`FleetConfig`], returned by [`FleetConfig::builder`]. [`FleetConfigBuilder::build`] reports the first
@@ -79,6 +80,8 @@ impl Default for FleetConfig {
             release_after: Duration::from_secs(24 * 3_600),
             // Less than the free space on the disk of a small node.
             max_kept_log_bytes: 10 << 30,
+            // Each purge rewrites all tables that have changed, so it should be rare.
+            erase_within: Duration::from_secs(7 * 24 * 3_600),
         }
     }
 }
@@ -199,6 +202,11 @@ impl FleetConfig {
         self.max_kept_log_bytes
     }
 
+    /// The time within which deleted and overwritten data leaves the node's files.
+    pub fn erase_within(&self) -> Duration {
+        self.erase_within
+    }
+
     /// How long a group must be idle before it hibernates; `None` for never.
     pub fn sleep_after(&self) -> Option<Duration> {
         self.sleep_after
@@ -285,6 +293,13 @@ impl FleetConfigBuilder {
         self.set(|config| Ok(config.with_max_kept_log_bytes(bytes)))
     }
 
+    /// Sets the time within which deleted and overwritten data leaves the node's files: at least 1 min (default 7
+    /// days). Three times in this period, the node rewrites its log, and the files of all groups that have changed.
+    pub fn erase_within(self, period: Duration) -> Self {
+        let period = at_least("erase_within", period, Duration::from_secs(60), "at least 1 min");
+        self.set(|config| Ok(FleetConfig { erase_within: period?, ..config }))
+    }
+
     /// Returns the settings, or an error for the first value that is not allowed.
     pub fn build(self) -> Result<FleetConfig, ConfigError> {
         self.config
@@ -336,6 +351,7 @@ mod tests {
             .sleep_after(None)
             .release_after(second)
             .max_kept_log_bytes(7)
+            .erase_within(60 * second)
             .build();
         let expected = FleetConfig {
             group: GroupConfig::default(),
@@ -347,6 +363,7 @@ mod tests {
             sleep_after: None,
             release_after: second,
             max_kept_log_bytes: 7,
+            erase_within: 60 * second,
         };
         assert_eq!(built, Ok(expected));
         assert_eq!(FleetConfig::builder().build(), Ok(FleetConfig::default()));

@@ -4,6 +4,7 @@
 
 mod leaving;
 mod membership;
+pub(crate) mod purging;
 mod recovery;
 mod redundancy;
 mod upgrades;

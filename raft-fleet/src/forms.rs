@@ -11,6 +11,9 @@ pub(crate) const FIRST_RELEASE_VERSION: u32 = CLUSTER.at(1);
 /// would choose other founders for a group when they apply the same command.
 pub(crate) const MIN_REPLICAS_FORMS: u32 = 4;
 
+/// A program that reads these forms understands the request `AskPurge`.
+pub(crate) const PURGE_FORMS: u32 = 4;
+
 // These versions are the same under all forms.
 pub(crate) const NODE_STATE_FILE: u8 = 2;
 pub(crate) const RECOVERY_TEXT: u8 = 1;

@@ -8,12 +8,14 @@ mod fleet;
 mod node_rpc;
 mod groups;
 mod node_membership;
+mod purge;
 mod disk_monitor;
 mod hibernation;
 mod failover;
 mod supervise;
 mod recovery;
 mod node_context;
+mod purge_state;
 mod disk_faults;
 mod routing;
 mod leave_work;
@@ -85,5 +87,6 @@ pub use crate::{disaster_recovery::*, discovery::*, former_names::*, info::*, li
 pub use crate::{
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
+    fleet::purging::PurgeReport,
     upgrade::{awaits_first_release, held_note, released_forms},
 };

@@ -314,6 +314,18 @@ messages! {
         pub(crate) waited_ms: u64,
     }
 
+    /// Starts a purge, unless the receiver's process already knows this id. Only for nodes that read `PURGE_FORMS`.
+    pub(crate) struct AskPurge {
+        pub(crate) id: u64,
+    }
+
+    pub(crate) enum PurgeProgress {
+        Running,
+        Done,
+        /// The purge is stuck for this reason. The node keeps trying.
+        Failed(String),
+    }
+
     /// The sender gets no answer from `node`, and asks whether the receiver has the same problem.
     pub(crate) struct IsSilent {
         pub(crate) node: String,
@@ -369,5 +381,6 @@ message_types! {
     21 LeaderCheck => LeaderCheckReply,
     22 IsSilent => Silence,
     23 DiskReport => (),
+    24 AskPurge => PurgeProgress,
     30 PollState => PollStateReply,
 }

@@ -23,6 +23,7 @@ use crate::event::FleetEvent;
 use crate::leave_work::LeaveWork;
 use crate::messages::{BootstrapPlan, FLEET_MAILBOX, NodeStart};
 use crate::node_state_file::{NodeStateFile, Refused};
+use crate::purge_state::Purges;
 use crate::replicas::Replicas;
 use crate::replicas::rollback_gate::Gate;
 use crate::replicas::wake_queue::WakeQueue;
@@ -209,6 +210,7 @@ pub(crate) struct Node {
     pub(crate) endpoint: Endpoint,
     pub(crate) peers: Arc<Peers>,
     pub(crate) disk_faults: DiskFaults,
+    pub(crate) purges: Purges,
     pub(crate) view: Arc<View>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) leaderless: Leaderless,

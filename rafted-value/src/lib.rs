@@ -148,6 +148,7 @@ pub use crate::{
     membership::unsafe_recovery::RECOVERY_TERM_STEP,
     replica::proposal::ProposeError,
     replica::read_index::ReadError,
+    replica::scrub::{ScrubDelay, Scrubber},
     replica::{IdleState, ReplicaSpec, StatusChanges, UntypedReplica, answer_fingerprint, wrong_replica},
     rpc::{ClusterTag, Envelope, peek},
     sessions::client_session::ClientSession,

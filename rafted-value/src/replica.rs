@@ -11,6 +11,7 @@
 //! `standalone/`. The rest is in `replica/rejoin_state.rs` and `replica/standalone_membership.rs`, because it
 //! implements methods of the replica.
 
+pub(crate) mod scrub;
 mod start;
 mod standalone_membership;
 pub(crate) mod queries;
@@ -116,6 +117,7 @@ struct RunningReplica {
     sleeper: Arc<Sleeper>,
     shared: Arc<Shared>,
     installer: SnapshotReceiver,
+    snapshot_jobs: mpsc::UnboundedSender<snapshotter::Job>,
     /// The settings with which openraft's core runs.
     core_config: GroupConfig,
     /// The channel to the *proposer*, the task that passes commands to openraft. It is unbounded, but `limits`

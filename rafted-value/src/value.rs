@@ -351,6 +351,7 @@ pub struct Context<'a> {
     /// The source of [`Context::query_time`]. Commands have none, because they must be deterministic.
     clock: Option<&'a (dyn Fn() -> LogTime + Sync)>,
     table: Option<(&'a Table, u64)>,
+    is_scrubbing: bool,
 }
 
 impl<'a> Context<'a> {
@@ -366,6 +367,7 @@ impl<'a> Context<'a> {
             written_version: None,
             clock: None,
             table: None,
+            is_scrubbing: false,
         }
     }
 
@@ -384,6 +386,19 @@ impl<'a> Context<'a> {
     #[doc(hidden)]
     pub fn query_time(&self) -> LogTime {
         self.clock.map_or(self.log_time, |clock| clock().max(self.log_time))
+    }
+
+    /// Sets [`Context::is_scrubbing`].
+    #[doc(hidden)]
+    pub fn with_scrubbing(self) -> Self {
+        Self { is_scrubbing: true, ..self }
+    }
+
+    /// In [`Value::tidy_table`]: whether the value should delete its outdated rows, and report its garbage. Such calls
+    /// are repeated until one reports no further work.
+    #[doc(hidden)]
+    pub fn is_scrubbing(&self) -> bool {
+        self.is_scrubbing
     }
 
     pub(crate) fn with_clock(self, clock: &'a (dyn Fn() -> LogTime + Sync)) -> Self {

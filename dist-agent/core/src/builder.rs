@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use raft_fleet::batched_comm::Identity;
-use raft_fleet::{Fleet, FleetBuilder, FleetError};
+use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError};
 use raft_kv::KeyedTypes;
 use rafted_value::StoreConfig;
 
@@ -34,6 +34,7 @@ pub struct AgentsBuilder {
     advertise: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
     max_memory_bytes: Option<u64>,
+    erase_within: Option<Duration>,
     identity: Option<Identity>,
     initial_members: Vec<SocketAddr>,
     seeds: Vec<SocketAddr>,
@@ -88,6 +89,7 @@ impl Agents {
             advertise: None,
             data_dir: None,
             max_memory_bytes: None,
+            erase_within: None,
             identity: None,
             initial_members: Vec::new(),
             seeds: Vec::new(),
@@ -130,6 +132,16 @@ impl AgentsBuilder {
     /// [`StoreConfig::with_memory_bytes`].
     pub fn max_memory_bytes(mut self, bytes: u64) -> Self {
         self.max_memory_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets the time within which deleted and overwritten data leaves the node's files: at least a minute, and 7 days
+    /// by default.
+    ///
+    /// A [`FleetBuilder::config`] in [`Self::fleet_settings`] replaces this setting. In that case, call
+    /// [`FleetConfigBuilder::erase_within`](raft_fleet::FleetConfigBuilder::erase_within).
+    pub fn erase_within(mut self, period: Duration) -> Self {
+        self.erase_within = Some(period);
         self
     }
 
@@ -280,6 +292,10 @@ impl AgentsBuilder {
                 return Err(FleetError::Setting(format!("max_memory_bytes = {bytes} is not allowed: at least 1 MiB")));
             }
             fleet = fleet.store_config(StoreConfig::default().with_memory_bytes(bytes));
+        }
+        if let Some(period) = self.erase_within {
+            let config = FleetConfig::builder().erase_within(period).build();
+            fleet = fleet.config(config.map_err(|error| FleetError::Setting(error.to_string()))?);
         }
         let is_alone = self.initial_members.is_empty() && self.seeds.is_empty();
         if let Some(address) = self.listen.or(is_alone.then_some(ANY_LOCAL_PORT)) {

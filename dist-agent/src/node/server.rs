@@ -311,6 +311,7 @@ fn admission(args: &HttpArgs) -> Result<Admission, ServerError> {
 async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
     let config = FleetConfig::builder()
         .min_replicas(args.replicas)
+        .erase_within(args.erase_within)
         .build()?
         .with_sleep_after(args.sleep_after.0)?
         .with_release_after(args.release_after)

@@ -30,7 +30,7 @@ use rafted_value::ReplicaId;
 
 use self::host_address::host_address;
 use self::sizes::{max_data, max_memory, size};
-use self::times::{sleep_after, stop_delay, tick_interval};
+use self::times::{erase_within, sleep_after, stop_delay, tick_interval};
 
 pub(crate) use self::host_address::HostAddress;
 pub(crate) use self::http::HttpArgs;
@@ -133,6 +133,10 @@ pub(crate) struct NodeArgs {
     /// as 512MiB or 10GiB. The log takes about twice this size on disk
     #[arg(long, env = "DIST_AGENT_MAX_KEPT_LOG", value_name = "SIZE", default_value = "10GiB", value_parser = size)]
     pub(crate) max_kept_log: u64,
+    /// The time within which deleted and overwritten data leaves this node's files, such as 24h or 30d. The node
+    /// rewrites its changed data three times in this period
+    #[arg(long, env = "DIST_AGENT_ERASE_WITHIN", value_name = "TIME", default_value = "7d", value_parser = erase_within)]
+    pub(crate) erase_within: Duration,
     /// The memory of the whole node, such as 512MiB or 10GiB. To stay within it, the node moves idle data to its data
     /// directory. It needs about 64MiB without any data. The default is three quarters of the cgroup's limit, or
     /// otherwise half of the machine's memory

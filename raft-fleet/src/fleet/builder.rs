@@ -33,6 +33,7 @@ use crate::node_membership::join::CLUSTER_TYPE;
 use crate::node_rpc::client_service;
 use crate::node_rpc::node_service;
 use crate::node_state_file::NodeStateFile;
+use crate::purge_state::Purges;
 use crate::replicas::Replicas;
 use crate::replicas::rollback_gate::{Gate, Gated};
 use crate::replicas::wake_queue::WakeQueue;
@@ -491,6 +492,7 @@ impl FleetBuilder {
             leaders,
             leaderless: Leaderless::default(),
             disk_faults: DiskFaults::default(),
+            purges: Purges::default(),
             preferred_leaders: PreferredLeaders::default(),
             replicas,
             waking,

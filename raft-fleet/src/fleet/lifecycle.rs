@@ -26,6 +26,7 @@ use crate::node_membership::monitor::monitor;
 use crate::node_membership::registration::{register, restart_stopped_replicas, stay_registered};
 use crate::node_membership::state_sync::{apply_changes, follow};
 use crate::node_membership::upgrade_release::manage_upgrade;
+use crate::purge::run_purges;
 use crate::recovery::executor::run_recoveries;
 use crate::supervise::supervise;
 
@@ -48,6 +49,7 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "failover", node, fail_over_silent_nodes);
     supervise(tasks, &name, "own disk", node, watch_own_disk);
     supervise(tasks, &name, "hung disks", node, avoid_hung_disks);
+    supervise(tasks, &name, "purge", node, run_purges);
     supervise(tasks, &name, "upgrade", node, manage_upgrade);
     supervise(tasks, &name, "waking", node, wake_groups);
     supervise(tasks, &name, "sleep", node, put_to_sleep);

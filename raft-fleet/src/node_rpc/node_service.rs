@@ -13,13 +13,14 @@ use crate::cluster::{CLUSTER_GROUP, NodePhase};
 use crate::groups::replica_gc;
 use crate::hibernation::{follow_to_sleep, lost_leader, not_leading};
 use crate::messages::{
-    AskBootstrapStatus, AskHeld, AskMembers, AskReports, AskStopped, BootstrapPlan, BootstrapStatusReply,
+    AskBootstrapStatus, AskHeld, AskMembers, AskPurge, AskReports, AskStopped, BootstrapPlan, BootstrapStatusReply,
     CreateReplica, Created, DiskReport, Follow, GivePromise, GroupMembers, Held, IsSilent, KnownStart, LastStart,
     LeaderCheck, LeaderCheckReply, Leading, Lost, Membership, Namesake, NodeStart, PromiseTaken, Released, Silence,
     Sleep, Slept, Stray,
 };
 use crate::node_context::Node;
 use crate::node_membership::{state_sync, waiting};
+use crate::purge;
 use crate::recovery::survey::{led_members, own_reports, stopped_replicas};
 use crate::replicas::{Hosted, ReplicaMetadata};
 use crate::routing::cluster_view::View;
@@ -75,6 +76,7 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
             on_sync(incoming, |request: IsSilent| Silence { is_silent: node.peers.is_silent(&request.node) })
         }
         DiskReport::TYPE => on_sync(incoming, |report| node.disk_faults.record(from.as_str(), report)),
+        AskPurge::TYPE => on_sync(incoming, |request: AskPurge| purge::progress(&node, request.id)),
         AskHeld::TYPE => on_sync(incoming, |request: AskHeld| held(&node, request.replicas)),
         AskReports::TYPE => on(incoming, |request: AskReports| own_reports(&node, request.groups)).await,
         AskMembers::TYPE => on_sync(incoming, |request: AskMembers| led_members(&node, &request.after)),

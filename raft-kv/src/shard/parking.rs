@@ -5,7 +5,7 @@
 //! are parked. A move copies parked keys like all others, and the target parks them again.
 //!
 //! A key that wakes leaves its row in the table, because most such keys are soon parked again. **A row is current only
-//! while its key is in no cell.**
+//! while its key is in no cell.** A purge deletes the outdated rows.
 
 mod reading;
 mod layout;
@@ -19,15 +19,19 @@ pub(super) use self::layout::{load, with_prefix};
 pub(super) use self::reading::Found;
 use super::archive::Key;
 use super::cells::Cells;
+use super::keys::{Record, Stored};
 use super::step::Phase;
 use super::tally::ParkedTotals;
-use super::{SCHEMA_BITS, Shard};
+use super::{CLEANED_AFTER, SCHEMA_BITS, Shard};
 use crate::forms::ROWS_SINCE;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
 /// How many rows one step of housekeeping counts or deletes.
 const ROWS_PER_STEP: usize = 500;
+
+/// How many keys one step of a purge looks up in the table. Each lookup may read the disk.
+const SCRUBBED_PER_STEP: usize = 128;
 
 /// A visit parks `1 / PARKED_SHARE` of a cell: the keys that were written least recently. Each cell is a random sample
 /// of the shard, so this comes close to parking the shard's oldest keys.
@@ -41,6 +45,8 @@ pub(super) struct Parking {
     leaving: Option<Leaving>,
     /// Whether the table is known to have no parked keys outside the shard's range.
     has_no_strays: bool,
+    /// The last key that the running purge has checked for an outdated row.
+    scrubbed: Option<Key>,
 }
 
 /// Counts the parked keys of a range while it is copied, so that dropping the range needs no long scan.
@@ -55,6 +61,9 @@ struct Leaving {
 impl<K: KeyedValue> Shard<K> {
     /// Implements `Value::tidy_table`.
     pub(super) fn tidy(&mut self, context: &Context<'_>, bytes: u64) -> Tidied {
+        if context.is_scrubbing() {
+            return self.scrub(context.log_time());
+        }
         let (mut tidied, version) = (Tidied::default(), context.written_version());
         // An older program cannot read parked keys.
         if !K::PARKS || version.is_some_and(|version| version >> SCHEMA_BITS < ROWS_SINCE) {
@@ -74,6 +83,33 @@ impl<K: KeyedValue> Shard<K> {
         tidied.has_more = self.count_leaving()
             | self.delete_parked_strays(ROWS_PER_STEP)
             | self.forget_parked_clients(context.log_time());
+        tidied
+    }
+
+    /// Takes one step of a purge: reports garbage, or deletes the rows that some woken keys have left behind.
+    fn scrub(&mut self, now: LogTime) -> Tidied {
+        let (mut tidied, after) = (Tidied::default(), self.parking.scrubbed.take());
+        // A move keeps old copies of values, and the names of deleted keys.
+        let is_moving = !matches!(self.ownership.phase(), Phase::Fresh | Phase::Serving { .. } | Phase::Dropped);
+        let has_strays = || self.strays().next().is_some() || self.parked_strays().next().is_some();
+        let has_old_history = || self.overdue_history(CLEANED_AFTER, now).is_some();
+        tidied.has_garbage =
+            is_moving || after.is_none() && (self.has_garbage(now) || has_strays() || has_old_history());
+        if tidied.has_garbage || !self.cells.parked.has_rows {
+            return tidied;
+        }
+        for key in self.cells.walk(HashRange::ALL, after.as_ref().map(Key::as_str), SCRUBBED_PER_STEP) {
+            let hash = KeyHash::of(key.as_str());
+            if let Some(record) = self.cells.get(hash, key.as_str()) {
+                layout::erase(&mut self.table, hash, key.as_str());
+                if record.stored != Stored::Unknown {
+                    let record = Record { stored: Stored::Unknown, ..Record::clone(record) };
+                    self.cells.put(key.clone(), Arc::new(record));
+                }
+            }
+            self.parking.scrubbed = Some(key);
+        }
+        tidied.has_more = self.parking.scrubbed.is_some();
         tidied
     }
 

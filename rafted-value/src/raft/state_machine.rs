@@ -15,6 +15,7 @@
 //! Each command also has a *version*, which identifies its encoding and rises with upgrades of the user's program. The
 //! *version in use* is the newest version of any applied command.
 
+mod scrubbing;
 mod answering;
 mod applying;
 mod tidying;
@@ -120,6 +121,8 @@ pub(crate) struct Shared {
     /// The monotonic time at which the results of an entry were last sent to the task that proposes commands.
     last_result_at: Mutex<std::time::Duration>,
     commands_per_entry: AtomicU64,
+    /// See [`Shared::origin`].
+    origin: AtomicU64,
 }
 
 impl Shared {
@@ -160,6 +163,7 @@ impl Shared {
             processor_nanos: AtomicU64::new(0),
             last_result_at: Mutex::default(),
             commands_per_entry: AtomicU64::new(1),
+            origin: AtomicU64::new(scrubbing::next_origin()),
         })
     }
 
@@ -350,6 +354,7 @@ impl Shared {
         let old = {
             let mut state = self.state.write();
             self.backlog.lock().restored(applied.saturating_sub(1), bytes);
+            self.origin.store(scrubbing::next_origin(), Ordering::Release);
             let old = std::mem::replace(&mut *state, next);
             self.tidy_locked(&mut state);
             old

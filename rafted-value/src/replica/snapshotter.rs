@@ -26,7 +26,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::raft::state_machine::{Built, Raft, Shared};
 use crate::raft_types::Metrics;
@@ -68,6 +68,14 @@ pub(crate) struct Snapshotter {
     purge: watch::Sender<Option<u64>>,
 }
 
+/// Work that a scrub needs (`scrub.rs`).
+pub(crate) enum Job {
+    /// Takes a [forced](SnapshotStore::set_forced) snapshot, and reports whether that has succeeded.
+    Build(oneshot::Sender<bool>),
+    /// Purges the entries up to this index, even if they are held.
+    Purge(u64),
+}
+
 /// The replica has stopped.
 struct ReplicaEnded;
 
@@ -82,8 +90,8 @@ impl Snapshotter {
     }
 
     /// Runs until the log is closed or the replica stops.
-    pub(crate) async fn run(self, mut pinned: watch::Receiver<Option<Pinned>>) {
-        let compacting = async { while self.step(&mut pinned).await.is_ok() {} };
+    pub(crate) async fn run(self, mut pinned: watch::Receiver<Option<Pinned>>, mut jobs: mpsc::UnboundedReceiver<Job>) {
+        let compacting = async { while self.step(&mut pinned, &mut jobs).await.is_ok() {} };
         tokio::select! {
             biased;
             () = compacting => {}
@@ -110,7 +118,11 @@ impl Snapshotter {
         }
     }
 
-    async fn step(&self, pinned: &mut watch::Receiver<Option<Pinned>>) -> Result<(), ReplicaEnded> {
+    async fn step(
+        &self,
+        pinned: &mut watch::Receiver<Option<Pinned>>,
+        jobs: &mut mpsc::UnboundedReceiver<Job>,
+    ) -> Result<(), ReplicaEnded> {
         let postponed = *self.postponed.lock();
         tokio::select! {
             biased;
@@ -122,6 +134,16 @@ impl Snapshotter {
                     self.unpin(pin).await?;
                 }
             }
+            Some(job) = jobs.recv() => match job {
+                Job::Build(done) => {
+                    self.snapshots.set_forced(true);
+                    let built = self.build().await;
+                    self.snapshots.set_forced(false);
+                    // Sending fails only if the scrub was cancelled.
+                    let _ = done.send(built?);
+                }
+                Job::Purge(index) => self.purge_now(index).await?,
+            },
             () = self.shared.build_requests().wanted() => {
                 let asked = self.shared.build_requests().take_request();
                 if asked {
@@ -228,8 +250,12 @@ impl Snapshotter {
     async fn purge(&self, wanted: u64) -> Result<(), ReplicaEnded> {
         let wanted = wanted.max(self.postponed.lock().unwrap_or(0));
         let up_to = self.held_after().await.map_or(wanted, |held| held.min(wanted));
-        self.snapshots.note_purge(up_to);
         *self.postponed.lock() = (up_to < wanted).then_some(wanted);
+        self.purge_now(up_to).await
+    }
+
+    async fn purge_now(&self, up_to: u64) -> Result<(), ReplicaEnded> {
+        self.snapshots.note_purge(up_to);
         for step in steps(self.purged().map_or(0, |last| last + 1), up_to) {
             self.raft.trigger().purge_log(step).await.map_err(|_| ReplicaEnded)?;
             tokio::time::sleep(PURGE_PAUSE).await;

@@ -92,7 +92,8 @@ impl UntypedReplica {
             );
         }
         let snapshotter = Snapshotter::new(raft.clone(), shared.clone(), snapshots.clone(), store.throttle().clone());
-        runtime::spawn_on(&mut tasks, snapshotter.run(store.wal().pinned(replica.get())));
+        let (snapshot_jobs, jobs) = mpsc::unbounded_channel();
+        runtime::spawn_on(&mut tasks, snapshotter.run(store.wal().pinned(replica.get()), jobs));
         let peers = Peers { raft: raft.clone(), sender: sender.clone(), transport };
         let limits = Limits::new();
         let decisions = Decisions::new(&shared, store.threads(), limits.bytes());
@@ -114,6 +115,7 @@ impl UntypedReplica {
             sleeper,
             shared,
             installer,
+            snapshot_jobs,
             core_config,
             proposals,
             limits,

@@ -358,6 +358,28 @@ impl Sessions {
         }
     }
 
+    /// Returns the sessions and serials of the commands that have run, and whose replies are stored.
+    pub(crate) fn with_replies(&self) -> Vec<(SessionId, u64)> {
+        let of_session = |&id| self.records_from(id, 0).map(move |(serial, record)| ((id, serial), record));
+        let records = self.sessions.keys().flat_map(of_session);
+        records
+            .filter(|(_, record)| record.reply.is_some() && record.refused_attempt.is_none())
+            .map(|(at, _)| at)
+            .collect()
+    }
+
+    /// Drops a command's reply, unless its record expires after `limit`. Returns whether the reply is gone. The record
+    /// stays, so all replicas still agree on which commands run.
+    pub(crate) fn drop_reply(&mut self, (session, serial): (SessionId, u64), limit: LogTime) -> bool {
+        let Some(record) = self.found(session, serial).cloned() else { return true };
+        let may_drop = record.not_after <= limit;
+        if may_drop {
+            self.forget(session, serial);
+            self.put(session, serial, CommandRecord { reply: None, ..record });
+        }
+        may_drop
+    }
+
     /// Writes the sessions in pieces of about [`PIECE_BYTES`]. A session is never split, so a piece can be larger.
     pub(crate) fn write_pieces(&self, mut put: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let mut writer = Writer::default();

@@ -63,6 +63,8 @@ pub(crate) trait Files: Send + Sync {
     fn compact(&self) -> io::Result<bool>;
     /// Rewrites all files without their deleted and replaced rows.
     fn compact_all(&self) -> io::Result<()>;
+    /// Returns the files that compactions have replaced, but that views still keep on the disk.
+    fn replaced_files(&self) -> Vec<PathBuf>;
     /// Never waits for the disk.
     fn stats(&self) -> FileStats;
 }

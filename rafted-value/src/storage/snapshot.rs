@@ -31,6 +31,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,7 +48,7 @@ use crate::runtime;
 use crate::runtime::threads::Threads;
 use crate::storage::tables::{ReplicaTable, Tree, TreeBase};
 use crate::storage::wal::{Done, SnapshotPointer, Wal, until_written};
-use crate::sync::Mutex;
+use crate::sync::{AtomicBool, Mutex};
 use crate::transport::Body;
 use crate::value::UpgradeError;
 use crate::value::erased_value::ValueFactory;
@@ -154,11 +155,13 @@ struct BodyState {
     /// The content of a received snapshot, after it was checked.
     content: Option<Content>,
     unexported: Option<Unexported>,
+    /// Marks an export as in use (`SnapshotStore::is_exporting`).
+    export_mark: Option<Arc<()>>,
 }
 
 impl SnapshotBody {
     fn new(threads: &Threads, source: Source, content: Option<Content>) -> Self {
-        Self(Box::new(BodyState { threads: threads.clone(), source, content, unexported: None }))
+        Self(Box::new(BodyState { threads: threads.clone(), source, content, unexported: None, export_mark: None }))
     }
 
     pub(crate) fn length(&self) -> u64 {
@@ -236,6 +239,7 @@ pub(crate) struct SnapshotStore {
     /// `None` if the value has no table, or if the node keeps tables in memory.
     table: Option<Arc<ReplicaTable>>,
     exports: Arc<Mutex<Exports>>,
+    is_forced: Arc<AtomicBool>,
 }
 
 impl SnapshotStore {
@@ -244,7 +248,8 @@ impl SnapshotStore {
     pub(crate) fn new(replica: u64, wal: Wal, files: Option<(Arc<dyn Disk>, PathBuf)>, threads: Threads) -> Self {
         let files = files.map(|(disk, dir)| SnapshotDir { disk, dir });
         let throttle = SnapshotThrottle::new(Arc::new(SystemClock::default()));
-        Self { replica, wal, files, threads, throttle, current: Arc::default(), table: None, exports: Arc::default() }
+        let (current, exports, is_forced) = Default::default();
+        Self { replica, wal, files, threads, throttle, current, table: None, exports, is_forced }
     }
 
     /// Makes this store use `throttle`, the concurrency and rate limits that all replicas of the node share.
@@ -254,6 +259,16 @@ impl SnapshotStore {
 
     pub(crate) fn threads(&self) -> &Threads {
         &self.threads
+    }
+
+    /// While this is set, a snapshot replaces another one of the same position, and flushes even a single change to an
+    /// existing tree.
+    pub(crate) fn set_forced(&self, is_forced: bool) {
+        self.is_forced.store(is_forced, Ordering::Release);
+    }
+
+    fn is_forced(&self) -> bool {
+        self.is_forced.load(Ordering::Acquire)
     }
 
     fn check_table(&self) -> io::Result<()> {
@@ -565,9 +580,9 @@ impl SnapshotStore {
         let file_now = || self.pointer().map(|pointer| pointer.file).unwrap_or_default();
         let (old_name, new_name) = (file_now(), pointer.file.clone());
         match self.table {
+            None if !self.is_forced() => self.wal.save_snapshot(self.replica, pointer, done),
             // A table changes even without new entries, when the value moves data to it.
-            Some(_) => self.wal.rewrite_snapshot(self.replica, pointer, done),
-            None => self.wal.save_snapshot(self.replica, pointer, done),
+            _ => self.wal.rewrite_snapshot(self.replica, pointer, done),
         }
         if file_now() != new_name {
             // The log has refused the snapshot, and will never point to this file.

@@ -5,8 +5,10 @@
 //! DIR/node       the node's identity (node_file.rs)       DIR/wal/        the log's segments, nothing else
 //! DIR/lock       held while a process uses DIR            DIR/snapshots/  one file per large snapshot
 //! DIR/reserve    room for the node file on a full disk    DIR/tables/     one folder per large table
+//! DIR/purged     the time of the last purge
 //! ```
 
+mod scrubbing;
 mod config;
 mod initial_value;
 mod unsafe_recovery;

@@ -12,7 +12,7 @@ mod replica_table;
 mod tree;
 mod shares;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -124,6 +124,19 @@ impl Tables {
     /// Returns the free space on the disk. This blocks.
     pub(crate) fn free_disk_bytes(&self) -> io::Result<u64> {
         self.disk.0.available_bytes(&self.disk.1)
+    }
+
+    /// Returns the trees that no snapshot names, and the files that only older views need. This blocks.
+    pub(crate) fn unused_files(&self) -> io::Result<Vec<PathBuf>> {
+        let mut names: BTreeSet<String> = self.folder.engine.list()?.into_iter().collect();
+        let (replicas, mut unused) = (self.replicas.lock().clone(), Vec::new());
+        for tree in replicas.values().filter_map(|state| state.tree()) {
+            names.remove(tree.name());
+            unused.extend(tree.replaced_files());
+        }
+        names.retain(|name| tree::replica_of(name).is_some());
+        unused.extend(names.iter().map(|name| self.disk.1.join(FOLDER).join(name)));
+        Ok(unused)
     }
 
     pub(crate) fn stats(&self) -> TableStats {

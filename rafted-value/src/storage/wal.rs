@@ -30,6 +30,7 @@
 
 #[cfg(any(test, feature = "test-store"))]
 mod in_task;
+mod scrub;
 mod wake;
 mod appender;
 mod inspect;

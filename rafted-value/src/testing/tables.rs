@@ -1,5 +1,6 @@
 //! Tests of replicas that keep a table in files. They run in virtual time, with the simulated engine on a faulty disk.
 
+mod scrubbing;
 mod crashes;
 mod damage;
 mod limits;

@@ -56,6 +56,8 @@ pub struct Tidied {
     pub movable_bytes: u64,
     /// Whether other work is left for the next call.
     pub has_more: bool,
+    /// Whether the value still has deleted data, which later commands will remove. Only a scrub reads this.
+    pub has_garbage: bool,
 }
 
 impl Table {

@@ -147,6 +147,7 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let streams = refused_streams(node, streams);
     let single =
         [disk, stalled_tables(fleet), memory, slow, timeouts, forms, replicas, streams, counts].into_iter().flatten();
+    let single = single.chain(overdue_purge(fleet));
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
@@ -156,6 +157,15 @@ pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
     stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
     let damaged = damaged.iter().map(|replica| damage::of_replica(fleet, replica));
     damaged.chain(stopped_replicas(fleet.name().as_str(), &stopped)).collect()
+}
+
+fn overdue_purge(fleet: &Fleet) -> Option<Problem> {
+    let (node, (since, failure)) = (fleet.name().as_str(), fleet.overdue_purge()?);
+    let progress = failure.map_or("is running".to_owned(), |reason| format!("is stuck: {reason}"));
+    let message = format!(
+        "the files of {node} may contain data that was deleted more than --erase-within ago. Its purge {progress}"
+    );
+    Some(Problem::new(Severity::Warning, "purge_overdue", node, message).since(time(since)))
 }
 
 fn refused_streams(node: &str, streams: &StreamLimit) -> Option<Problem> {

@@ -20,6 +20,11 @@ pub(super) fn sleep_after(given: &str) -> Result<SleepAfter, String> {
     FleetConfig::default().with_sleep_after(idle).map(|_| SleepAfter(idle)).map_err(|error| error.to_string())
 }
 
+pub(super) fn erase_within(given: &str) -> Result<Duration, String> {
+    let period = duration(given)?;
+    FleetConfig::builder().erase_within(period).build().map(|_| period).map_err(|error| error.to_string())
+}
+
 /// The maximum of `--stop-delay`. To keep a node running for longer, send the signal later.
 const MAX_STOP_DELAY: Duration = Duration::from_secs(3_600);
 
@@ -44,6 +49,7 @@ mod tests {
         assert_eq!(sleep_after("never"), Ok(SleepAfter(None)));
         assert_eq!(sleep_after("1s"), Ok(SleepAfter(Some(Duration::from_secs(1)))));
         assert!(sleep_after("1ms").unwrap_err().contains("100 ms"));
+        assert!(erase_within("59s").unwrap_err().contains("at least 1 min"));
         assert!(tick_interval("0s").is_err());
         assert_eq!((stop_delay("0s"), stop_delay("1h")), (Ok(Duration::ZERO), Ok(MAX_STOP_DELAY)));
         assert!(stop_delay("61m").unwrap_err().contains("at most 1h"));

@@ -79,6 +79,24 @@ fn a_split_sees_a_heavy_key_among_many_parked_ones() {
     assert_eq!(shard.cells.parked.keys, 5_001);
 }
 
+#[test]
+fn a_purge_deletes_the_outdated_rows_of_woken_keys() {
+    let (mut shard, context) = (Shard::<Item>::default(), Context::new(LogTime::default(), 1, None));
+    shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL }));
+    for (bytes, parked) in [(2_000, u64::MAX), (1, 0)] {
+        for key in (0..300).map(|number| number.to_string()) {
+            let command = Some(Item { bytes: vec![7; bytes], ..Item::default() });
+            shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
+        }
+        shard.tidy(&context, parked);
+    }
+    assert!(!shard.table.is_empty());
+    while shard.tidy(&context.with_scrubbing(), 0).has_more {}
+    assert!(shard.table.is_empty());
+    shard.tidy(&context, u64::MAX);
+    assert_eq!(layout::names(&shard.table, "", None).count(), 300);
+}
+
 /// Two shards. Each has a replica that never parks, and one that does.
 struct World {
     shards: [[Shard<Item>; 2]; 2],
@@ -105,6 +123,9 @@ impl World {
                 reply => reply,
             });
         assert_eq!(plain, parked, "{command:?}");
+        if self.now.is_multiple_of(5) {
+            self.shards[at][1].tidy(&context.with_scrubbing(), 0);
+        }
         if self.random.random_bool(0.7) {
             self.shards[at][1].tidy(&context, [0, 200, u64::MAX][self.random.random_range(0..3)]);
         }

@@ -87,6 +87,8 @@ impl RaftClient {
                 // The receiver has no part of this snapshot yet, so abort this transfer. openraft then starts a new
                 // transfer with the newest snapshot.
                 Err(error) if progress.offset == 0 => {
+                    // The snapshot keeps its files on the disk, even after it is replaced.
+                    drop(body);
                     tokio::time::sleep(PAUSE).await;
                     self.until_awake().await;
                     return Err(error);

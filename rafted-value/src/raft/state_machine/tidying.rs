@@ -33,13 +33,17 @@ impl Shared {
         if !self.factory.has_table() {
             return false;
         }
-        let version = self.factory.snapshot_version(state.sessions.version_in_use());
-        let context = Context::new(state.log_time, 0, self.factory.environment()).with_version(version);
+        let context = self.tidy_context(state);
         let tidied = state.value.tidy(&context, self.table().map_or(0, |table| table.bytes_to_move()));
         let (Some(table), Some(rows)) = (self.table(), state.value.table()) else { return false };
         let Ok(tidied) = tidied.inspect_err(|reason| table.fail(reason)) else { return false };
         table.report(tidied.movable_bytes, rows);
         tidied.has_more || table.bytes_to_move() > 0
+    }
+
+    pub(super) fn tidy_context(&self, state: &Content) -> Context<'_> {
+        let version = self.factory.snapshot_version(state.sessions.version_in_use());
+        Context::new(state.log_time, 0, self.factory.environment()).with_version(version)
     }
 
     /// Saves a copy of the state, and drops the flushed changes from memory. Also returns their size.

@@ -418,6 +418,14 @@ impl Files for LsmFiles {
         self.change(|tree, dir| call(dir, || tree.major_compact(FILE_BYTES, NEWEST)))
     }
 
+    fn replaced_files(&self) -> Vec<PathBuf> {
+        let versions: Vec<_> = self.open.versions.lock().iter().filter_map(Weak::upgrade).collect();
+        let newest = self.newest.lock().clone();
+        let used: BTreeSet<_> = versions.iter().flat_map(|version| &version.runs).flatten().map(DataFile::id).collect();
+        let current = newest.runs.iter().flatten().map(DataFile::id).collect();
+        used.difference(&current).map(|id| checks::data_path(&self.open.dir, *id)).collect()
+    }
+
     fn stats(&self) -> FileStats {
         self.newest.lock().stats
     }

@@ -167,6 +167,10 @@ impl Files for SimulatedFiles {
         Ok(())
     }
 
+    fn replaced_files(&self) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
     fn stats(&self) -> FileStats {
         *self.stats.lock()
     }

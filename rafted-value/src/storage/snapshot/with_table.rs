@@ -31,6 +31,8 @@ pub(super) struct Exports {
     ends: BTreeSet<u64>,
     /// The end of the latest requested purge. openraft may delay a purge, but cannot cancel it.
     purge_end: u64,
+    /// Each export holds a clone until its transfer ends.
+    mark: Arc<()>,
 }
 
 impl SnapshotStore {
@@ -56,7 +58,8 @@ impl SnapshotStore {
         turn: Option<&Turn>,
     ) -> io::Result<(SnapshotBody, Option<Flushed>)> {
         let (id, rows) = (runtime::random(), content.take_table());
-        let due = self.table.clone().filter(|table| table.is_worth_flushing(&rows)).zip(turn.cloned());
+        let is_forced = self.is_forced() && rows.has_files() && rows.memory_bytes() > 0;
+        let due = self.table.clone().filter(|table| is_forced || table.is_worth_flushing(&rows)).zip(turn.cloned());
         let Some((table, turn)) = due else { return Ok((self.write(content, rows, id).await?, None)) };
         let copy = rows.clone();
         let flush = self.threads.run(move || table.flush(&turn, &copy, id));
@@ -103,6 +106,11 @@ impl SnapshotStore {
         exports.ends.first().copied()
     }
 
+    /// Whether an export is being written or sent. A transfer ends if it stalls.
+    pub(crate) fn is_exporting(&self) -> bool {
+        Arc::strong_count(&self.exports.lock().mark) > 1
+    }
+
     /// Records that the entries up to `index` will be purged.
     pub(crate) fn note_purge(&self, index: u64) {
         let mut exports = self.exports.lock();
@@ -119,6 +127,7 @@ impl SnapshotBody {
     /// Returns a copy with all rows. Its file is removed when the copy is dropped.
     pub(crate) async fn export(mut self) -> io::Result<Self> {
         let Some(Unexported { store, base, index }) = self.0.unexported.take() else { return Ok(self) };
+        self.0.export_mark.replace(store.exports.lock().mark.clone());
         store.exports.lock().ends.insert(index);
         if store.exports.lock().purge_end > index {
             return Err(io::Error::other("the entries after this snapshot are already purged"));

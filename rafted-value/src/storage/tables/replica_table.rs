@@ -189,10 +189,19 @@ impl ReplicaTable {
         let compacted =
             if is_rewrite_due && needed < room { tree.compact_all().map(|()| true) } else { tree.compact() };
         if !compacted.inspect_err(|error| self.fail_unless_transient(error))? {
-            let lacks_room = || io::Error::other(format!("that needs {needed} bytes, but the disk has {room} free"));
-            return if is_rewrite_due { Err(lacks_room()) } else { Ok(false) };
+            return if is_rewrite_due { Err(lacks_room(needed, room)) } else { Ok(false) };
         }
         Ok(true)
+    }
+
+    /// Rewrites all files without their deleted and replaced rows. This blocks.
+    pub(crate) fn rewrite(&self) -> io::Result<()> {
+        let Some(tree) = self.tree() else { return Ok(()) };
+        let (needed, room) = (tree.live_bytes(), self.tables.free_disk_bytes()?);
+        if needed >= room {
+            return Err(lacks_room(needed, room));
+        }
+        tree.compact_all().inspect_err(|error| self.fail_unless_transient(error))
     }
 
     /// After a failed sync, the content of the files is unknown. So such an error counts as damage.
@@ -201,6 +210,10 @@ impl ReplicaTable {
             self.fail(error);
         }
     }
+}
+
+fn lacks_room(needed: u64, room: u64) -> io::Error {
+    io::Error::other(format!("that needs {needed} bytes, but the disk has {room} free"))
 }
 
 /// The replica's share of the node's memory.

@@ -1,5 +1,6 @@
 //! A *tree* holds the files of one table. Each flush also writes the *head row*, which says how far the tree has come.
 
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -208,6 +209,10 @@ impl Tree {
             self.freed_bytes.fetch_sub(freed, Relaxed);
             Ok(())
         })
+    }
+
+    pub(super) fn replaced_files(&self) -> Vec<PathBuf> {
+        self.files.replaced_files()
     }
 
     fn run_compaction<T>(&self, compact: impl FnOnce() -> io::Result<T>) -> io::Result<T> {

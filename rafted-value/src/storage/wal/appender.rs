@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::index::{Item, Location};
-use super::queue::{Batch, BatchedRecord, LogPhase, QueueState};
+use super::queue::{Batch, BatchedRecord, LogPhase, QueueState, Scrub};
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader, FIRST_OFFSET, UNUSED};
 use super::segment::{Segments, Slot, SpaceError};
 use super::{WalShared, lock};
@@ -101,8 +101,8 @@ impl QueueState {
     }
 
     /// Returns the segment whose live records must be copied, so that it can be freed.
-    fn segment_to_reclaim(&self, capacity: u64) -> Option<u64> {
-        self.oldest(capacity).filter(|&(_, excess)| excess > 0).map(|(oldest, _)| oldest)
+    fn segment_to_reclaim(&self, capacity: u64, retired_below: u64) -> Option<u64> {
+        self.oldest(capacity).filter(|&(oldest, excess)| excess > 0 || oldest < retired_below).map(|(oldest, _)| oldest)
     }
 
     /// Notifies the replicas that have a lot of live data in the oldest segment. This happens when the log has reached
@@ -278,10 +278,28 @@ impl Appender {
         if batch.closes {
             state.phase = LogPhase::Closed;
         }
+        let is_scrubbing = !matches!(state.scrub, Scrub::Ended { .. }) && !batch.closes;
         drop(state);
         self.measure(length, entries);
         self.shared.room.notify_waiters();
         batch.waiting.into_iter().for_each(|done| done(Ok(())));
+        if is_scrubbing {
+            self.continue_scrub();
+        }
+    }
+
+    fn continue_scrub(&mut self) {
+        let before = std::mem::replace(&mut lock(&self.shared.state).scrub, Scrub::Running);
+        if before == Scrub::Requested {
+            self.segments.retire();
+        } else if self.segments.has_replaced_retired() {
+            let failure = self.segments.confirm_removals().err().map(|error| error.to_string());
+            let mut state = lock(&self.shared.state);
+            // A new scrub may have been requested meanwhile.
+            if state.scrub == Scrub::Running {
+                state.scrub = Scrub::Ended { failure };
+            }
+        }
     }
 
     /// Updates the metrics after a batch of `bytes` bytes. `entries` is the total number of entries so far. The metrics
@@ -329,7 +347,7 @@ impl Appender {
             state.notify_pinning(self.capacity, &mut self.notified);
             let queued = state.queue.front().map_or(0, Batch::body_length);
             let budget = MIN_RECLAIM_BYTES.max(RECLAIM_FACTOR * queued);
-            state.segment_to_reclaim(self.capacity).map(|use_number| (use_number, budget))
+            state.segment_to_reclaim(self.capacity, self.segments.retired_below).map(|use_number| (use_number, budget))
         };
         let candidates = match segment_to_reclaim {
             Some((use_number, budget)) => self.candidates(use_number, budget)?,

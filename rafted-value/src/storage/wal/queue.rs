@@ -118,6 +118,14 @@ pub(super) enum Backing {
     },
 }
 
+/// The progress of the latest scrub (`scrub.rs`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Scrub {
+    Requested,
+    Running,
+    Ended { failure: Option<String> },
+}
+
 pub(super) struct QueueState {
     pub(super) index: Index,
     pub(super) backing: Backing,
@@ -147,6 +155,7 @@ pub(super) struct QueueState {
     /// One channel per replica. It reports the total size of the replica's records that are still needed in the oldest
     /// segment.
     pub(super) pins: BTreeMap<u64, watch::Sender<Option<Pinned>>>,
+    pub(super) scrub: Scrub,
     kept_buffer: Vec<u8>,
 }
 
@@ -181,6 +190,7 @@ impl QueueState {
             writing_since: None,
             counters: Counters::default(),
             pins: BTreeMap::new(),
+            scrub: Scrub::Ended { failure: None },
             kept_buffer: Vec::new(),
         }
     }

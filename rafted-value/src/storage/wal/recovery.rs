@@ -56,6 +56,8 @@ pub(super) fn recover(disk: Arc<dyn Disk>, dir: &Path, config: &WalConfig) -> Re
         next_number: found.next_number,
         syncs: 0,
         full_retry_in: None,
+        retired_below: UNUSED,
+        unremoved: Vec::new(),
     };
     let Some((_, newest)) = found.used.last_key_value() else {
         return create(segments, config);

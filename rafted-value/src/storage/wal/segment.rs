@@ -94,6 +94,10 @@ pub(crate) struct Segments {
     pub(crate) syncs: u64,
     /// The number of batches until the next retry to prepare a segment; `None` if the disk was not full.
     pub(crate) full_retry_in: Option<u32>,
+    /// The segments with lower use numbers are not reused (`scrub.rs`).
+    pub(crate) retired_below: u64,
+    /// The retired files that could not be removed.
+    pub(crate) unremoved: Vec<PathBuf>,
 }
 
 impl Segments {
@@ -105,6 +109,13 @@ impl Segments {
     /// next segment.
     pub(crate) fn reserve(&mut self, length: u64, sequence: u64) -> Result<Slot, SpaceError> {
         let use_number = self.active_use();
+        if use_number < self.retired_below {
+            match self.roll(length, sequence) {
+                // A scrub can wait, but the batch should not.
+                Err(SpaceError::Full | SpaceError::OutOfFiles) => {}
+                rolled => return rolled,
+            }
+        }
         let limit = self.segment_bytes;
         if let Some(active) = self.used.get_mut(&use_number)
             && active.end + length <= limit
@@ -167,7 +178,11 @@ impl Segments {
         {
             let (use_number, used) = first.remove_entry();
             freed.push(use_number);
-            self.spares.push(Spare { segment: used.segment, filled: used.filled });
+            if use_number < self.retired_below {
+                self.remove_retired(&used.segment);
+            } else {
+                self.spares.push(Spare { segment: used.segment, filled: used.filled });
+            }
         }
         while self.spares.len() > self.reserve && !freed.is_empty() {
             let Some(at) = (0..self.spares.len()).min_by_key(|&at| self.spares[at].filled) else {
@@ -181,6 +196,34 @@ impl Segments {
             }
         }
         freed
+    }
+
+    /// Removes the spares, and makes the next batch go to a new file.
+    pub(crate) fn retire(&mut self) {
+        self.retired_below = self.active_use() + 1;
+        std::mem::take(&mut self.spares).iter().for_each(|spare| self.remove_retired(&spare.segment));
+    }
+
+    fn remove_retired(&mut self, segment: &SegmentFile) {
+        if self.disk.remove(&segment.path).is_err() {
+            self.unremoved.push(segment.path.clone());
+        }
+    }
+
+    /// Whether no retired segment is in use, and new spares are ready for a full disk.
+    pub(crate) fn has_replaced_retired(&self) -> bool {
+        self.used.range(..self.retired_below).next().is_none() && self.ready() >= self.reserve
+    }
+
+    /// Retries the failed removals, and makes all removals durable.
+    pub(crate) fn confirm_removals(&mut self) -> io::Result<()> {
+        while let Some(path) = self.unremoved.last() {
+            match self.disk.remove(path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => self.unremoved.pop(),
+            };
+        }
+        self.disk.sync_dir(&self.dir)
     }
 
     /// Continues to prepare the spare segments. Call this after each batch, with the batch's size as `written`. If the

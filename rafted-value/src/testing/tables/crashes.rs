@@ -13,6 +13,16 @@ enum Event {
 
 /// Repeats `prepare` and `work` until each event has hit each operation that `work` causes on the node `victim`.
 async fn at_each_operation(victim: usize, prepare: impl AsyncFn() -> Group, work: impl AsyncFn(&mut Group)) {
+    at_each_operation_then(victim, prepare, work, async |_: &Group| {}).await;
+}
+
+/// Like [`at_each_operation`], but also runs `check` after each recovery.
+pub(super) async fn at_each_operation_then(
+    victim: usize,
+    prepare: impl AsyncFn() -> Group,
+    work: impl AsyncFn(&mut Group),
+    check: impl AsyncFn(&Group),
+) {
     for event in [Event::Failure, Event::Kill, Event::PowerLoss] {
         for operation in 0.. {
             println!("{event:?} at operation {operation}");
@@ -27,6 +37,7 @@ async fn at_each_operation(victim: usize, prepare: impl AsyncFn() -> Group, work
                 break;
             }
             recover(&mut group, victim, event, operation).await;
+            check(&group).await;
         }
     }
 }

@@ -29,6 +29,8 @@ pub(super) enum Order {
     /// Reads the table while the leader decides.
     Decide(Read),
     Decided(u32),
+    /// Writes or deletes a row that has these bytes as its key and value. The row is none of the counters.
+    Mark([u8; 16], bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -95,6 +97,10 @@ impl Value for Counters {
             Order::Apply(read) => self.read(read),
             Order::Decide(_) => panic!("the command was not decided"),
             Order::Decided(result) => result,
+            Order::Mark(text, exists) => {
+                self.table.write(&text, exists.then_some(&text));
+                0
+            }
         }
     }
 
@@ -120,7 +126,7 @@ impl Value for Counters {
             self.table.write(&key.to_be_bytes(), Some(&[count; ROW_BYTES as usize]));
         }
         self.peak_bytes = self.peak_bytes.max(self.table.memory_bytes());
-        Tidied { movable_bytes: self.recent.len() as u64 * ROW_BYTES, has_more: false }
+        Tidied { movable_bytes: self.recent.len() as u64 * ROW_BYTES, ..Tidied::default() }
     }
 }
 

@@ -1,0 +1,60 @@
+//! The requests for purges on this node, and their progress. Purges run one after another, in numbered *rounds*. A
+//! request needs a round that begins after its arrival. So the clocks of two nodes are never compared.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use parking_lot::Mutex;
+use rafted_value::LogTime;
+use tokio::sync::Notify;
+
+/// How many requests a node remembers. If an older request is repeated, it starts another round.
+const MAX_REQUESTS: usize = 1_024;
+
+#[derive(Default)]
+pub(crate) struct Purges {
+    pub(crate) state: Mutex<PurgeState>,
+    pub(crate) requested: Notify,
+}
+
+#[derive(Default)]
+pub(crate) struct PurgeState {
+    /// The id of each request, and the round that it needs.
+    requests: VecDeque<(u64, u64)>,
+    /// The latest round that has begun.
+    pub(crate) begun: u64,
+    /// The latest round that was completed.
+    pub(crate) completed: u64,
+    /// The origins of the replicas that this round has covered (`UntypedReplica::origin`).
+    pub(crate) covered: BTreeSet<u64>,
+    /// Whether the latest round has work left.
+    pub(crate) is_running: bool,
+    /// Why the latest round is stuck.
+    pub(crate) failure: Option<String>,
+    /// When the last complete round began, possibly in an earlier process.
+    pub(crate) purged_at: Option<LogTime>,
+}
+
+impl PurgeState {
+    /// Remembers a request, and returns the round that it needs.
+    pub(crate) fn round_of(&mut self, id: u64) -> u64 {
+        if let Some((_, round)) = self.requests.iter().find(|(known, _)| *known == id) {
+            return *round;
+        }
+        if self.requests.len() == MAX_REQUESTS {
+            self.requests.pop_front();
+        }
+        self.requests.push_back((id, self.begun + 1));
+        self.begun + 1
+    }
+
+    /// Begins a round if one is due or requested, and returns whether it did. A running round is abandoned only if it
+    /// is stuck. Otherwise frequent requests would keep every round from ending.
+    pub(crate) fn begin(&mut self, is_due: bool) -> bool {
+        let is_requested = self.requests.back().is_some_and(|(_, round)| *round > self.begun);
+        let begins = (is_due || is_requested) && (!self.is_running || self.failure.is_some());
+        if begins {
+            (self.begun, self.is_running, self.failure) = (self.begun + 1, true, None);
+        }
+        begins
+    }
+}

@@ -1,0 +1,71 @@
+//! The store's part of a scrub (`replica/scrub.rs`): finds unused files, and remembers the time of the last scrub.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+
+use super::Store;
+use crate::storage::snapshot::is_unfinished;
+use crate::value::LogTime;
+
+/// The file with the time of the last scrub: milliseconds as a little-endian `u64`. It needs no checksum, because a
+/// wrong time only causes an early scrub.
+const FILE: &str = "purged";
+
+impl Store {
+    /// Whether the store has a data directory.
+    #[doc(hidden)]
+    pub fn has_files(&self) -> bool {
+        self.inner.files.is_some()
+    }
+
+    /// Returns the time of [`Store::set_scrubbed_at`]; `None` if it was never set, and time 0 if it cannot be read.
+    #[doc(hidden)]
+    pub async fn scrubbed_at(&self) -> Option<LogTime> {
+        let (disk, path) = (self.inner.files.as_ref()?.disk.clone(), self.dir().join(FILE));
+        let read = move || {
+            let mut bytes = [0; 8];
+            disk.open_to_read(&path)?.read_at(&mut bytes, 0).map(|()| LogTime::from_millis(u64::from_le_bytes(bytes)))
+        };
+        match self.threads().run(read).await.and_then(|read| read) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            read => Some(read.unwrap_or_default()),
+        }
+    }
+
+    /// Stores the time at which the last complete scrub began.
+    #[doc(hidden)]
+    pub async fn set_scrubbed_at(&self, time: LogTime) -> io::Result<()> {
+        let store = self.clone();
+        let write = move || {
+            let Some(files) = &store.inner.files else { return Ok(()) };
+            // This lock keeps `close` from unlocking the directory.
+            let _node = store.inner.node.lock();
+            store.wal().not_closed()?;
+            let (path, unfinished) = (files.dir.join(FILE), files.dir.join(FILE).with_extension("tmp"));
+            let file = files.disk.create(&unfinished)?;
+            file.write_at(&time.as_millis().to_le_bytes(), 0)?;
+            file.sync()?;
+            files.disk.rename(&unfinished, &path)?;
+            files.disk.sync_dir(&files.dir)
+        };
+        self.threads().run(write).await?
+    }
+
+    /// Returns the snapshots and table files that a restart would not need. Snapshots are named without their
+    /// extensions, which change when a file is complete. This blocks.
+    pub(crate) fn unused_files(&self) -> io::Result<BTreeSet<PathBuf>> {
+        let Some(files) = &self.inner.files else { return Ok(BTreeSet::new()) };
+        let dir = files.dir.join("snapshots");
+        let path = |name: &String| dir.join(name.split('.').next().unwrap_or_default());
+        let is_snapshot = |name: &&String| name.ends_with(".snap") || is_unfinished(name);
+        let mut unused: BTreeSet<PathBuf> = files.disk.list(&dir)?.iter().filter(is_snapshot).map(path).collect();
+        for pointer in self.wal().replicas().iter().filter_map(|record| self.wal().state(record.replica)?.snapshot) {
+            unused.remove(&path(&pointer.file));
+        }
+        if let Some(tables) = self.tables() {
+            unused.extend(tables.unused_files()?);
+        }
+        Ok(unused)
+    }
+}
