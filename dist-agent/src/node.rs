@@ -114,7 +114,7 @@ impl NodeBuilder {
     /// Makes the state of each agent of this type visible to HTTP clients that have the role `read`. The state is shown
     /// as JSON in `GET /v1/agents/{quota}/{module}/{key}`, and on the web page. The type must implement serde's
     /// `Serialize`, which [`messages!`](crate::messages) derives. Do not call this method for a type whose states hold
-    /// secrets.
+    /// secrets. Clients with the role `admin` also see the commands, replies and states in the agents' histories.
     ///
     /// ```no_run
     /// # use dist_agent::{Node, modules::Counter};

@@ -25,7 +25,7 @@ pub fn openapi() -> Value {
     for route in routes::ALL {
         let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         let timeout = route.path.starts_with("/v1/").then(|| header(Header::Timeout));
-        paths[route.path]["parameters"] = names.map(path_parameter).chain(timeout).collect();
+        paths[route.path]["parameters"] = names.map(|name| path_parameter(route, name)).chain(timeout).collect();
         paths[route.path][route.method.to_lowercase()] = operation(route, &mut requests, &mut answers);
     }
     let (mut errors, content) =
@@ -50,7 +50,7 @@ pub fn openapi() -> Value {
 fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut SchemaGenerator) -> Value {
     let [query, body, answer] = route.schemas;
     let (query, description) = (json!(query(requests)), route.description.trim());
-    let parameters = query["properties"].as_object().into_iter().flatten().map(query_parameter);
+    let parameters = query["properties"].as_object().into_iter().flatten().map(|one| query_parameter(&query, one));
     let parameters: Value = parameters.chain(route.headers.iter().copied().map(header)).collect();
     let summary = description.split(". ").next();
     let mut operation = json!({"summary": summary, "description": description, "parameters": parameters});
@@ -94,18 +94,20 @@ fn other_content(media: &str) -> Value {
     json!({"schema": if media == BYTES { json!({"type": "string", "format": "binary"}) } else { json!({}) }})
 }
 
-fn query_parameter((name, schema): (&String, &Value)) -> Value {
+fn query_parameter(query: &Value, (name, schema): (&String, &Value)) -> Value {
     let mut schema = schema.clone();
     // The type of an `Option` is `[TYPE, "null"]`, but a URL cannot contain null.
     if let Some(single) = schema["type"].get(0).cloned() {
         schema["type"] = single;
     }
-    json!({"name": name, "in": "query", "schema": schema})
+    let is_required = query["required"].as_array().is_some_and(|names| names.contains(&json!(name)));
+    json!({"name": name, "in": "query", "required": is_required, "schema": schema})
 }
 
-fn path_parameter(name: &str) -> Value {
+fn path_parameter(route: &Route, name: &str) -> Value {
     let schema = match name {
         "key" => json!({"type": "string", "minLength": 1, "maxLength": 1024}),
+        "module" if route.path == routes::KEEP_HISTORY.route.path => json!({"type": "string"}),
         "id" | "file" => json!({"type": "string"}),
         _ => json!({"type": "string", "pattern": "^[A-Za-z0-9_.-]{1,128}$"}),
     };

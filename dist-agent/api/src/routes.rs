@@ -105,6 +105,29 @@ routes! {
     DROP_LETTER = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", WRITE,
         agents::effects::delete_one((), ()) -> Dropped, headers: &[IdempotencyKey, Keep];
 
+    /// Lists how long the history of each module is kept.
+    HISTORY_SETTINGS = GET "/v1/history", ADMIN, agents::history::settings((), ()) -> HistorySettings, errors: &[409];
+    /// Sets how long the changes of a module's agents are kept. The module `*` stands for all without a setting.
+    KEEP_HISTORY = PUT "/v1/history/{module}", ADMIN, agents::history::keep((), KeepHistory) -> (), statuses: &[204];
+    /// Reads a page of an agent's changes, the newest first. Values are included only if the module shows its state.
+    HISTORY = GET "/v1/agents/{quota}/{module}/{key}/history", ADMIN,
+        agents::history::read(PageQuery, ()) -> HistoryPage, errors: &[409];
+    /// Lists the agents that have changed or ended since a time. A page may be empty although more pages follow.
+    CHANGED = GET "/v1/changed/{quota}/{module}", ADMIN,
+        agents::history::changed(ChangedQuery, ()) -> ChangedAgents, errors: &[409];
+    /// Returns the plan for rewinding an agent to an earlier time. It changes nothing.
+    REWIND_PLAN = GET "/v1/agents/{quota}/{module}/{key}/rewind", ADMIN,
+        agents::history::plan(RewindQuery, ()) -> RewindPlan, errors: &[409];
+    /// Rewinds an agent, unless it has changed since the plan. It is safe to retry.
+    REWIND = POST "/v1/agents/{quota}/{module}/{key}/rewind", ADMIN,
+        agents::history::rewind((), Rewind) -> RewindResult;
+    /// Erases an agent with its rows, history, messages and remembered replies. The request waits for pending effects,
+    /// and is refused while dead letters remain. A missing agent is not an error.
+    ERASE = POST "/v1/agents/{quota}/{module}/{key}/erase", WRITE,
+        agents::erasure::erase(EraseQuery, ()) -> (), statuses: &[204];
+    /// Starts to remove deleted data from the files of all nodes, or returns the progress.
+    PURGE = POST "/v1/purge", ADMIN, agents::erasure::purge((), Purge) -> Purged;
+
     /// Lists the quotas, sorted by name.
     QUOTAS = GET "/v1/quotas", READ, quotas::list(QuotaListQuery, ()) -> QuotaList;
     /// Returns a quota. Its count of agents may be a few seconds old.

@@ -8,6 +8,8 @@ pub mod backup;
 pub mod text_file;
 pub mod compressed;
 pub mod duration;
+pub mod time;
+pub mod stored_reply;
 pub mod rate;
 pub mod size;
 pub mod own_name;

@@ -1,5 +1,6 @@
 //! The command line of `ctl`. clap prints the doc comments as `--help`.
 
+mod history;
 mod quota;
 mod requests;
 mod ranking;
@@ -12,6 +13,7 @@ use dist_agent_api::headers::HIGHEST_MAX_AGE;
 use dist_agent_core::blob::LIFETIMES;
 use dist_agent_core::node_support::duration::duration;
 
+pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
@@ -119,6 +121,22 @@ pub(crate) enum CtlCommand {
         #[command(flatten)]
         once: OnceArgs,
     },
+    /// Records the changes of agents, and shows them
+    #[command(subcommand)]
+    History(HistoryCommand),
+    /// Returns agents to an earlier time of their history. Prints a plan first, and acts only if you confirm it
+    Rewind(RewindArgs),
+    /// Erases an agent with its rows, history, messages and remembered replies. This cannot be undone
+    Erase {
+        #[command(flatten)]
+        agent: AgentName,
+        /// Drop pending effects and dead letters. By default, the command waits for pending effects until --timeout,
+        /// and fails while dead letters remain
+        #[arg(long)]
+        force: bool,
+    },
+    /// Removes deleted data from the files of all nodes now, and waits without a timeout. Fails if a node is down
+    Purge,
     /// Prints the value of a key
     Get {
         /// The name of the keyspace
@@ -238,6 +256,13 @@ pub(crate) enum CtlCommand {
         /// Write nothing, and report which parts of the backup the running cluster can restore
         #[arg(long, conflicts_with_all = ["replace", "check"])]
         dry_run: bool,
+        /// Restore only these agents. May be repeated. Other agents keep the results of their effects, so this can
+        /// create or destroy money
+        #[arg(long, value_name = "QUOTA[/MODULE[/KEY]]", conflicts_with = "check")]
+        only: Vec<String>,
+        /// Restore only this keyspace. May be repeated, and combined with --only
+        #[arg(long, value_name = "NAME", conflicts_with = "check")]
+        only_keyspace: Vec<String>,
     },
     /// Prints the cluster's events as they happen, until you interrupt it
     Events,

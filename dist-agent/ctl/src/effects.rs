@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Answer, Client, CtlError};
 use crate::arguments::OnceArgs;
 use crate::arguments::{DeadLetterArgs, EffectArgs};
-use crate::table::{render, table};
+use crate::table::{render, shortened, table};
 
 /// A table shows at most this many characters of a payload. `--output json` shows all of them.
 const MAX_SHOWN_CHARS: usize = 60;
@@ -51,7 +51,8 @@ pub(super) fn dead_letters(client: &Client, args: &DeadLetterArgs) -> Result<Ans
 /// Shows the effects of one agent.
 fn listed(dead: &[EffectRow], waiting: &[EffectRow]) -> String {
     let row = |effect: &EffectRow, state: &str| {
-        let payload = effect.payload.as_deref().or(effect.payload_base64.as_deref()).map(shortened);
+        let payload = effect.payload.as_deref().or(effect.payload_base64.as_deref());
+        let payload = payload.map(|text| shortened(text, MAX_SHOWN_CHARS));
         vec![json!(effect.id), json!(state), json!(effect.effect), json!(payload), json!(effect.reason)]
     };
     let rows = dead.iter().map(|letter| row(letter, "dead")).chain(waiting.iter().map(|effect| row(effect, "waiting")));
@@ -62,10 +63,6 @@ fn change_one<A: Body>(client: &Client, call: &Call<(), (), A>, names_letter: bo
     Ok(call.answer(
         &client.once(Request::of(call), &OnceArgs::default()).map_err(|error| without_key(error, names_letter))?.body,
     )?)
-}
-
-fn shortened(text: &str) -> String {
-    text.char_indices().nth(MAX_SHOWN_CHARS).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
 
 /// Sends or drops the letters of each agent. Stops at the first failure, and reports the letters that were handled

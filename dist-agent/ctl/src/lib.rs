@@ -2,6 +2,10 @@
 
 mod agent_requests;
 mod inspecting;
+mod history;
+mod rewind;
+mod changes;
+mod erasure;
 mod lists;
 mod restore;
 mod backup;
@@ -39,7 +43,7 @@ use dist_agent_dev::signals;
 use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};
 
-use crate::arguments::{CTL_HTTP, CredentialArgs, CtlArgs, CtlCommand, Output};
+use crate::arguments::{CTL_HTTP, CredentialArgs, CtlArgs, CtlCommand, HistoryCommand, Output};
 
 /// How long one request to one node may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -119,6 +123,12 @@ enum CtlError {
     /// `ctl load` has stopped, or some lines of its file have failed.
     #[error("{0}")]
     Load(String),
+    /// `ctl rewind` has stopped, or has skipped agents.
+    #[error("{0}")]
+    Rewind(String),
+    /// The listed nodes have not finished a purge.
+    #[error("deleted data may remain on some nodes: {0}. Start or repair these nodes, and run `ctl purge` again")]
+    NotPurged(String),
     /// The listed Raft groups were not recovered.
     #[error("some groups were not recovered: {0}")]
     NotRecovered(String),
@@ -213,6 +223,14 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
         CtlCommand::Effects(args) => effects::waiting(client, args),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
+        CtlCommand::History(HistoryCommand::Keep { module, keep }) => history::keep(client, module, keep),
+        CtlCommand::History(HistoryCommand::List) => history::list(client),
+        CtlCommand::History(HistoryCommand::Show(show)) => {
+            return history::show(client, show, args.output).map(|()| None);
+        }
+        CtlCommand::Rewind(rewind) => rewind::run(client, rewind, args.output),
+        CtlCommand::Erase { agent, force } => erasure::erase(client, agent, *force),
+        CtlCommand::Purge => erasure::purge(client),
         CtlCommand::Get { keyspace, key, age } => return keys::print(client, keyspace, key, *age).map(|()| None),
         CtlCommand::Put { keyspace, key, value, expires, once } => {
             keys::put(client, (keyspace, key), value, *expires, once)
@@ -252,8 +270,14 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Backup { file, without, no_pause } => {
             return backup::save(client, file, backup::Wanted { without, pauses: !no_pause });
         }
-        CtlCommand::Restore { file, dry_run: true, .. } => restore::dry_run(client, file),
-        CtlCommand::Restore { file, replace, .. } => restore::restore(client, file, *replace),
+        CtlCommand::Restore { file, replace, dry_run, only, only_keyspace, .. } => {
+            let only = restore::Only::new(only, only_keyspace)?;
+            if *dry_run {
+                restore::dry_run(client, file, &only)
+            } else {
+                restore::restore(client, file, *replace, &only)
+            }
+        }
         CtlCommand::Events => match events::print(client, args.output)? {},
     };
     answer.map(Some)
@@ -267,6 +291,15 @@ fn print(answer: &Answer, output: Output) -> Result<(), CtlError> {
     let text = match output {
         Output::Json => format!("{}\n", answer.json),
         Output::Table => answer.text.clone(),
+    };
+    write_out(std::io::stdout().lock(), for_terminal(&text).as_bytes())
+}
+
+/// Prints one item of a long answer: as a line of JSON, or as `text`.
+fn print_item(output: Output, item: &impl serde::Serialize, text: impl FnOnce() -> String) -> Result<(), CtlError> {
+    let text = match output {
+        Output::Json => serde_json::to_string(item)? + "\n",
+        Output::Table => text(),
     };
     write_out(std::io::stdout().lock(), for_terminal(&text).as_bytes())
 }

@@ -47,6 +47,12 @@ impl Client {
         Got::new(self.send(Request::of(call))?.json()?)
     }
 
+    /// Sends an idempotent request, and retries it until `self.timeout`. Call [`Self::reach_in_time`] once before.
+    pub(super) fn ask_with_retries<Q: Body, B: Body, A: Body>(&self, call: &Call<Q, B, A>) -> Result<A, CtlError> {
+        let request = self.retrying(Request::of(call).idempotent(), Instant::now());
+        Ok(call.answer(&self.http.send(&request, || false).map_err(|problem| failed(problem, None))?.body)?)
+    }
+
     /// Fetches all pages of a list, and merges them.
     pub(super) fn list<Q, A: Body>(&self, call: &Call<Q, (), A>) -> Result<Got<A>, CtlError> {
         Got::new(self.whole(&call.target, A::FIRST_FIELD.unwrap_or_default())?)

@@ -26,6 +26,10 @@ pub(crate) fn render(heads: &[&str], rows: Vec<Vec<Value>>) -> String {
     columns(&[heads].into_iter().chain(rows).collect::<Vec<_>>(), |_| false)
 }
 
+pub(crate) fn shortened(text: &str, max_chars: usize) -> String {
+    text.char_indices().nth(max_chars).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+}
+
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),

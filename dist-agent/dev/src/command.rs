@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 27] = [
+pub const CTL_NAMES: [&str; 31] = [
     "command",
     "load",
     "query",
@@ -38,6 +38,10 @@ pub const CTL_NAMES: [&str; 27] = [
     "dead-letters",
     "effects",
     "end",
+    "history",
+    "rewind",
+    "erase",
+    "purge",
     "get",
     "delete",
     "watch-keys",
@@ -77,6 +81,8 @@ Agents:
                                  example: command default counter a {\"add\":1}
   query QUOTA MODULE KEY JSON    send a query to an agent
                                  example: query default counter a \"get\"
+  history show QUOTA MODULE KEY  list the changes of an agent
+  rewind QUOTA MODULE --to TIME  plan to undo the changes since a time, such as '2m ago'; --yes undoes them
   count N [NODE]                 add 1 to a new counter N times from 64 clients, and check that it ends at N;
                                  if NODE is given, kill and restart that node meanwhile
   bench SECONDS [CLIENTS]        measure the throughput and latency (p50, p99) of counter commands over HTTP
@@ -90,8 +96,8 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, dead-letters, delete, effects, end, events, get, groups, keyspace, listen, load, query-all,
-  quota, recover, restore, rows, show, top, upgrade, wait-safe, watch, watch-keys, workers
+  agents, backup, dead-letters, delete, effects, end, erase, events, get, groups, history, keyspace, listen, load,
+  purge, query-all, quota, recover, restore, rewind, rows, show, top, upgrade, wait-safe, watch, watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

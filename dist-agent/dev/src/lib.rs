@@ -123,6 +123,9 @@ pub struct Options {
     /// A TOML file with the options of HTTP sinks, such as headers and signing secrets
     #[arg(long, value_name = "FILE")]
     sink_options: Option<String>,
+    /// Whether the console switches histories on. Only `dev` does, so that other tools measure the default settings.
+    #[arg(skip)]
+    keeps_history: bool,
 }
 
 impl Options {
@@ -148,5 +151,6 @@ pub fn run(options: &Options) -> ExitCode {
         Err(error) => return session::usage_error(&error),
     };
     let program = || std::env::current_exe().context("cannot find the path of this program");
-    session::exit_code(session::run(options, &session, program, None))
+    let options = Options { keeps_history: options.upgrade_from.is_none(), ..options.clone() };
+    session::exit_code(session::run(&options, &session, program, None))
 }

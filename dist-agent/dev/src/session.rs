@@ -6,14 +6,17 @@ use std::{
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::{
     Options,
-    client::Client,
+    client::{
+        Client, Request,
+        api::{bodies::KeepHistory, routes},
+    },
     command::{self, Command, NodeSelection},
     console::{Console, Judge, Reported},
     nodes::{NODES_VARIABLE, Nodes, Setup},
@@ -25,6 +28,12 @@ use crate::{
 /// The default ports of the first node.
 const BASE_PORT: u16 = 7101;
 const HTTP_PORT: u16 = 8101;
+
+/// How long `dev` keeps the changes of agents.
+const HISTORY_KEPT_FOR: &str = "1d";
+
+/// The timeout of each request that switches histories on.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The exit code that a shell returns after SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
@@ -137,7 +146,7 @@ pub fn run(
     let nodes = Nodes::new(setup, &addresses, addresses.len());
     let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
     let mut console = Console::new(nodes, &client, judge);
-    let result = run_console(&mut console, &client, &directory, session, &program);
+    let result = run_console(&mut console, &client, &directory, session, &program, options.keeps_history);
     let killed = stop(&mut console, &result);
     result.and(killed)
 }
@@ -148,15 +157,22 @@ fn run_console(
     directory: &Path,
     session: &Session<'_>,
     program: &Path,
+    keeps_history: bool,
 ) -> Result<()> {
     let start = Instant::now();
     console.nodes().start(&NodeSelection::All, client)?;
+    let history = keeps_history.then(|| keep_history(client));
     let http = console.nodes().http();
     println!("{} nodes ready after {:.1} s", http.len(), start.elapsed().as_secs_f64());
     for (name, address) in &http {
         println!("  {name}  http://{address}/");
     }
     println!("data and logs: {}", directory.display());
+    match history {
+        Some(Ok(true)) => println!("changes of agents are kept for {HISTORY_KEPT_FOR}: see `history` and `rewind`"),
+        Some(Err(error)) => println!("to record changes, run `history keep * {HISTORY_KEPT_FOR}` later ({error})"),
+        Some(Ok(false)) | None => {}
+    }
     match session {
         Session::Lines(at_end) => {
             println!("`help` lists the commands, `quit` stops all nodes");
@@ -166,6 +182,17 @@ fn run_console(
         Session::Rehearsal(plan) => rehearsal::run(console, plan, program),
         Session::Other(work) => work(console),
     }
+}
+
+/// Switches the history of all modules on. Returns `false` if the cluster already has a setting.
+fn keep_history(client: &Client) -> Result<bool> {
+    let send = |request: Request<'_>| client.send(&request.idempotent().within(HISTORY_TIMEOUT), || false);
+    let list = routes::HISTORY_SETTINGS.at(&[]);
+    let is_unset = list.answer(&send(Request::of(&list))?.body)?.modules.is_empty();
+    if is_unset {
+        send(Request::of(&routes::KEEP_HISTORY.at(&["*"]).json(&KeepHistory { keep: HISTORY_KEPT_FOR.to_owned() })))?;
+    }
+    Ok(is_unset)
 }
 
 /// Stops the nodes. If the session failed, first prints the last lines of their logs. The logs may be in a temporary

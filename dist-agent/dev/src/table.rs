@@ -43,7 +43,7 @@ pub fn for_terminal(text: &str) -> String {
 }
 
 /// Escapes control characters. Keys and error messages may contain them, and a line break would break the table.
-fn escape_controls(text: &str) -> String {
+pub fn escape_controls(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() || is_bidi_control(character) {

@@ -1,7 +1,9 @@
 //! [`Json`]: any JSON value as a type that can be replicated. It is stored as a tree, not as text.
 
+pub(crate) mod changes;
 pub(crate) mod codec;
 pub(crate) mod methods;
+mod command_names;
 mod losses;
 #[cfg(test)]
 mod random_versions;

@@ -94,7 +94,7 @@ fn a_failure_is_printed_in_order_with_its_remedy() {
 }
 
 /// Returns both ends of a pseudo-terminal: the test's end, and the program's end.
-fn terminal() -> (File, File) {
+pub fn terminal() -> (File, File) {
     let near: OwnedFd = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&near).unwrap();
     unlockpt(&near).unwrap();

@@ -1,6 +1,9 @@
 //! A test program that simulates a code change between two starts of a node. It runs the old code by default, and the
 //! corrected code if the environment variable `CORRECTED` is set. With `CORRECTED=carelessly`, it runs new code that is
 //! incompatible with the old data.
+//!
+//! With the variable `ACCOUNTS`, it runs accounts and the built-in modules instead. The value `faulty` adds a bug, and
+//! `hidden` hides the accounts' states.
 
 use std::process::ExitCode;
 
@@ -129,7 +132,69 @@ mod careless {
     }
 }
 
+#[dist_agent::agent("account")]
+mod account {
+    use std::time::Duration;
+
+    use dist_agent::{Context, List};
+
+    #[derive(Default)]
+    pub struct Account {
+        cents: i64,
+        bookings: List<i64>,
+    }
+
+    impl Account {
+        pub fn deposit(&mut self, cents: i64) -> i64 {
+            self.bookings.push(cents);
+            self.cents += cents;
+            self.cents
+        }
+
+        pub fn add_interest(&mut self) -> i64 {
+            let is_faulty = std::env::var("ACCOUNTS").is_ok_and(|code| code == "faulty");
+            self.deposit(if is_faulty { -1 - self.cents } else { self.cents / 100 })
+        }
+
+        pub fn pay(&mut self, cx: &mut Context<Self>, to: String, cents: i64) -> i64 {
+            cx.to::<Account>(&to).deposit(cents);
+            self.deposit(-cents)
+        }
+
+        /// Sets a timer that deposits a cent.
+        pub fn promise(&mut self, cx: &mut Context<Self>, name: String) {
+            cx.timer(name).after(Duration::from_millis(1)).deposit(1);
+        }
+
+        pub fn mail(&mut self, cx: &mut Context<Self>) {
+            cx.deliver("mail", "your balance");
+        }
+
+        /// Overwrites bookings, and adds those that are missing.
+        pub fn rebook(&mut self, from: u64, count: u64, cents: i64) {
+            for number in from..from + count {
+                self.cents = match self.bookings.update(number, |booked| std::mem::replace(booked, cents)) {
+                    Some(former) => self.cents - former + cents,
+                    None => self.deposit(cents),
+                };
+            }
+        }
+
+        pub fn refuse(&mut self) -> Result<(), i64> {
+            Err(self.cents)
+        }
+
+        pub fn balance(&self) -> i64 {
+            self.cents
+        }
+    }
+}
+
 fn main() -> ExitCode {
+    if let Some(code) = std::env::var_os("ACCOUNTS") {
+        let node = Node::builder().built_in_modules().agent::<account::Account>();
+        return if code == "hidden" { node.main() } else { node.show_state::<account::Account>().main() };
+    }
     match std::env::var_os("CORRECTED") {
         None => {
             use first::{Points, Sum};

@@ -2,6 +2,22 @@
 
 use std::time::Duration;
 
+use crate::history::MAX_KEPT_FOR;
+
+/// The word that switches a history off.
+pub const OFF: &str = "off";
+
+/// Parses how long a history is kept. Only [`OFF`] gives zero, because a user could mistake `0d` for "unlimited".
+pub fn history_duration(given: &str) -> Result<Duration, String> {
+    match duration(given) {
+        _ if given == OFF => Ok(Duration::ZERO),
+        Ok(keep) if !keep.is_zero() && keep <= MAX_KEPT_FOR => Ok(keep),
+        _ => Err(format!(
+            "a history cannot be kept for {given:?}: give a time of up to 10 years, such as 12h or 30d, or `{OFF}`"
+        )),
+    }
+}
+
 /// Parses a whole number with a unit.
 pub fn duration(given: &str) -> Result<Duration, String> {
     let digits = given.find(|character: char| !character.is_ascii_digit()).unwrap_or(given.len());

@@ -3,6 +3,8 @@
 
 mod batch;
 pub(super) mod effects;
+pub(super) mod erasure;
+pub(super) mod history;
 mod inspecting;
 mod listening;
 mod query_all;

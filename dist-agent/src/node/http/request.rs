@@ -2,7 +2,7 @@
 //! with the errors of the HTTP interface.
 
 use std::borrow::Cow;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Query};
@@ -19,9 +19,11 @@ use dist_agent_core::id::{AgentId, IdError};
 use dist_agent_core::node_support::compressed::{self, Compressed};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::rate;
+use dist_agent_core::node_support::time::read_time;
 use futures_util::StreamExt as _;
 use quota::Rate;
 use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR};
+use rafted_value::LogTime;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 
 use super::auth::from_hex;
@@ -286,6 +288,11 @@ fn too_large() -> ApiError {
 pub(crate) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body)
         .map_err(|error| ApiError::invalid(format!("the body is not the expected JSON: {error}")))
+}
+
+/// Reads a time. This node's clock decides what `10m ago` means.
+pub(crate) fn time(given: &str) -> Result<LogTime, ApiError> {
+    read_time(given, SystemTime::now()).map_err(ApiError::invalid)
 }
 
 /// The query parameters that select a page of a list.

@@ -14,6 +14,7 @@ use dist_agent_core::listeners::feed::Told;
 use dist_agent_core::listeners::{self, Tells};
 use dist_agent_core::methods::description::Description;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::stored_reply::stored_reply;
 use dist_agent_core::versions::conversions::{read, read_command};
 use dist_agent_core::versions::stored_state::StoredState;
 use rafted_value::{Wire, decode, encode_to_vec};
@@ -21,7 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::losses;
+use super::{command_names, losses};
 
 pub(crate) use super::losses::Integers;
 
@@ -74,6 +75,10 @@ pub(crate) trait Codec: Send + Sync {
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// A stored command of this version as JSON text, or `None` if this program cannot read it.
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String>;
+    /// The names of the commands, or none if the commands are not an enum.
+    fn command_names(&self) -> &'static [&'static str];
+    /// A stored reply of any version as JSON text, or `None` if this program cannot read it.
+    fn stored_reply(&self, bytes: &[u8]) -> Option<RawJson>;
     /// The reply as JSON text.
     fn reply(&self, bytes: &[u8]) -> Result<Returned, CodecError>;
     fn query(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
@@ -132,6 +137,11 @@ impl Codecs {
     }
 }
 
+/// Explains why the data of a module is not shown.
+pub(crate) fn not_shown(module: &str) -> String {
+    format!("the type {module} does not show its state: build the node with .show_state() for it")
+}
+
 /// Whether `A` is [`Budget`], in whose place a node runs [`WideBudget`]: see [`Agent::register_successor`].
 fn is_budget<A: Agent>() -> bool {
     TypeId::of::<A>() == TypeId::of::<Budget>()
@@ -154,6 +164,14 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
 
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String> {
         serde_json::to_string(&read_command::<A>(version, bytes).ok()?).ok()
+    }
+
+    fn command_names(&self) -> &'static [&'static str] {
+        command_names::variants::<A::Command>()
+    }
+
+    fn stored_reply(&self, bytes: &[u8]) -> Option<RawJson> {
+        serde_json::value::to_raw_value(&stored_reply::<A>(bytes)?).ok()
     }
 
     fn reply(&self, bytes: &[u8]) -> Result<Returned, CodecError> {

@@ -58,7 +58,7 @@ impl Harness {
         match next {
             StateChange::Keep | StateChange::Refuse => {}
             StateChange::Set(state) | StateChange::SetAndRefuse(state) => self.state = Some(state),
-            StateChange::Remove => self.state = None,
+            StateChange::Remove | StateChange::Erase => self.state = None,
         }
     }
 

@@ -20,6 +20,6 @@ fn main() -> ExitCode {
     match std::env::var("DESK_VERSION").as_deref() {
         Ok("1") => Node::builder().agent::<version_1::Ticket>().main(),
         Ok("2") => Node::builder().agent::<version_2::Ticket>().main(),
-        _ => Node::builder().agent::<version_3::Ticket>().main(),
+        _ => Node::builder().agent::<version_3::Ticket>().show_state::<version_3::Ticket>().main(),
     }
 }

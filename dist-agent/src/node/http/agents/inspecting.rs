@@ -1,24 +1,23 @@
 //! The routes that show one agent and its collections as they are stored.
 
-use std::time::SystemTime;
-
 use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use dist_agent_api::Code;
 use dist_agent_api::bodies::{CollectionSize, Row, RowPage, RowPageQuery, StoredAgent};
-use dist_agent_api::{Code, rfc3339};
 use dist_agent_core::agent::message::{AGENTS_KEYSPACE, RowsQuery};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::methods::description::Collection;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::versions::stored_state::StoredState;
 use raft_kv::time_of_version;
-use rafted_value::LogTime;
 use serde_json::Value;
 
 use super::{Shared, codec};
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, Page};
+use crate::node::json::codec::not_shown;
 
 /// The maximum size of a stored state that this route shows.
 const MAX_SHOWN_BYTES: usize = 1 << 20;
@@ -37,13 +36,12 @@ pub(in crate::node::http) async fn inspect(
     let group = serving.kv.shard_of(AGENTS_KEYSPACE, &id.stored());
     let groups = serving.fleet().groups();
     let found_in = groups.iter().find(|info| group.as_deref() == Some(info.name.as_str()));
-    let time = |time: LogTime| rfc3339(SystemTime::UNIX_EPOCH + std::time::Duration::from_millis(time.as_millis()));
     let mut agent = StoredAgent {
         active: found.state.is_some(),
         bytes: found.state.as_ref().map_or(0, |(_, state)| state.len()),
         version: found.version,
-        changed_at: found.version.map(|version| time(time_of_version(version))),
-        next_timeout: found.due.map(time),
+        changed_at: found.version.map(|version| time_text(time_of_version(version))),
+        next_timeout: found.due.map(time_text),
         effects_waiting: found.effects_waiting,
         dead_letters: found.dead_letters,
         group: group.as_deref().map(str::to_owned),
@@ -111,8 +109,4 @@ pub(in crate::node::http) async fn rows(
 
 fn collections(shared: &Shared, id: &AgentId) -> Result<&'static [Collection], ApiError> {
     Ok(codec(shared, id.module())?.description().map_or(&[], |description| description.collections))
-}
-
-fn not_shown(module: &str) -> String {
-    format!("the type {module} does not show its state: build the node with .show_state() for it")
 }

@@ -1,0 +1,148 @@
+//! Times as people type them, such as `10m ago` or `2026-12-29 14:02 +01:00`.
+
+use std::time::{Duration, SystemTime};
+
+use dist_agent_api::rfc3339;
+use rafted_value::LogTime;
+
+/// Each unit's milliseconds and names.
+const UNITS: [(u64, &[&str]); 5] = [
+    (86_400_000, &["d", "day", "days"]),
+    (3_600_000, &["h", "hour", "hours"]),
+    (60_000, &["m", "min", "mins", "minute", "minutes"]),
+    (1_000, &["s", "sec", "secs", "second", "seconds"]),
+    (1, &["ms"]),
+];
+
+/// Formats a time as RFC 3339, in UTC.
+pub fn time_text(time: LogTime) -> String {
+    rfc3339(SystemTime::UNIX_EPOCH + Duration::from_millis(time.as_millis()))
+}
+
+/// Formats a duration in the largest unit that gives a whole number.
+pub fn duration_text(duration: Duration) -> String {
+    let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let whole = UNITS.iter().find(|(unit, _)| millis % unit == 0);
+    whole.map(|(unit, names)| format!("{}{}", millis / unit, names[0])).unwrap_or_default()
+}
+
+/// Parses a time. A time without a zone is refused, because the person and the machine may be in different zones.
+pub fn read_time(given: &str, now: SystemTime) -> Result<LogTime, String> {
+    // The console of `dev` keeps double quotes.
+    let text = given.trim_matches('"').trim().to_ascii_lowercase();
+    let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let millis = match text.strip_suffix("ago") {
+        Some(length) => span(length).map(|span| now.saturating_sub(span)),
+        None => absolute(&text),
+    };
+    millis.map(LogTime::from_millis).ok_or_else(|| match absolute(&format!("{text}z")) {
+        Some(_) => format!("the time {given:?} has no zone: append Z for UTC, or your offset, such as +01:00"),
+        None => format!(
+            "{given:?} is not a time: write '10m ago', or a date and time with a zone, such as {} or \
+             '2026-12-29 14:02 +01:00'",
+            time_text(LogTime::from_millis(now))
+        ),
+    })
+}
+
+/// Splits a text after the characters at its start that fit.
+fn split_while(text: &str, fits: impl Fn(&char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|character| !fits(&character)).unwrap_or(text.len()))
+}
+
+/// Parses a length of time such as `1h 30m`, in milliseconds.
+fn span(mut text: &str) -> Option<u64> {
+    let mut total = 0_u64;
+    loop {
+        let (count, rest) = split_while(text, char::is_ascii_digit);
+        let (name, rest) = split_while(rest.trim_start(), char::is_ascii_alphabetic);
+        let (unit, _) = UNITS.iter().find(|(_, names)| names.contains(&name))?;
+        total = total.checked_add(unit.checked_mul(count.parse().ok()?)?)?;
+        text = rest.trim_start();
+        if text.is_empty() {
+            return Some(total);
+        }
+    }
+}
+
+/// Parses a date, a time and a zone. Returns milliseconds since 1970.
+fn absolute(text: &str) -> Option<u64> {
+    let (date, rest) = text.split_once(['t', ' '])?;
+    let (clock, zone) = split_while(rest.trim_start(), |character| matches!(character, '0'..='9' | ':' | '.' | ','));
+    let (hour, minute, second) = match Vec::from_iter(clock.split(':'))[..] {
+        [hour, minute] => (hour, minute, "0"),
+        [hour, minute, second] => (hour, minute, second),
+        _ => return None,
+    };
+    let (second, fraction) = second.split_once(['.', ',']).unwrap_or((second, ""));
+    let minutes = (days(date)? * 24 + below(hour, 24)?) * 60 + below(minute, 60)? - offset(zone.trim())?;
+    u64::try_from((minutes * 60 + below(second, 60)?) * 1_000 + below(&format!("{fraction:0<3.3}"), 1_000)?).ok()
+}
+
+fn below(digits: &str, end: i64) -> Option<i64> {
+    digits.parse().ok().filter(|number| *number < end && digits.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// Parses a date. Returns days since 1970.
+fn days(date: &str) -> Option<i64> {
+    let [year, month, day] = Vec::from_iter(date.split('-'))[..] else { return None };
+    let leap_day = |year: i64| i64::from(year % 4 == 0 && (year % 100 != 0 || year % 400 == 0));
+    let year = below(year, 10_000).filter(|year| *year >= 1970)?;
+    let lengths = [31, 28 + leap_day(year), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+    let (length, earlier) = lengths[..below(month, 13)? as usize].split_last()?;
+    let day = below(day, length + 1).filter(|day| *day > 0)?;
+    Some((1970..year).map(|year| 365 + leap_day(year)).sum::<i64>() + earlier.iter().sum::<i64>() + day - 1)
+}
+
+/// Parses a zone. Returns its minutes ahead of UTC.
+fn offset(zone: &str) -> Option<i64> {
+    if ["z", "utc", "gmt"].contains(&zone) {
+        return Some(0);
+    }
+    let (sign, digits) =
+        zone.strip_prefix('+').map(|rest| (1, rest)).or_else(|| Some((-1, zone.strip_prefix('-')?)))?;
+    let (hours, minutes) = match digits.len() {
+        _ if digits.contains(':') => digits.split_once(':')?,
+        1 | 2 => (digits, "0"),
+        4 => digits.split_at_checked(2)?,
+        _ => return None,
+    };
+    Some(sign * (below(hours, 24)? * 60 + below(minutes, 60)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(given: &str) -> Result<String, String> {
+        read_time(given, SystemTime::UNIX_EPOCH + Duration::from_millis(1_709_210_096_789)).map(time_text)
+    }
+
+    #[test]
+    fn times_are_read_as_people_type_them() {
+        for (given, expected) in [
+            ("10m ago", "2024-02-29T12:24:56.789Z"),
+            ("\"1 hour 30min ago\"", "2024-02-29T11:04:56.789Z"),
+            ("2024-02-29 14:02 UTC", "2024-02-29T14:02:00.000Z"),
+            ("2024-03-01T00:02:03.5+05:30", "2024-02-29T18:32:03.500Z"),
+            ("2023-12-31 23:00:00,123999 -0130", "2024-01-01T00:30:00.123Z"),
+            ("2024-02-29 9:02+01", "2024-02-29T08:02:00.000Z"),
+        ] {
+            assert_eq!(read(given).as_deref(), Ok(expected), "{given}");
+        }
+        for text in (0..5_000).map(|step| time_text(LogTime::from_millis(step * 987_654_321))) {
+            assert_eq!(read(&text), Ok(text));
+        }
+    }
+
+    #[test]
+    fn unclear_times_are_refused() {
+        assert!(read("2024-02-29T14:02:00").unwrap_err().contains("has no zone"));
+        let relative = ["", "ago", "10m", "10 ago", "1.5h ago", "1 month ago", "99999999999999999d ago", "14:02"];
+        let dates = ["2024-02-29", "2023-02-29 1:00Z", "2024-00-01 1:00Z", "24-02-01 1:00Z", "2024-02-01 24:00Z"];
+        let zones = ["CST", "pm", "01:00", "+aéa", "+-1", "+130"].map(|zone| format!("2024-02-29 2:02 {zone}"));
+        for given in relative.into_iter().chain(dates).chain(zones.iter().map(String::as_str)) {
+            assert!(read(given).unwrap_err().contains("is not a time"), "{given}");
+        }
+    }
+}

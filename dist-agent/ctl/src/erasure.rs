@@ -1,0 +1,56 @@
+//! `ctl erase` and `ctl purge`: remove an agent with all its data, and remove deleted data from the nodes' files.
+
+use std::time::Duration;
+
+use dist_agent_api::bodies::{EraseQuery, Purge, Purged};
+use dist_agent_api::routes;
+use dist_agent_client::{Request, Waits};
+use serde_json::json;
+
+use super::{Answer, Client, CtlError};
+use crate::arguments::AgentName;
+use crate::requests::failed;
+use crate::status_line::StatusLine;
+
+/// The pause between two requests for the progress of a purge.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Nodes refuse a longer timeout.
+const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+pub(super) fn erase(client: &Client, agent: &AgentName, force: bool) -> Result<Answer, CtlError> {
+    let AgentName { quota, module, key } = agent;
+    let call = routes::ERASE.at(&[quota, module, key]).query(&EraseQuery { force });
+    // The node waits for pending effects, so the first attempt gets all the time. Further rounds would end with a
+    // timeout, which would hide the reason.
+    client.reach_in_time()?;
+    let request = Request::of(&call).idempotent().waits(Waits::Never).within(client.timeout);
+    let request = request.patience(client.timeout.min(MAX_NODE_TIMEOUT));
+    client.http.send(&request, || false).map_err(|problem| failed(problem, None))?;
+    Ok(Answer::message(format!(
+        "{quota}/{module}/{key} is erased; to remove its data from the nodes' files now, run `ctl purge`"
+    )))
+}
+
+/// Starts a purge, and waits until no node is working on it.
+pub(super) fn purge(client: &Client) -> Result<Answer, CtlError> {
+    client.reach_in_time()?;
+    let ask = |since| client.ask_with_retries(&routes::PURGE.at(&[]).json(&Purge { since }));
+    let (mut report, mut status) = (ask(None)?, StatusLine::new());
+    while !report.running.is_empty() {
+        if status.is_due() {
+            status.draw(&format!("waiting for {}", report.running.join(", ")));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        report = ask(Some(report.since))?;
+    }
+    let Purged { since, done, down, failed, .. } = &report;
+    let text = match done.join(", ").as_str() {
+        "" => String::new(),
+        nodes => format!("data that was deleted before {since} has left the files of {nodes}\n"),
+    };
+    let failed = failed.iter().map(|failed| format!("{} has failed: {}", failed.node, failed.reason));
+    let left = Vec::from_iter(down.iter().map(|node| format!("{node} is down")).chain(failed));
+    let failure = (!left.is_empty()).then(|| CtlError::NotPurged(left.join("; ")));
+    Ok(Answer { json: json!(report), text, failure })
+}

@@ -1,0 +1,52 @@
+//! `ctl history`: switches the history of a module on or off, and prints the changes of an agent.
+
+use dist_agent_api::bodies::{KeepHistory, PageQuery};
+use dist_agent_api::routes;
+use dist_agent_client::Request;
+use dist_agent_core::history::ALL_MODULES;
+use dist_agent_core::node_support::duration::OFF;
+use dist_agent_dev::table::for_terminal;
+
+use super::{Answer, Client, CtlError, changes, print_item};
+use crate::arguments::{AgentName, Output, ShowArgs};
+use crate::table::table;
+
+/// The number of changes that one request reads.
+const PAGE_CHANGES: u64 = 100;
+
+pub(super) fn keep(client: &Client, module: &str, keep: &str) -> Result<Answer, CtlError> {
+    client.ask(&routes::KEEP_HISTORY.at(&[module]).json(&KeepHistory { keep: keep.to_owned() }))?;
+    let module = if module == ALL_MODULES { "each module without a setting of its own" } else { module };
+    Ok(Answer::message(match keep {
+        OFF => format!("the history of {module} is switched off, and its changes are being deleted"),
+        _ => format!("the history of {module} keeps each change for {keep}"),
+    }))
+}
+
+pub(super) fn list(client: &Client) -> Result<Answer, CtlError> {
+    Ok(client.ask(&routes::HISTORY_SETTINGS.at(&[]))?.shown(|list| table!(list.modules; module, keep, earliest)))
+}
+
+/// Prints the changes. Memory holds only one page.
+pub(super) fn show(client: &Client, args: &ShowArgs, output: Output) -> Result<(), CtlError> {
+    let AgentName { quota, module, key } = &args.agent;
+    let (mut cursor, mut left) = (args.cursor.clone(), args.limit.unwrap_or(u64::MAX));
+    let note = loop {
+        let query = PageQuery { cursor, limit: u32::try_from(left.min(PAGE_CHANGES)).ok() };
+        let call = routes::HISTORY.at(&[quota, module, key]).query(&query);
+        let page = call.answer(&client.read(Request::of(&call))?.body)?;
+        for change in &page.changes {
+            print_item(output, change, || changes::block(&changes::heading(change), &changes::details(change)))?;
+        }
+        left = left.saturating_sub(page.changes.len() as u64);
+        match (page.next, page.earliest) {
+            (Some(next), _) if left == 0 => break format!("For older changes, add --cursor {next}"),
+            (Some(next), _) => cursor = Some(next),
+            (None, Some(_)) if output == Output::Json => return Ok(()),
+            (None, Some(earliest)) => break format!("These are all changes since {earliest}. Times are in UTC."),
+            (None, None) => break format!("The history is switched off: run `ctl history keep {module} 30d`."),
+        }
+    };
+    eprintln!("{}", for_terminal(&note));
+    Ok(())
+}

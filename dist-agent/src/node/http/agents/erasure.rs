@@ -1,0 +1,41 @@
+//! The routes that erase an agent, and that remove deleted data from the nodes' files.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{EraseQuery, FailedPurge, Purge, Purged};
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::time::time_text;
+use raft_fleet::PurgeReport;
+
+use super::{Shared, codec};
+use crate::node::http::answer::Answer;
+use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, from_json, time};
+
+/// Erases an agent. As for [`super::end`], its module must accept commands over HTTP.
+pub(in crate::node::http) async fn erase(
+    State(shared): State<Shared>,
+    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiQuery(EraseQuery { force }): ApiQuery<EraseQuery>,
+    options: Options,
+) -> Result<StatusCode, ApiError> {
+    let (serving, id) = (shared.serving()?, id?);
+    codec(&shared, id.module())?;
+    serving.agents.erase(&id, force, options.timeout()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(in crate::node::http) async fn purge(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Body,
+) -> Result<Answer<Purged>, ApiError> {
+    let (serving, body) = (shared.serving()?, options.json(body).await?);
+    let Purge { since } = if body.is_empty() { Purge::default() } else { from_json(&body)? };
+    let report = serving.fleet().purge(since.as_deref().map(time).transpose()?, options.timeout()).await;
+    let PurgeReport { since, done, running, down, failed, .. } =
+        report.map_err(|error| ApiError::new(Code::NotReady, error.to_string()))?;
+    let failed = failed.into_iter().map(|(node, reason)| FailedPurge { node, reason }).collect();
+    Answer::json(&Purged { since: time_text(since), done, running, down, failed })
+}

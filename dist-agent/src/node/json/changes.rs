@@ -1,0 +1,193 @@
+//! Converts the changes in an agent's history to JSON. A value that cannot be shown never hides the other values.
+//!
+//! Commands, replies, rows, effects and the names of timers reveal the state. So they all need `show_state`.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use dist_agent_api::bodies::{
+    ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, RawJson, RewindPlan, SentEffectRow,
+};
+use dist_agent_core::caller::Caller;
+use dist_agent_core::history::{Cause, Change, Encoded, Plan, RowChange, SentEffect, TimerChange};
+use dist_agent_core::methods::description::Collection;
+use dist_agent_core::node_support::time::time_text;
+use dist_agent_core::versions::stored_state::StoredState;
+use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::codec::{Codecs, not_shown};
+use super::command_names::name_in;
+
+/// Replaces the name of a timer if the module does not show its state.
+const HIDDEN_NAME: &str = "(hidden)";
+
+/// Converts the changes of one module.
+pub(crate) struct ChangeWriter<'a> {
+    codecs: &'a Codecs,
+    module: &'a str,
+    /// Why values of the current change are not shown.
+    missing: Vec<String>,
+}
+
+impl<'a> ChangeWriter<'a> {
+    pub(crate) fn new(codecs: &'a Codecs, module: &'a str) -> Self {
+        Self { codecs, module, missing: Vec::new() }
+    }
+
+    /// Converts a plan. The caller sets `to` and `key`.
+    pub(crate) fn plan(&mut self, plan: &Plan) -> RewindPlan {
+        RewindPlan {
+            newest: plan.newest,
+            changes: plan.changes,
+            undone: plan.undone.iter().map(|change| self.change(change)).collect(),
+            effects_sent: plan.effects_sent,
+            effects_received: plan.effects_received,
+            exists: plan.now.is_some(),
+            will_exist: plan.then.is_some(),
+            before: self.state("current state", plan.now.as_ref()),
+            after: self.state("state after the rewind", plan.then.as_ref()),
+            missing: std::mem::take(&mut self.missing),
+            ..RewindPlan::default()
+        }
+    }
+
+    pub(crate) fn change(&mut self, change: &Change) -> ChangeRow {
+        let (codecs, module) = (self.codecs, self.module);
+        let rows = Vec::from_iter(change.rows.iter().filter_map(|row| self.row(row)));
+        ChangeRow {
+            id: change.id,
+            time: time_text(change.time),
+            cause: cause_name(change.cause).to_owned(),
+            to: if let Cause::Rewind(to) = change.cause { Some(time_text(to)) } else { None },
+            caller: (change.caller != Caller::Unknown).then(|| change.caller.to_string()),
+            method: change.command.as_ref().and_then(|command| self.method(command)),
+            command: self.command("command", module, change.command.as_ref()),
+            reply: self.value("reply", change.reply.as_ref(), |_, bytes| codecs.get(module)?.stored_reply(bytes)),
+            existed: change.before.is_some(),
+            exists: change.after.is_some(),
+            before: self.state("state before the change", change.before.as_ref()),
+            after: self.state("state after the change", change.after.as_ref()),
+            effects: change.effects.iter().map(|effect| self.effect(effect)).collect(),
+            timers: change.timers.iter().map(|timer| self.timer(timer)).collect(),
+            collections: change.collections.iter().map(|sizes| self.sizes(sizes)).collect(),
+            more_rows: change.more_rows + (change.rows.len() - rows.len()) as u64,
+            rows,
+            missing: std::mem::take(&mut self.missing),
+        }
+    }
+
+    /// Returns the name of a command, if this program can read it.
+    pub(crate) fn method(&self, command: &Encoded) -> Option<String> {
+        let codec = self.codecs.get(self.module)?;
+        let name = name_in(&guarded(|| codec.stored_command(command.version, command.bytes.as_ref()?))?)?;
+        // If the command is a string or a map, the apparent name is a user's data.
+        (self.codecs.shows(self.module) || codec.command_names().contains(&name.as_str())).then_some(name)
+    }
+
+    fn state(&mut self, what: &str, state: Option<&Encoded>) -> Option<Value> {
+        let (codecs, module) = (self.codecs, self.module);
+        self.value(what, state, |version, bytes| codecs.state(module, StoredState { version, form: 0, bytes })?.ok())
+    }
+
+    /// Converts a command for an agent of the module `target`.
+    fn command(&mut self, what: &str, target: &str, command: Option<&Encoded>) -> Option<RawJson> {
+        let codec = self.codecs.get(target);
+        let command = command.filter(|_| self.may_show(target));
+        self.value(what, command, |version, bytes| RawValue::from_string(codec?.stored_command(version, bytes)?).ok())
+    }
+
+    fn effect(&mut self, SentEffect { target, is_for_sink, content, .. }: &SentEffect) -> SentEffectRow {
+        let what = format!("effect for {target}");
+        let content = match target.split('/').nth(1).filter(|_| !is_for_sink) {
+            Some(module) => self.command(&what, module, Some(content)),
+            None => self.value(&what, Some(content), |_, bytes| {
+                let text = str::from_utf8(bytes).ok()?;
+                // In valid JSON, a line break is only layout.
+                match serde_json::from_str::<&RawValue>(text) {
+                    Ok(json) => RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok(),
+                    Err(_) => to_raw_value(text).ok(),
+                }
+            }),
+        };
+        SentEffectRow { target: target.clone(), content }
+    }
+
+    fn timer(&mut self, TimerChange { name, before, after, .. }: &TimerChange) -> ChangedTimer {
+        let name = if name.is_empty() || self.may_show(self.module) { name } else { HIDDEN_NAME };
+        ChangedTimer { name: name.to_owned(), before: before.map(time_text), after: after.map(time_text) }
+    }
+
+    fn sizes(&self, (stored_name, before, after): &(String, u64, u64)) -> ChangedCollection {
+        let name = self.collection(stored_name).map_or(stored_name.as_str(), |collection| collection.name);
+        ChangedCollection { name: name.to_owned(), before: *before, after: *after }
+    }
+
+    /// Returns `None` if either value cannot be shown, because the row would seem to be new or deleted.
+    fn row(&mut self, row: &RowChange) -> Option<ChangedRow> {
+        let collection = self.collection(&row.collection);
+        let name = collection.map_or(row.collection.as_str(), |collection| collection.name);
+        let mut shown = ChangedRow { collection: name.to_owned(), ..ChangedRow::default() };
+        for (stored, side) in [(&row.before, &mut shown.before), (&row.after, &mut shown.after)] {
+            if stored.is_some() {
+                let show = |_, bytes: &[u8]| (collection?.show)(&row.key, bytes).ok();
+                let (key, value) = self.value(&format!("value of a row of {name}"), stored.as_ref(), show)?;
+                (shown.key, *side) = (key, Some(value));
+            }
+        }
+        (shown.before.is_some() || shown.after.is_some()).then_some(shown)
+    }
+
+    fn collection(&self, stored_name: &str) -> Option<&'static Collection> {
+        self.codecs.get(self.module)?.description()?.collections.iter().find(|known| known.stored_name == stored_name)
+    }
+
+    /// Converts a value with `read`, or notes why it is not shown.
+    fn value<T>(
+        &mut self,
+        what: &str,
+        value: Option<&Encoded>,
+        read: impl FnOnce(u32, &[u8]) -> Option<T>,
+    ) -> Option<T> {
+        let Encoded { version, size, bytes, .. } = value.filter(|_| self.may_show(self.module))?;
+        let shown = bytes.as_ref().and_then(|bytes| guarded(|| read(*version, bytes)));
+        match bytes {
+            _ if shown.is_some() => {}
+            None => self.note(format!("the {what} has {size} bytes, and is too large to be shown")),
+            Some(_) => {
+                self.note(format!("this program cannot show the {what} as JSON ({size} bytes, version {version})"))
+            }
+        }
+        shown
+    }
+
+    fn may_show(&mut self, module: &str) -> bool {
+        let shows = self.codecs.shows(module);
+        if !shows {
+            self.note(not_shown(module));
+        }
+        shows
+    }
+
+    fn note(&mut self, reason: String) {
+        if !self.missing.contains(&reason) {
+            self.missing.push(reason);
+        }
+    }
+}
+
+/// Runs a conversion. For an older version, this is the user's code, which may panic on a damaged value.
+fn guarded<T>(convert: impl FnOnce() -> Option<T>) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(convert)).ok()?
+}
+
+pub(crate) fn cause_name(cause: Cause) -> &'static str {
+    match cause {
+        Cause::Command => "command",
+        Cause::Timer => "timer",
+        Cause::Expiry => "expiry",
+        Cause::End => "end",
+        Cause::Restore => "restore",
+        Cause::Rewind(_) => "rewind",
+        _ => "other",
+    }
+}

@@ -1,0 +1,93 @@
+//! Tests repairs in a cluster of three processes.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::{balance, changes, deposit, expect_ctl, mark, send_all, start};
+use crate::support::{Cluster, NodeProcess, START, until};
+
+/// Restarts one node after another with other code.
+fn deploy(cluster: &mut Cluster, code: &str) {
+    for node in &mut cluster.nodes {
+        node.process().signal("TERM");
+        node.process().wait(START);
+        node.set("ACCOUNTS", code);
+        node.start();
+        node.wait_until_ready();
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn two_commands_repair_the_accounts_that_a_bad_deploy_has_damaged() {
+    let (mut cluster, client) = start(3, &[]);
+    let key = |number: usize| format!("a{number}");
+    let mut expected = BTreeMap::from_iter((0..10_000).map(|number| (key(number), 100 + number as i64)));
+    send_all(
+        &client,
+        "account",
+        expected.iter().map(|(key, cents)| (key.clone(), json!({"deposit": {"cents": cents}}))),
+    );
+    let time = mark(&client);
+
+    deploy(&mut cluster, "faulty");
+    send_all(&client, "account", (0..10_000).step_by(100).map(|number| (key(number), json!("add_interest"))));
+    let others = (1..10_000).step_by(20).map(key);
+    send_all(&client, "account", others.clone().map(|key| (key, json!({"deposit": {"cents": 7}}))));
+    others.clone().for_each(|key| *expected.get_mut(&key).unwrap() += 7);
+    // This user leaves, and the repair must not bring the account back.
+    client.delete("/v1/agents/q/account/a2").expect(204);
+    expected.remove("a2");
+    deploy(&mut cluster, "good");
+
+    std::thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            expect_ctl(&client, "history show q account a0", 0, &["add_interest", "state.cents: 100 -> -1"]);
+            let rewind = format!("rewind q account --to {time} --command add_interest --yes");
+            expect_ctl(&client, &rewind, 0, &["Rewound 100 agents", "undone in 501 agents"]);
+        });
+        for (at, key) in others.cycle().enumerate().take_while(|_| !operator.is_finished()) {
+            deposit(cluster.client(at), &key, 1);
+            *expected.get_mut(&key).unwrap() += 1;
+        }
+    });
+    for line in expect_ctl(&client, "query-all q account balance --output json", 0, &[]).lines() {
+        let row: Value = serde_json::from_str(line).unwrap();
+        assert_eq!(expected.remove(row["key"].as_str().unwrap()), row["answer"].as_i64(), "{row}");
+    }
+    assert_eq!(expected.len(), 0);
+    assert_eq!(expect_ctl(&client, "rows q account a0 bookings", 0, &[]), "0\t100\n");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_rewind_of_many_rows_ends_although_all_nodes_are_killed() {
+    const ROWS: u64 = 30_000;
+    const ROWS_PER_COMMAND: u64 = 1_000;
+    let (mut cluster, client) = start(3, &["--tick-interval", "100ms"]);
+    let write = |cents: u64| {
+        for from in (0..ROWS).step_by(ROWS_PER_COMMAND as usize) {
+            let command = json!({"rebook": {"from": from, "count": ROWS_PER_COMMAND, "cents": cents}});
+            client.command("account/ann", &command.to_string()).expect(200);
+        }
+    };
+    let rows = || expect_ctl(&client, "rows q account ann bookings", 0, &[]);
+    let check = || client.command("account/ann", r#""refuse""#).status;
+    write(1);
+    let (before, time) = (rows(), mark(&client));
+    write(2);
+    let path = "/v1/agents/q/account/ann/rewind";
+    let body = json!({"to": time, "newest": changes(&client, "account/ann")[0]["id"]}).to_string();
+    std::thread::scope(|scope| {
+        scope.spawn(|| client.try_send("POST", path, &[], Some(body.as_bytes())));
+        until(START, "the agent refuses commands", || (check() == 429).then_some(()));
+        cluster.nodes.iter_mut().for_each(NodeProcess::kill);
+    });
+    cluster.nodes[..2].iter_mut().for_each(NodeProcess::start);
+    cluster.nodes[0].wait_until_ready();
+    until(START, "the rewind ends", || (check() == 409).then_some(()));
+    assert_eq!(balance(&client, "ann"), ROWS);
+    assert!(rows() == before, "the rows differ");
+    assert_eq!(client.post(path, &body).expect(200).json()["outcome"], "done");
+}
