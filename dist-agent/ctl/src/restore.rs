@@ -1,33 +1,44 @@
-//! `ctl restore`: restores a backup file, block by block.
+//! `ctl restore`: restores a backup file or a part of it, several blocks at a time.
 //!
 //! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
 //! timers and their effects (outgoing messages). The second pass releases the timers and effects.
 //!
 //! The cluster may already have agents that differ from their saved copies. In that case, some saved effects may have
 //! run since the backup. The restore then sends no saved effect, so that none runs twice. It keeps the effects as *dead
-//! letters*, which an operator can send or drop later.
+//! letters*, which an operator can send or drop later. The restore of a part always does so, because it does not
+//! compare the agents outside the part.
 
 pub(super) mod offline;
 mod releasing;
+mod only;
 mod row_check;
+mod window;
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
 use std::path::Path;
+use std::thread;
 
-use dist_agent_api::bodies::RestoreQuery;
+use dist_agent_api::bodies::{RestoreCounts, RestoreQuery};
 use dist_agent_api::{Code, routes};
 use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
 use dist_agent_dev::signals;
 use serde_json::json;
 
+pub(super) use self::only::Only;
+use self::only::Part;
 use self::releasing::{Held, Source, Targets};
 use self::row_check::RowCheck;
-use super::backup::{Counts, Progress, file_error, retry_for, time_text};
+use self::window::Window;
+use super::backup::{Counts, Progress, file_error, time_text};
 use super::{Answer, Client, CtlError};
 
 /// Further items that cannot be restored are only counted.
 const MAX_NAMED_FAILURES: usize = 1_000;
+
+const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a part can create or destroy money. \
+    Everything outside the part keeps what it has sent or received since the backup, and restored timers fire again. \
+    Check the transfers between the part and the rest.";
 
 /// The items that cannot be restored, each with the reason.
 #[derive(Debug, Default)]
@@ -68,16 +79,62 @@ struct Totals {
     held: Held,
 }
 
+impl Totals {
+    /// Adds the answer to a block. Call this in the order of the file.
+    fn add(&mut self, block: &Block, answer: RestoreCounts) {
+        self.restored.add(block, Some(answer.restored));
+        self.kept.add(block, Some(answer.kept));
+        self.expired += answer.expired;
+        self.changed += answer.changed;
+        self.failed.extend(answer.failed);
+        if let Block::Agents { agents, .. } = block {
+            self.held.add(agents, answer.held);
+        }
+    }
+}
+
+/// The kinds of blocks, as far as their order matters.
+#[derive(Debug, Clone, Copy)]
+enum Stage {
+    Settings,
+    Rows,
+    Values,
+    Requests,
+}
+
+impl Stage {
+    fn of(block: &Block) -> Self {
+        match block {
+            Block::Moment { .. } | Block::Quotas(_) | Block::Keyspace { .. } | Block::End => Self::Settings,
+            Block::Rows { .. } => Self::Rows,
+            Block::Keys { .. } | Block::ExpiringKeys { .. } | Block::Agents { .. } => Self::Values,
+            Block::Requests { .. } => Self::Requests,
+        }
+    }
+
+    /// Whether the next block may be sent while this one is in flight. Otherwise it waits for all earlier blocks:
+    /// values need their quotas and keyspaces, an agent needs all its rows, and an idempotency key must not confirm a
+    /// command whose result is still missing. Pages of rows may arrive in any order.
+    fn may_overlap(self, next: Self) -> bool {
+        matches!(
+            (self, next),
+            (Self::Values, Self::Values | Self::Rows) | (Self::Rows, Self::Rows) | (Self::Requests, Self::Requests)
+        )
+    }
+}
+
 /// The results of reading the whole file before anything is sent.
 #[derive(Debug, Default)]
 struct Survey {
     moment: Option<u64>,
     targets: Targets,
+    part: Part,
 }
 
 /// Checks which parts of a backup the cluster can restore. Nothing is written.
-pub(super) fn dry_run(client: &Client, file: &Path) -> Result<Answer, CtlError> {
-    send_all(client, file, &mut survey(file)?, RestoreQuery { check: true, ..RestoreQuery::default() }).map(checked)
+pub(super) fn dry_run(client: &Client, file: &Path, only: &Only) -> Result<Answer, CtlError> {
+    let query = RestoreQuery { check: true, ..RestoreQuery::default() };
+    send_all(client, file, &mut survey(client, file, only)?, query).map(checked)
 }
 
 /// The answer of a check or a dry run.
@@ -92,14 +149,15 @@ fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals)
 
 /// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
 /// kept, or overwritten with the same data.
-pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Answer, CtlError> {
-    let mut survey = survey(file)?;
+pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) -> Result<Answer, CtlError> {
+    let mut survey = survey(client, file, only)?;
     let has_senders = !survey.targets.is_empty();
     let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
     signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
     let totals = send_all(client, file, &mut survey, RestoreQuery { replace, ..RestoreQuery::default() })?;
     let Totals { moment, restored, kept, expired, failed, held, changed } = totals;
-    let released = held.release(client, Source(file, moment), survey.targets, changed == 0 && failed.count == 0);
+    let may_send = survey.part.is_whole() && changed == 0 && failed.count == 0;
+    let released = held.release(client, Source { file, moment, part: &survey.part }, survey.targets, may_send);
     let is_as_saved = released.map_err(|error| CtlError::Unfinished(Box::new(error)))?;
     let (effects_sent, failed) = (held.has_senders.then_some(is_as_saved), failed.into_list());
     let json = json!({
@@ -111,6 +169,7 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool) -> Result<Ans
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
     let not_sent_because = match effects_sent {
+        Some(false) if !survey.part.is_whole() => Some("only a part of the backup is restored"),
         Some(false) if !failed.is_empty() => Some("not everything is restored"),
         Some(false) => Some("the cluster had agents that differ from the backup"),
         None if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
@@ -131,36 +190,44 @@ fn expired_text(keys: u64) -> String {
     if keys == 0 { String::new() } else { format!("{keys} keys have expired since the backup, and are left out\n") }
 }
 
-/// Validates the whole file.
-fn survey(file: &Path) -> Result<Survey, CtlError> {
+/// Validates the whole file, and finds the selected part in it.
+fn survey(client: &Client, file: &Path, only: &Only) -> Result<Survey, CtlError> {
     if file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
         return Err(file_error(file, &"it is a pipe or device, but a restore reads twice: save it in a regular file"));
     }
-    let mut survey = Survey::default();
+    let mut survey = Survey { part: Part::new(only), ..Survey::default() };
     for_each_block(file, "verified", |block, _| {
-        match block {
-            Block::Moment { time } => survey.moment = Some(*time),
-            Block::Agents { agents, .. } => survey.targets.add(agents),
+        survey.part.add(&block);
+        match survey.part.select(block) {
+            Some(Block::Moment { time }) => survey.moment = Some(time),
+            Some(Block::Agents { agents, .. }) => survey.targets.add(&agents),
             _ => {}
         }
         Ok(())
     })?;
+    if !survey.part.is_whole() {
+        survey.part.check()?;
+        survey.part.add_missing_quotas(client)?;
+        eprintln!("{PART_WARNING}");
+    }
     Ok(survey)
 }
 
-/// Sends each block to a node. Removes the backup's agents from `survey.targets`.
+/// Sends the selected blocks to a node. Removes their agents from `survey.targets`.
 fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQuery) -> Result<Totals, CtlError> {
-    let done = if query.check { "checked" } else { "restored" };
+    let done = match (query.check, survey.part.is_whole()) {
+        (true, _) => "checked",
+        (false, true) => "restored",
+        (false, false) => "searched",
+    };
     let mut totals = Totals { moment: survey.moment, ..Totals::default() };
     let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
     let (mut rows, mut has_skipped_keys) = (RowCheck::default(), false);
-    let sent = for_each_block(file, done, |block, bytes| {
-        if let Block::Agents { agents, .. } = block {
-            may_hold = query.hold && !query.check;
-            survey.targets.remove(agents);
-        }
-        let call = routes::RESTORE.at(&[]).query(&query).bytes(bytes.to_vec());
-        let mut answer = match (retry_for(client.timeout, || client.ask(&call)), block) {
+    let attempt = |block: &Block| {
+        client.ask(&routes::RESTORE.at(&[]).query(&query).bytes(block.to_bytes())).map(|answer| answer.body)
+    };
+    let handle = |block: Block, answer: Result<RestoreCounts, CtlError>| {
+        let mut answer = match (answer, &block) {
             // A cluster from before forms 4 cannot store these keys. Stopping here would leave the agents on hold.
             (
                 Err(CtlError::Refused { code: Some(Code::UpgradePending | Code::InvalidRequest), .. }),
@@ -174,21 +241,30 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
                 }
                 return Ok(());
             }
-            (answer, _) => answer?.body,
+            (answer, _) => answer?,
         };
         if query.check {
-            rows.add(block);
-            rows.correct(block, &mut answer);
+            rows.add(&block);
+            rows.correct(&block, &mut answer);
         }
-        totals.restored.add(block, Some(answer.restored));
-        totals.kept.add(block, Some(answer.kept));
-        totals.expired += answer.expired;
-        totals.changed += answer.changed;
-        totals.failed.extend(answer.failed);
-        if let Block::Agents { agents, .. } = block {
-            totals.held.add(agents, answer.held);
-        }
+        totals.add(&block, answer);
         Ok(())
+    };
+    let sent = thread::scope(|scope| {
+        let (mut window, mut previous) = (Window::new(scope, client.timeout, &attempt, handle), Stage::Settings);
+        for_each_block(file, done, |block, bytes| {
+            let Some(block) = survey.part.select(block) else { return Ok(()) };
+            let stage = Stage::of(&block);
+            if !std::mem::replace(&mut previous, stage).may_overlap(stage) {
+                window.finish()?;
+            }
+            if let Block::Agents { agents, .. } = &block {
+                may_hold = query.hold && !query.check;
+                survey.targets.remove(agents);
+            }
+            window.send(block, bytes)
+        })?;
+        window.finish()
     });
     match sent {
         Ok(()) => Ok(totals),
@@ -197,12 +273,12 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
     }
 }
 
-/// Reads a backup file, and calls `take` for each block except the end marker. An error about a block includes the
-/// block's byte offset. `what` names this pass in the progress bar.
+/// Reads a backup file, and calls `take` with each block and its size, except for the end marker. An error about a
+/// block includes the block's byte offset. `what` names this pass in the progress bar.
 fn for_each_block(
     file: &Path,
     what: &'static str,
-    mut take: impl FnMut(&Block, &[u8]) -> Result<(), CtlError>,
+    mut take: impl FnMut(Block, usize) -> Result<(), CtlError>,
 ) -> Result<(), CtlError> {
     let mut input = BufReader::new(File::open(file).map_err(|error| file_error(file, &error))?);
     let (mut at, mut progress) = (0, Progress::reading(what, file));
@@ -226,8 +302,8 @@ fn for_each_block(
         if block == Block::End {
             return check_rest(input, at + bytes.len()).map_err(|error| file_error(file, &error));
         }
-        take(&block, &bytes)?;
         progress.add(&block, bytes.len());
+        take(block, bytes.len())?;
     }
 }
 

@@ -20,10 +20,10 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
     let (mut totals, mut quotas) = (Totals::default(), HashSet::from([DEFAULT_QUOTA.to_owned()]));
     let mut rows = RowCheck::default();
     for_each_block(file, "checked", |block, _| {
-        rows.add(block);
+        rows.add(&block);
         // The number of the block's items that a restore would write. `None` stands for all of them.
         let mut count = None;
-        match block {
+        match &block {
             Block::Moment { time } => totals.moment = Some(*time),
             Block::Quotas(saved) => quotas.extend(saved.iter().map(|(name, _)| name.clone())),
             Block::ExpiringKeys { keys, .. } => {
@@ -45,7 +45,7 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
             }
             _ => {}
         }
-        totals.restored.add(block, count.map(|count| count as u64));
+        totals.restored.add(&block, count.map(|count| count as u64));
         Ok(())
     })?;
     Ok(checked(totals))

@@ -12,6 +12,8 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 
 use super::for_each_block;
+use super::only::Part;
+use super::window::Window;
 use crate::backup::{file_error, retry_for};
 use crate::{Client, CtlError};
 
@@ -27,7 +29,7 @@ type SavedAgents = [(String, Vec<u8>)];
 /// The agents whose timers and effects wait.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    /// One bit for each agent, in the order of the file.
+    /// One bit for each selected agent, in the order of the file.
     bits: Vec<u8>,
     agents: usize,
     /// Whether a held agent must still send commands to other agents.
@@ -43,9 +45,13 @@ pub(super) struct Targets {
     last: Option<String>,
 }
 
-/// A backup file that was read before, and the time of its moment.
+/// A backup file that was read before.
 #[derive(Clone, Copy)]
-pub(super) struct Source<'a>(pub(super) &'a Path, pub(super) Option<u64>);
+pub(super) struct Source<'a> {
+    pub(super) file: &'a Path,
+    pub(super) moment: Option<u64>,
+    pub(super) part: &'a Part,
+}
 
 impl Held {
     pub(super) fn add(&mut self, agents: &SavedAgents, held: Vec<String>) {
@@ -70,21 +76,26 @@ impl Held {
             return Ok(false);
         }
         let send_effects = is_as_saved && !targets.any_exists(client, source)?;
-        let send = |agents: Vec<String>| {
-            let call = routes::RELEASE_AGENTS.at(&[]).json(&Release { agents, send_effects });
-            retry_for(client.timeout, || client.ask(&call)).map(drop)
-        };
-        let (mut batch, mut places) = (Vec::new(), 0..);
-        source.for_each("released", |agents| {
-            for ((key, _), _) in agents.iter().zip(&mut places).filter(|(_, at)| self.contains(*at)) {
-                if batch.len() == MAX_RELEASED_AT_ONCE {
-                    send(std::mem::take(&mut batch))?;
+        let attempt = |release: &Release| client.ask(&routes::RELEASE_AGENTS.at(&[]).json(release)).map(drop);
+        thread::scope(|scope| {
+            let mut window = Window::new(scope, client.timeout, &attempt, |_, released| released);
+            let mut send = |agents: Vec<String>| {
+                let bytes = agents.iter().map(String::len).sum();
+                window.send(Release { agents, send_effects }, bytes)
+            };
+            let (mut batch, mut places) = (Vec::new(), 0..);
+            source.for_each("released", |agents| {
+                for ((key, _), _) in agents.iter().zip(&mut places).filter(|(_, at)| self.contains(*at)) {
+                    if batch.len() == MAX_RELEASED_AT_ONCE {
+                        send(std::mem::take(&mut batch))?;
+                    }
+                    batch.push(key.clone());
                 }
-                batch.push(key.clone());
-            }
-            Ok(())
-        })?;
-        send(batch).map(|()| send_effects)
+                Ok(())
+            })?;
+            send(batch)?;
+            window.finish().map(|()| send_effects)
+        })
     }
 
     fn contains(&self, at: usize) -> bool {
@@ -139,14 +150,14 @@ impl Source<'_> {
         what: &'static str,
         mut take: impl FnMut(&SavedAgents) -> Result<(), CtlError>,
     ) -> Result<(), CtlError> {
-        let (Self(file, expected), mut found) = (self, None);
-        for_each_block(file, what, |block, _| match block {
-            Block::Moment { time } => {
-                found = Some(*time);
+        let (Self { file, moment: expected, part }, mut found) = (self, None);
+        for_each_block(file, what, |block, _| match part.select(block) {
+            Some(Block::Moment { time }) => {
+                found = Some(time);
                 Ok(())
             }
             _ if found != expected => Err(file_error(file, &"another backup has replaced it during the restore")),
-            Block::Agents { agents, .. } => take(agents),
+            Some(Block::Agents { agents, .. }) => take(&agents),
             _ => Ok(()),
         })
     }

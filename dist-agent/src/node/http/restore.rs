@@ -44,6 +44,8 @@ pub(super) async fn restore(
     let body = body.map_err(|error| ApiError::invalid(format!("the block could not be read: {error}")))?;
     let mut block =
         Block::from_bytes(&body).map_err(|error| ApiError::invalid(format!("invalid backup block: {error}")))?;
+    // Several blocks arrive at a time, so do not hold each of them twice.
+    drop(body);
     let expired = remove_expired(&mut block, serving.fleet().store().clock().wall());
     let has_forms = match &block {
         Block::ExpiringKeys { .. } => expiry::require_forms(&serving, &options).await,
