@@ -8,6 +8,7 @@ import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js"
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import { Gate } from "./gate.js";
+import { historyPage, type Change, type HistoryOptions, type HistoryPage } from "./history.js";
 import { KeyChanges, type KeyChange } from "./key-changes.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
@@ -181,7 +182,7 @@ export class Client {
   prepare<T>(request: Request<T>, options: CallOptions): Sending<T> {
     const { key, keep = KEPT_OWN_KEY } = request;
     const kept = key === undefined ? this.timeoutOf(options) + KEPT_AFTER_CALL : keep;
-    const serial = request.changes && key === undefined ? this.#names.take() : undefined;
+    const serial = request.changes && key === undefined && !request.isKeyless ? this.#names.take() : undefined;
     const times = { wallStart: Date.now(), monotonicStart: now(), kept };
     return { request, serial, ...times, mayHaveHappened: false, isFinished: false, attempts: 0 };
   }
@@ -325,12 +326,12 @@ export class Client {
   callOf(sending: Sending<unknown>, options: CallOptions): Call {
     options.signal?.throwIfAborted();
     const { request, kept, mayHaveHappened } = sending;
-    const { changes, endsAgent } = request;
+    const { changes, endsAgent, isKeyless } = request;
     const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - ageOf(sending) : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.timeoutOf(options), left);
     const first = this.#first.choose(request.mayBeOld === true);
-    return new Call({ nodes: this.#nodes.length, first, deadline, changes, mayHaveHappened, endsAgent });
+    return new Call({ nodes: this.#nodes.length, first, deadline, changes, mayHaveHappened, endsAgent, isKeyless });
   }
 
   #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
@@ -429,6 +430,42 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
   /** Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent. */
   end(options: CallOptions & OwnKey = {}): Promise<boolean> {
     return this.#client.run(requests.end(this.#path, options), options);
+  }
+
+  /**
+   * Removes the agent with its rows, history, messages and remembered replies. This cannot be undone.
+   *
+   * The call succeeds even if nothing is stored. It waits for the agent's pending effects, and rejects with
+   * `NotHappened` if they take too long. It rejects with `Refused` while the agent has dead letters. With `force`, both
+   * are dropped.
+   *
+   * If an attempt may have run, the client rejects with `UnknownOutcome` and does not retry, because a command may have
+   * created a new agent since then. To erase that one too, call `erase` again, or the error's `retry`.
+   */
+  erase(options: CallOptions & { readonly force?: boolean | undefined } = {}): Promise<void> {
+    return this.#client.run(requests.erase(this.#path, options.force === true), options);
+  }
+
+  /**
+   * Yields the agent's recorded changes, the newest first. Yields nothing if the module's history is switched off.
+   * Needs the role `admin`. The changes are fetched in pages, and `timeout` applies to each page.
+   */
+  async *history<State = unknown>(
+    options: CallOptions = {},
+  ): AsyncGenerator<Change<Command, Reply, State>, void, undefined> {
+    let cursor: string | undefined;
+    do {
+      const page = await this.historyPage<State>({ ...options, cursor });
+      yield* page.changes;
+      cursor = page.next;
+    } while (cursor !== undefined);
+  }
+
+  /** Returns one page of `history`. To get older changes, pass the page's `next` as `cursor`. */
+  historyPage<State = unknown>(
+    options: CallOptions & HistoryOptions = {},
+  ): Promise<HistoryPage<Command, Reply, State>> {
+    return this.#client.run(historyPage<Command, Reply, State>(this.#path, options), options);
   }
 }
 

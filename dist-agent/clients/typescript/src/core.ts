@@ -18,6 +18,9 @@
  * it backs off. At the deadline, a write fails with `UnknownOutcome` if the outcome of any attempt is unknown. Any
  * other call fails with `NotHappened`. For a request that ends an agent, 404 `agent_not_found` counts as a success.
  *
+ * An erase is *keyless*: it has no idempotency key, so a second attempt could erase an agent that was created after the
+ * first one. Each attempt therefore gets all the time that is left, and the first unknown outcome ends the call.
+ *
  * A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
  * each write. A serial is *open* until the outcome of its write is known.
  *
@@ -202,6 +205,7 @@ export class Call {
   readonly #nodes: number;
   readonly #changes: boolean;
   readonly #endsAgent: boolean;
+  readonly #isKeyless: boolean;
   #deadline: number;
   #attemptBegan = 0;
   #mayHaveHappened: boolean;
@@ -221,6 +225,7 @@ export class Call {
     changes: boolean;
     mayHaveHappened?: boolean;
     endsAgent?: boolean | undefined;
+    isKeyless?: boolean | undefined;
   }) {
     this.node = options.first;
     this.#nodes = options.nodes;
@@ -228,6 +233,8 @@ export class Call {
     this.#changes = options.changes;
     this.#mayHaveHappened = options.mayHaveHappened ?? false;
     this.#endsAgent = options.endsAgent ?? false;
+    this.#isKeyless = options.isKeyless ?? false;
+    if (this.#isKeyless) this.#attemptTimeout = MAX_TIMEOUT;
   }
 
   /** Whether an attempt so far may have taken effect. */
@@ -243,7 +250,7 @@ export class Call {
   /** Returns the first attempt. */
   begin(now: number): Step {
     const left = this.#deadline - now;
-    if (this.#nodes === 1 || left > FIRST_ATTEMPT_TIMEOUT) return this.#send(now, 0);
+    if (this.#nodes === 1 || this.#isKeyless || left > FIRST_ATTEMPT_TIMEOUT) return this.#send(now, 0);
     return this.#send(now, 0, Math.max(left / 2, SHORTEST_FIRST_ATTEMPT));
   }
 
@@ -257,6 +264,7 @@ export class Call {
     if (next === "nowhere") return this.#end(problem, this.#mayHaveHappened);
     if (problem.kind === "unknown") {
       this.#mayHaveHappened ||= this.#changes;
+      if (this.#isKeyless) return this.#end(problem, true);
       this.#attemptTimeout = Math.min(this.#attemptTimeout * 2, MAX_TIMEOUT);
     }
     // If the only address returned 503, close the connection after the next attempt. The address may be a Kubernetes
@@ -266,7 +274,7 @@ export class Call {
     // Without a minimum pause, streams that end right after their first event would cause a busy loop.
     const pause = Math.max(this.#chooseNode(problem, next), this.#deadline === Infinity ? FIRST_PAUSE : 0);
     if (problem.status !== undefined && problem.retryAfter) this.#delay = { problem, end: now + problem.retryAfter };
-    const isRefused = next === "here" && !this.#mayHaveHappened;
+    const isRefused = (next === "here" || (this.#isKeyless && problem.status === 429)) && !this.#mayHaveHappened;
     const needed = isRefused ? Math.min(REFUSAL_MARGIN * (now - this.#attemptBegan), FIRST_ATTEMPT_TIMEOUT) : 0;
     const isOver = now + pause + Math.max(needed, SHORTEST_TRY) >= this.#deadline;
     return isOver ? this.#end(this.#withDelay(now, problem), this.#mayHaveHappened) : this.#send(now, pause);

@@ -19,6 +19,7 @@ export {
   UnknownOutcome,
 } from "./errors.js";
 export type { CallOptions } from "./errors.js";
+export type { Change, HistoryOptions, HistoryPage } from "./history.js";
 export type { KeyChange } from "./key-changes.js";
 export { START } from "./requests.js";
 export type {

@@ -23,6 +23,8 @@ export interface Request<T> {
   readonly keep?: number | undefined;
   /** Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`. */
   readonly endsAgent?: boolean;
+  /** Whether the request is a write for which the nodes take no idempotency key. */
+  readonly isKeyless?: boolean;
   /** The hold that the request reserves or extends, if any, and how long it lasts after the command has run. */
   readonly hold?: { readonly name: string; readonly duration: number };
   /** Whether the request is a read that allows an old answer. */
@@ -202,6 +204,12 @@ function existed(answer: NodeAnswer): boolean {
   if (answer.status === 404) return false;
   checkStatus(answer, 204);
   return true;
+}
+
+/** Builds the request that erases an agent. */
+export function erase(path: string, force: boolean): Request<void> {
+  const asked = force ? "?force=true" : "";
+  return { method: "POST", path: `${path}/erase${asked}`, read: noContent, changes: true, isKeyless: true };
 }
 
 /** Builds the request that sends a query to an agent. */

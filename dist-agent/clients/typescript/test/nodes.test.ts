@@ -96,6 +96,37 @@ void describe("on real nodes", { skip }, () => {
   });
   after(() => nodes.stop());
 
+  test("a history is read in pages, and erased with its agent", async () => {
+    const client = new Client(nodes.known.nodes, { timeout });
+    const keep = (time: string): unknown =>
+      execFileSync(program, ["ctl", "--http", nodes.known.nodes.join(), "history", "keep", "*", time]);
+    const agent = counter(client, "history/é");
+    assert.deepEqual(await agent.historyPage(), { changes: [], next: undefined, earliest: undefined });
+    keep("1d");
+    for (const add of [1, 2, 3]) await agent.command({ add });
+    const changes = await collect(agent.history());
+    const found = changes.map(({ command, reply, existed, moreRows }) => [command?.add, reply, existed, moreRows]);
+    assert.deepEqual(found, [[3, 6, true, 0], [2, 3, true, 0], [1, 1, false, 0]]);
+    const first = await agent.historyPage({ limit: 2 });
+    const second = await agent.historyPage({ cursor: first.next });
+    assert.deepEqual([first.changes, second.changes], [changes.slice(0, 2), changes.slice(2)]);
+    assert.ok(Number(first.earliest) <= Number(changes[2]?.time));
+    await agent.erase();
+    assert.deepEqual(await collect(agent.history()), []);
+    await assert.rejects(agent.query("get"), NotFound);
+
+    const timer = client.agent("acme", "timer", "history");
+    await timer.command({ after: { ticks: 1, note: "bill", sink: "refusing" } });
+    const signal = AbortSignal.timeout(timeout);
+    while ((await timer.deadLetters({ signal })).length === 0) await sleep(50);
+    const [fired] = await collect(timer.history());
+    assert.ok(fired?.timers[0]?.before instanceof Date && fired.effects[0]?.target.includes("refusing"));
+    await assert.rejects(timer.erase(), Refused);
+    await timer.erase({ force: true });
+    assert.deepEqual(await timer.deadLetters(), []);
+    keep("off");
+  });
+
   test("a burst of concurrent calls succeeds", async () => {
     const client = new Client(nodes.known.nodes, { timeout });
     const [numbers, budget] = [Array.from({ length: count }, (_, number) => number), client.budget("acme", "burst")];

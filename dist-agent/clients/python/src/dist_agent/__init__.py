@@ -21,6 +21,7 @@ from ._errors import (
     ReplyLost,
     UnknownOutcome,
 )
+from ._history import Change, CollectionChange, HistoryPage, RowChange, SentEffect, TimerChange
 from ._key_changes import KeyChange
 from ._listener import AsyncListener, Listener
 from ._requests import START, AgentAnswer, AgentWithDeadLetters, DeadLetter, Message, Missed, Seen, SentLetters, Value
@@ -38,11 +39,14 @@ __all__ = [
     "AsyncKeyspace",
     "AsyncListener",
     "Budget",
+    "Change",
     "Client",
+    "CollectionChange",
     "Command",
     "DeadLetter",
     "DistAgentError",
     "ExpiryIgnored",
+    "HistoryPage",
     "Hold",
     "HoldEnded",
     "KeyChange",
@@ -59,8 +63,11 @@ __all__ = [
     "PreconditionFailed",
     "Refused",
     "ReplyLost",
+    "RowChange",
     "Seen",
+    "SentEffect",
     "SentLetters",
+    "TimerChange",
     "UnknownOutcome",
     "Usage",
     "Value",

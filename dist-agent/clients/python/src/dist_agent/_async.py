@@ -16,6 +16,7 @@ from ._batch import Batch, Command
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
+from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
 from ._network import AttemptTimeouts
@@ -244,6 +245,35 @@ class AsyncAgent:
         """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
         `key` and `keep` work as in `command`."""
         return await self._client._run(requests.end(self._path, key, keep), timeout)
+
+    async def erase(self, *, force: bool = False, timeout: float | None = None) -> None:
+        """Removes the agent with its rows, history, messages and remembered replies. This cannot be undone.
+
+        The call succeeds even if nothing is stored. It waits for the agent's pending effects, and raises `NotHappened`
+        if they take too long. It raises `Refused` while the agent has dead letters. With `force`, both are dropped.
+
+        If an attempt may have run, the client raises `UnknownOutcome` and does not retry, because a command may have
+        created a new agent since then. To erase that one too, call `erase` again.
+        """
+        await self._client._run(requests.erase(self._path, force), timeout)
+
+    async def history(self, *, timeout: float | None = None) -> AsyncIterator[Change]:
+        """Yields the agent's recorded changes, the newest first. Yields nothing if the module's history is switched
+        off. Needs the role `admin`. The changes are fetched in pages, and `timeout` applies to each page."""
+        cursor = None
+        while True:
+            page = await self.history_page(cursor, timeout=timeout)
+            for change in page.changes:
+                yield change
+            if (cursor := page.next) is None:
+                return
+
+    async def history_page(
+        self, cursor: str | None = None, *, limit: int | None = None, timeout: float | None = None
+    ) -> HistoryPage:
+        """Returns one page of `history`, with at most `limit` changes (1 to 1,000). To get older changes, pass the
+        page's `next` as `cursor`."""
+        return await self._client._run(history_page(self._path, cursor, limit), timeout)
 
 
 class AsyncKeyspace:

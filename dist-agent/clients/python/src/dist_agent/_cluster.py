@@ -198,7 +198,7 @@ class Cluster(Generic[H]):
         if request.keep_ms is not None:
             kept = request.keep_ms / 1000
         serial, own = None, self._own
-        if request.changes and request.key is None:
+        if request.changes and request.key is None and not request.is_keyless:
             with own.lock:
                 serial = own.names.take()
         return Sending(request, serial, time.time(), time.monotonic(), kept)
@@ -219,6 +219,7 @@ class Cluster(Generic[H]):
             changes=sending.request.changes,
             may_have_happened=sending.may_have_happened,
             ends_agent=sending.request.ends_agent,
+            is_keyless=sending.request.is_keyless,
         )
 
     def _build(

@@ -17,6 +17,9 @@ A *round* is one attempt on each node. Within a round, the client tries the next
 backs off. At the deadline, a write fails with `UnknownOutcome` if the outcome of any attempt is unknown. Any other call
 fails with `NotHappened`. For a request that ends an agent, 404 `agent_not_found` counts as a success.
 
+An erase is *keyless*: it has no idempotency key, so a second attempt could erase an agent that was created after the
+first one. Each attempt therefore gets all the time that is left, and the first unknown outcome ends the call.
+
 A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
 each write. A serial is *open* until the outcome of its write is known.
 """
@@ -219,6 +222,7 @@ class Call:
         changes: bool,
         may_have_happened: bool = False,
         ends_agent: bool = False,
+        is_keyless: bool = False,
     ) -> None:
         self.node = first
         self._nodes = nodes
@@ -226,6 +230,7 @@ class Call:
         self._changes = changes
         self._may_have_happened = may_have_happened
         self._ends_agent = ends_agent
+        self._is_keyless = is_keyless
         self._closes_connection = False
         self._attempt_began = 0.0
         self._delay: tuple[Problem, float] | None = None
@@ -246,7 +251,7 @@ class Call:
     def begin(self, now: float) -> Send:
         """Returns the first attempt."""
         send, left = self._send(now, 0.0), self._deadline - now
-        if self._nodes == 1 or left > FIRST_ATTEMPT_TIMEOUT:
+        if self._nodes == 1 or self._is_keyless or left > FIRST_ATTEMPT_TIMEOUT:
             return send
         return replace(send, timeout=min(left, max(left / 2, SHORTEST_FIRST_ATTEMPT)))
 
@@ -263,6 +268,8 @@ class Call:
             return self._end(problem, unknown=self._may_have_happened)
         if problem.kind is Kind.UNKNOWN:
             self._may_have_happened |= self._changes
+            if self._is_keyless:
+                return self._end(problem)
             self._attempt_timeout = min(self._attempt_timeout * 2, MAX_TIMEOUT)
         # If the only address returned 503, close the connection after the next attempt. The address may be a Kubernetes
         # Service, which chooses a node per connection, not per request. Newer nodes close the connection themselves
@@ -274,7 +281,8 @@ class Call:
             pause = max(pause, FIRST_PAUSE)
         if problem.status is not None and problem.retry_after:
             self._delay = problem, now + problem.retry_after
-        is_refused = then is Next.HERE and not self._may_have_happened
+        is_limited = then is Next.HERE or (self._is_keyless and problem.status == 429)
+        is_refused = is_limited and not self._may_have_happened
         needed = min(REFUSAL_MARGIN * (now - self._attempt_began), FIRST_ATTEMPT_TIMEOUT) if is_refused else 0.0
         if now + pause + max(needed, SHORTEST_TRY) >= self._deadline:
             return self._end(self._with_delay(now, problem), unknown=self._may_have_happened)
@@ -316,7 +324,8 @@ class Call:
 
     def _send(self, now: float, pause: float) -> Send:
         self._attempt_began, left = now + pause, self._deadline - now - pause
-        return Send(self.node, pause, min(left, self._attempt_timeout), self._closes_connection)
+        timeout = left if self._is_keyless else min(left, self._attempt_timeout)
+        return Send(self.node, pause, timeout, self._closes_connection)
 
     def _end(self, problem: Problem, *, unknown: bool = False) -> Problem:
         if unknown or (problem.kind is Kind.UNKNOWN and self._changes):

@@ -90,7 +90,8 @@ class UnknownOutcome(DistAgentError):
         self.retry_after, self._retry = problem.retry_after, retry
 
     def retry(self, timeout: float | None = None) -> Any:
-        """Sends the request again with the same idempotency key, so that it still runs only once.
+        """Sends the request again with the same idempotency key, so that it still runs only once. An erase has no such
+        key, so it may run again.
 
         Returns the result that the original call would have returned. With an `AsyncClient`, await the result.
         `timeout` is in seconds, and defaults to the client's timeout.

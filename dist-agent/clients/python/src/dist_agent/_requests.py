@@ -61,6 +61,8 @@ class Request(Generic[T]):
     """How long the nodes must remember the caller's idempotency key, if the caller supplied a time."""
     ends_agent: bool = False
     """Whether the request ends an agent. If so, `read` also gets the response 404 `agent_not_found`."""
+    is_keyless: bool = False
+    """Whether the request is a write for which the nodes take no idempotency key."""
     hold: HoldTime | None = None
     """The hold that the request reserves or extends, if any."""
     may_be_old: bool = False
@@ -199,6 +201,11 @@ def commands(path: str, body: bytes) -> Request[Any]:
 def end(path: str, key: str | None, keep: float | None) -> Request[bool]:
     """Builds the request that ends an agent. Its result is whether the agent existed."""
     return _with_key(Request("DELETE", path, _existed, changes=True, ends_agent=True), key, keep)
+
+
+def erase(path: str, force: bool) -> Request[None]:
+    """Builds the request that erases an agent."""
+    return Request("POST", f"{path}/erase{'?force=true' if force else ''}", _no_content, changes=True, is_keyless=True)
 
 
 def query(path: str, query: Any, max_age: float | None = None) -> Request[Any]:

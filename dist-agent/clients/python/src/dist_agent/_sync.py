@@ -14,6 +14,7 @@ from ._budget import Budget
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
+from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
 from ._network import AttemptTimeouts
@@ -237,6 +238,34 @@ class Agent:
         """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
         `key` and `keep` work as in `command`."""
         return self._client._run(requests.end(self._path, key, keep), timeout)
+
+    def erase(self, *, force: bool = False, timeout: float | None = None) -> None:
+        """Removes the agent with its rows, history, messages and remembered replies. This cannot be undone.
+
+        The call succeeds even if nothing is stored. It waits for the agent's pending effects, and raises `NotHappened`
+        if they take too long. It raises `Refused` while the agent has dead letters. With `force`, both are dropped.
+
+        If an attempt may have run, the client raises `UnknownOutcome` and does not retry, because a command may have
+        created a new agent since then. To erase that one too, call `erase` again.
+        """
+        self._client._run(requests.erase(self._path, force), timeout)
+
+    def history(self, *, timeout: float | None = None) -> Iterator[Change]:
+        """Yields the agent's recorded changes, the newest first. Yields nothing if the module's history is switched
+        off. Needs the role `admin`. The changes are fetched in pages, and `timeout` applies to each page."""
+        cursor = None
+        while True:
+            page = self.history_page(cursor, timeout=timeout)
+            yield from page.changes
+            if (cursor := page.next) is None:
+                return
+
+    def history_page(
+        self, cursor: str | None = None, *, limit: int | None = None, timeout: float | None = None
+    ) -> HistoryPage:
+        """Returns one page of `history`, with at most `limit` changes (1 to 1,000). To get older changes, pass the
+        page's `next` as `cursor`."""
+        return self._client._run(history_page(self._path, cursor, limit), timeout)
 
 
 class Keyspace:
