@@ -63,3 +63,10 @@ test("copied commands are safe to paste", () => {
   const open = `"${"\\a".repeat(99)}`;
   assert.equal(python(open), open, "an unterminated string must not make the regular expression slow");
 });
+
+test("differences are listed by field, and a missing field is not null", () => {
+  const old = { same: { a: 2n ** 60n }, list: [1, { b: 2 }], gone: null, kind: [] };
+  const now = { same: { a: 2n ** 60n }, list: [1, { b: 3 }, 4], kind: {}, constructor: 0 };
+  const expected = [["list[1].b", 2, 3], ["list[2]", undefined, 4], ["gone", null, undefined], ["kind", [], {}], ["constructor", undefined, 0]];
+  assert.deepEqual(numbers.differences(old, now), expected);
+});

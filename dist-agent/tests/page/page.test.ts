@@ -128,6 +128,47 @@ void describe("the page", () => {
     await page.context().close();
   });
 
+  test("the timeline shows what each change altered, in pages, and never as HTML", async () => {
+    const [address = ""] = nodes?.known.nodes ?? [];
+    const send = async (method: string, path: string, body?: unknown): Promise<void> => {
+      const headers = { "X-Timeout-Ms": `${PATIENCE}` };
+      const answer = await fetch(`${address}/v1/${path}`, { method, headers, body: JSON.stringify(body) });
+      assert.ok(answer.ok, await answer.text());
+    };
+    const command = (module: string, body: unknown): Promise<void> => send("POST", `agents/acme/${module}/ann/command`, body);
+    const page = await open("#/agents/acme/register/ann");
+    await page.getByText("History is off").waitFor();
+    await send("PUT", "history/*", { keep: "1d" });
+    await page.getByText("No change is recorded").waitFor();
+    const [text, entries] = ["<img src=x onerror=alert(1)>", page.locator(".timeline li")];
+    for (let balance = 0; balance <= 20; balance += 1) await command("register", { set: { name: "Ann", balance } });
+    await command("register", { set: { name: "Ann", balance: -1, "<b>": { tag: "img", text } } });
+    await entries.first().locator("ins", { hasText: text }).waitFor();
+    assert.deepEqual(await entries.first().locator("del, ins").allInnerTexts(), ["20", "-1", `{ "tag": "img", "text": "${text}" }`]);
+    assert.deepEqual([await entries.count(), await page.locator("main img, main b").count()], [20, 0]);
+    await page.evaluate(axe.source);
+    await accessible(page);
+    await page.getByRole("button", { name: "Older" }).click();
+    await entries.getByText("agent created").waitFor();
+    assert.deepEqual([await entries.count(), await page.getByRole("button", { name: "Older" }).isDisabled()], [2, true]);
+    await page.getByRole("button", { name: "Newer" }).click();
+    await entries.nth(19).waitFor();
+    for (const [module, body, shown] of [
+      ["list", { append: { value: text } }, `items[0] added "${text}"`],
+      ["schedule", { set: { name: "late", after_ms: 3_600_000 } }, /late.* UTC/],
+      ["timer", { after: { ticks: 1, note: text, sink: "refusing" } }, /^to .*refusing.*onerror/],
+    ] as const) {
+      await command(module, body);
+      await page.goto(`${proxy?.page}#/agents/acme/${module}/ann`);
+      await entries.locator("dd > div", { hasText: shown }).first().waitFor();
+      assert.equal(await page.locator("main img").count(), 0);
+    }
+    await send("POST", "agents/acme/timer/ann/erase?force=true");
+    await page.getByText("No change is recorded").waitFor();
+    await send("PUT", "history/*", { keep: "off" });
+    await page.context().close();
+  });
+
   test("all agents of a type are queried, and sorted by a number in their answers", async () => {
     for (const [key, used] of [["a", 9], ["<b>", 30], ["c", 10]] as const) {
       const url = `${nodes?.known.nodes[0]}/v1/agents/default/register/${encodeURIComponent(key)}/command`;
@@ -204,6 +245,8 @@ void describe("the page", () => {
         await page.goto(`${address}/#/agents`);
         await page.getByRole("link", { name: "acme" }).first().waitFor();
         assert.equal((await changes(page).count()) > 0, role === "admin");
+        await page.goto(`${address}/#/agents/acme/counter/c1`);
+        await page.getByText(role === "admin" ? "ctl history keep counter 30d" : "You have the role read").waitFor();
       }
       await page.context().close();
     }

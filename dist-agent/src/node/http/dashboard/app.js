@@ -31,8 +31,8 @@ async function read(what) {
 	}
 	// A key's value need not be JSON.
 	if (/^v1\/kv\/.*\//.test(what)) return send(what);
-	// The user turns the pages of a collection.
-	return what.includes("&reverse=") ? ask(what) : list(what);
+	// The user turns the pages of a collection or a history.
+	return /&reverse=|\/history\?limit=/.test(what) ? ask(what) : list(what);
 }
 
 async function learn(what) {

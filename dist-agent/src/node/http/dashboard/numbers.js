@@ -180,3 +180,13 @@ const WORDS = { true: "True", false: "False", null: "None" };
 
 /** Converts JSON to a Python literal. */
 export const python = (text) => text.replace(/"(\\.|[^"\\])*"|true|false|null/g, (part) => WORDS[part] ?? part);
+
+const isNested = (value) => typeof value === "object" && value !== null;
+
+/** Lists the fields in which two JSON values differ, as `[path, old, new]`. A missing value is undefined. */
+export function differences(old, now, at = "") {
+	if (!isNested(old) || !isNested(now) || Array.isArray(old) !== Array.isArray(now)) return old === now ? [] : [[at, old, now]];
+	const [one, other] = [old, now].map((its) => new Map(Object.entries(its)));
+	const below = (name) => (Array.isArray(old) ? `${at}[${name}]` : `${at}${at && "."}${name}`);
+	return [...new Set([...one.keys(), ...other.keys()])].flatMap((name) => differences(one.get(name), other.get(name), below(name)));
+}

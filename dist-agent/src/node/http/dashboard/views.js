@@ -5,6 +5,7 @@ import { h } from "./dom.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
 import { ctl, path, since, state } from "./state.js";
+import { timeline } from "./timeline.js";
 
 const { card, extra, known, link, note, number, sign, table, text } = p;
 
@@ -225,7 +226,7 @@ const collections = (names) => p.told(`v1/agents/${path(...names)}`)?.collection
 const agent = (...names) => [agentState(names), collections(names), known(`v1/agents/${path(...names)}/effects`, (its) => [
 	effects("Dead letters", its.dead_letters, names, ["Resend", "Drop"]),
 	effects("Waiting effects", its.waiting, names, ["Give up"]),
-])];
+]), timeline(names)];
 
 const agentState = (names) => h("div.pair", card("State", "", known(`v1/agents/${path(...names)}`, (its) => [
 	its.active

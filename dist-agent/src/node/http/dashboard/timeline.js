@@ -1,0 +1,104 @@
+/** An agent's history, as a timeline that shows what each change altered. */
+
+import { h } from "./dom.js";
+import { differences, plural, pretty, word } from "./numbers.js";
+import { button, card, code, known, note, sign } from "./parts.js";
+import { ctl, may, path, since, state } from "./state.js";
+
+/** The limits: changes per page, fields per value, and characters that are shown without a click. */
+const [PAGE, MAX_FIELDS, MAX_CHARS] = [20, 20, 120];
+
+const CAUSES = { command: "Command", timer: "Timer", expiry: "Expired", end: "Deleted", restore: "Restored", rewind: "Rewound" };
+
+/** The open history: its path, and the cursors that lead to the current page. */
+let paging = { at: "", cursors: [] };
+
+const date = (time) => (time ? time.replace("T", " ").replace("Z", " UTC") : undefined);
+const json = (value) => (value === undefined ? value : pretty(value).replace(/\n */g, " "));
+
+/** A value. A long one opens on a click. */
+const shown = (tag, text) => text !== undefined && h(`${tag}.value`, text.length > MAX_CHARS
+	? h("details", h("summary", `${text.slice(0, MAX_CHARS)} …`), h("div.long", { tabindex: 0 }, text))
+	: text);
+
+const line = (name, ...kids) => [h("dt", name), h("dd", kids)];
+
+function altered(name, old, now, verbs = ["removed ", "added "]) {
+	// Colour alone must not distinguish an added value from a removed one.
+	const verb = !old !== !now && verbs[old ? 0 : 1];
+	return h("div", h("span.note", name, " ", verb), shown("del", old), old && now && " → ", shown("ins", now));
+}
+
+function fields(before, after, name = "") {
+	const all = differences(before, after, name);
+	const more = all.length > MAX_FIELDS ? [note(`and ${plural(all.length - MAX_FIELDS, "more field")}`)] : [];
+	return [...all.slice(0, MAX_FIELDS).map(([at, old, now]) => altered(at, json(old), json(now))), ...more];
+}
+
+function row({ collection, key, before, after }, mayBeHidden) {
+	const name = `${collection}[${json(key) ?? "?"}]`;
+	if (mayBeHidden && [before, after].includes(undefined)) return altered(name, json(before), json(after), ["was ", "is now "]);
+	const all = fields(before, after, name);
+	return all.length ? all : altered(name);
+}
+
+function entry(change) {
+	const { id, time, cause, to, caller, existed, exists, before, after } = change;
+	// If only one of two states is shown, all its fields would look changed.
+	const isComplete = existed === (before !== undefined) && exists === (after !== undefined);
+	const parts = {
+		command: [shown("span", json(change.command))],
+		reply: [shown("span", json(change.reply))],
+		state: isComplete ? fields(before, after) : [],
+		rows: [
+			...change.collections.map((its) => note(`${its.name}: ${its.before} → ${plural(its.after, "row")}`)),
+			...change.rows.map((its) => row(its, change.missing.length > 0)),
+			change.more_rows > 0 && note(`and ${plural(change.more_rows, "more row")}`),
+		],
+		timers: change.timers.map((its) => altered(its.name || "timeout", date(its.before), date(its.after))),
+		effects: change.effects.map((its) => h("div", h("span.note", `to ${its.target} `), shown("span", json(its.content)))),
+	};
+	return h("li", { key: `${id}` }, [
+		h("div.row", [
+			h("h3", CAUSES[cause] ?? cause, change.method && `: ${change.method}`, to && ` to ${date(to)}`),
+			caller && h("span.note", `by ${caller}`),
+			existed !== exists && sign(exists ? "ok" : "critical", exists ? "agent created" : "agent ended"),
+			h("time", { datetime: time }, `${date(time)} · ${since(time)} ago`),
+		]),
+		h("dl", Object.entries(parts).map(([name, kids]) => kids.some(Boolean) && line(name, kids))),
+		change.missing.map((why) => note(sign("unknown", why))),
+	]);
+}
+
+function changes(names) {
+	const at = `v1/agents/${path(...names)}/history?limit=${PAGE}`;
+	if (paging.at !== at) paging = { at, cursors: [] };
+	const { cursors } = paging;
+	const what = cursors.length ? `${at}&cursor=${path(cursors.at(-1))}` : at;
+	const turn = (label, others, disabled) => button(label, (event) => {
+		event.target.closest("section").scrollIntoView();
+		state.answers.delete(what);
+		paging.cursors = others;
+		state.look();
+		state.draw();
+	}, { disabled });
+	const next = state.answers.get(what)?.next;
+	return [
+		h("div", known(what, (page) => page.earliest ? [
+			h("ol.timeline", page.changes.map(entry)),
+			!next && note(!page.changes.length && !cursors.length && "No change is recorded. ", `The history begins at ${date(page.earliest)}.`),
+		] : [
+			note(`History is off for the type ${names[1]}. To record each change from now on, and keep it for 30 days, run:`),
+			code(ctl(`history keep ${word(names[1])} 30d`)),
+		])),
+		(next || cursors.length > 0) && h("p.row", [
+			turn("Newer", cursors.slice(0, -1), !cursors.length),
+			`Page ${cursors.length + 1}`,
+			turn("Older", [...cursors, next], !next),
+		]),
+	];
+}
+
+export const timeline = (names) => card("History", "", may("admin")
+	? changes(names)
+	: note(`A history holds users' data, so it needs the role admin. You have the role ${state.me.role}. Log in as an admin to see it.`));
