@@ -40,6 +40,7 @@ mod finding;
 mod finding_over_http;
 mod first_steps;
 mod forgotten_versions;
+mod history_over_http;
 mod http_sinks;
 mod joining;
 mod keys;
@@ -58,7 +59,9 @@ mod metrics_over_http;
 mod numbers_over_http;
 #[cfg(unix)]
 mod parked_over_http;
+mod partial_restores;
 mod public_types;
+mod purging;
 mod quota_bytes;
 mod recovery_over_http;
 mod redundancy;
