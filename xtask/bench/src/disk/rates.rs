@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use dist_agent_dev::client::Request;
 use dist_agent_dev::random;
 
 use super::api::{Api, THREADS, command, sum_in_parallel};
@@ -15,16 +16,19 @@ const ACTIVE_AGENTS: u64 = 1_000;
 /// The number of commands in a request. All threads together have 256 commands in flight.
 const BATCH: u64 = 256 / THREADS;
 
-/// Compares the CPU time of counters on the loaded cluster, on an empty one, and on an empty one of the old program.
+/// Compares the CPU time of counters on the loaded cluster, on empty ones without and with a history, and on an empty
+/// one of the old program.
 pub fn counters(run: &mut Run<'_>, loaded: &mut Servers) -> Result<()> {
     let empty = run.start(&run.program, Memory::Limited)?;
+    let recorded = run.start(&run.program, Memory::Limited)?;
+    recorded.api.send(Request::put("/v1/history/counter", br#"{"keep":"1d"}"#))?;
     let old = run.options.disk.old_program.as_ref().map(|old| run.start(old, Memory::Limited)).transpose()?;
     let add = |api: &Api| {
         api.batch(OTHERS, neighbours().map(|number| command("counter", &number.to_string(), r#"{"add":1}"#)))
     };
-    let mut costs: [Rounds; 3] = Default::default();
+    let mut costs: [Rounds; 4] = Default::default();
     for number in 0..=run.options.rounds {
-        for (servers, costs) in [&*loaded, &empty].into_iter().chain(&old).zip(&mut costs) {
+        for (servers, costs) in [&*loaded, &empty, &recorded].into_iter().chain(&old).zip(&mut costs) {
             let (_, cpu_us) = round(servers, run.time(1.0), add)?;
             // The first round creates the counters.
             if number > 0 {
@@ -34,10 +38,11 @@ pub fn counters(run: &mut Run<'_>, loaded: &mut Servers) -> Result<()> {
     }
     for (name, ours) in ["counters-cpu", "counters-empty-cpu"].into_iter().zip(&costs) {
         run.add(match old {
-            Some(_) => Row::against(name, "us", ours, ("the old program", &costs[2]), Some(Target::AtMost(1.1))),
+            Some(_) => Row::against(name, "us", ours, ("the old program", &costs[3]), Some(Target::AtMost(1.1))),
             None => Row::alone(name, "us", ours, None).with_reference("pass --old-program to compare"),
         });
     }
+    run.add(Row::against("history-cpu", "us", &costs[2], ("no history", &costs[1]), Some(Target::AtMost(2.0))));
     Ok(())
 }
 

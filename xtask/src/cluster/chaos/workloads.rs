@@ -8,6 +8,7 @@ mod budgets;
 mod expiry;
 mod large_values;
 mod raffles;
+mod rewinds;
 mod sinks;
 mod streams;
 mod transfers;
@@ -39,13 +40,14 @@ enum Needs {
     ChaosProgram,
 }
 
-const WORKLOADS: [Workload; 12] = [
+const WORKLOADS: [Workload; 13] = [
     Workload { name: "large values", run: large_values::run, needs: Needs::AnyVersion },
     Workload { name: "budgets", run: budgets::run, needs: Needs::NewVersion },
     Workload { name: "expiring keys", run: expiry::run, needs: Needs::NewVersion },
     Workload { name: "watched keys", run: streams::watch_keys, needs: Needs::NewVersion },
     Workload { name: "watched agent", run: streams::watch_agent, needs: Needs::NewVersion },
     Workload { name: "listener", run: streams::listen, needs: Needs::NewVersion },
+    Workload { name: "rewinds", run: rewinds::run, needs: Needs::NewVersion },
     Workload { name: "sinks", run: sinks::run, needs: Needs::NewVersion },
     Workload { name: "raffles", run: raffles::run, needs: Needs::ChaosProgram },
     Workload { name: "transfers", run: transfers::run, needs: Needs::ChaosProgram },
