@@ -17,10 +17,12 @@ mod window;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use dist_agent_api::bodies::{RestoreCounts, RestoreQuery};
 use dist_agent_api::{Code, routes};
+use dist_agent_client::{Request, Waits};
 use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
 use dist_agent_dev::signals;
 use serde_json::json;
@@ -38,7 +40,8 @@ const MAX_NAMED_FAILURES: usize = 1_000;
 
 const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a part can create or destroy money. \
     Everything outside the part keeps what it has sent or received since the backup, and restored timers fire again. \
-    Check the transfers between the part and the rest.";
+    Agents that were created since the backup stay. --replace drops the current pending effects and dead letters of \
+    the replaced agents. Check the transfers between the part and the rest.";
 
 /// The items that cannot be restored, each with the reason.
 #[derive(Debug, Default)]
@@ -171,6 +174,7 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) 
     let not_sent_because = match effects_sent {
         Some(false) if !survey.part.is_whole() => Some("only a part of the backup is restored"),
         Some(false) if !failed.is_empty() => Some("not everything is restored"),
+        Some(false) if replace => Some("the cluster had agents that differ from the backup, or a block was sent twice"),
         Some(false) => Some("the cluster had agents that differ from the backup"),
         None if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         _ => None,
@@ -223,8 +227,19 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
     let mut totals = Totals { moment: survey.moment, ..Totals::default() };
     let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
     let (mut rows, mut has_skipped_keys) = (RowCheck::default(), false);
+    let may_have_changed = AtomicBool::new(false);
     let attempt = |block: &Block| {
-        client.ask(&routes::RESTORE.at(&[]).query(&query).bytes(block.to_bytes())).map(|answer| answer.body)
+        let call = routes::RESTORE.at(&[]).query(&query).bytes(block.to_bytes());
+        // A failed attempt may have replaced changed agents, which a retry then finds as saved. `Client::ask` would
+        // hide that failure by trying the next node.
+        if query.replace && matches!(block, Block::Agents { .. }) && !may_have_changed.load(Ordering::Relaxed) {
+            let once = Request::of(&call).waits(Waits::Never).patience(client.node_timeout).within(client.node_timeout);
+            match client.http.send(&once, || false) {
+                Ok(answer) => return Ok(call.answer(&answer.body)?),
+                Err(_) => may_have_changed.store(true, Ordering::Relaxed),
+            }
+        }
+        client.ask(&call).map(|answer| answer.body)
     };
     let handle = |block: Block, answer: Result<RestoreCounts, CtlError>| {
         let mut answer = match (answer, &block) {
@@ -266,6 +281,7 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
         })?;
         window.finish()
     });
+    totals.changed += u64::from(may_have_changed.into_inner());
     match sent {
         Ok(()) => Ok(totals),
         Err(error) if !may_hold => Err(error),
