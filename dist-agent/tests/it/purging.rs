@@ -12,8 +12,8 @@ use crate::support::{Client, Cluster, NodeProcess, Process, START, program, unti
 
 /// Each marker is this text, followed by a word and a dot. It repeats itself, so compression hides it.
 const MARKER: &str = "secretsecret-";
-/// The shortest `--erase-within`.
-const PERIOD: Duration = Duration::from_secs(60);
+/// A short `--erase-within`: three times as long as a purge that must wait for replies.
+const PERIOD: Duration = Duration::from_secs(120);
 
 fn marker(word: &str) -> String {
     format!("{MARKER}{word}.")
@@ -178,7 +178,7 @@ fn erased_agents_that_were_parked_leave_all_files() {
 #[test]
 #[ignore = "long"]
 fn an_idle_cluster_purges_overwritten_data_in_time() {
-    let cluster = Cluster::start(3, false, &["--erase-within", "1m", "--sleep-after", "500ms"]);
+    let cluster = Cluster::start(3, false, &["--erase-within", "2m", "--sleep-after", "500ms"]);
     cluster.client(0).put_quota("q", "null");
     cluster.client(0).command("register/r", &json!({"set": marker("state")}).to_string()).expect(200);
     cluster.nodes.iter().for_each(|node| until_found(&data_dir(node), &["state"]));
@@ -200,11 +200,12 @@ fn a_restart_keeps_the_schedule_and_health_reports_an_overdue_purge() {
     let client = Client::new(node.client.address);
     client.put_quota("q", "null");
     client.command("register/r", &json!({"set": marker("state")}).to_string()).expect(200);
-    client.command("register/r", r#"{"set": 1}"#).expect(200);
+    let patient = [("X-Timeout-Ms", "3600000")];
+    client.send("POST", "/v1/agents/q/register/r/command", &patient, Some(br#"{"set": 1}"#)).expect(200);
     node.kill();
     assert_eq!(fs::read(&file).unwrap(), first);
 
-    // Pretend that the node was down for eight days. Its purge then waits until the last command has timed out.
+    // Pretend that the node was down for eight days. Its purge then waits 30 s for the last command's timeout.
     fs::write(&file, (u64::from_le_bytes(first.try_into().unwrap()) - 8 * 24 * 3_600_000).to_le_bytes()).unwrap();
     node.start();
     let is_overdue = || client.try_get("/v1/health").map(|health| health.json().to_string().contains("purge_overdue"));
