@@ -24,7 +24,7 @@ pub(super) fn erase(client: &Client, agent: &AgentName, force: bool) -> Result<A
     // The node waits for pending effects, so the first attempt gets all the time. Further rounds would end with a
     // timeout, which would hide the reason.
     client.reach_in_time()?;
-    let request = Request::of(&call).idempotent().waits(Waits::Never).within(client.timeout);
+    let request = Request::of(&call).waits(Waits::Never).within(client.timeout);
     let request = request.patience(client.timeout.min(MAX_NODE_TIMEOUT));
     client.http.send(&request, || false).map_err(|problem| failed(problem, None))?;
     Ok(Answer::message(format!(

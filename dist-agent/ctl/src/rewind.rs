@@ -41,6 +41,8 @@ struct Run<'a> {
     /// A JSON value for each [`Planned`] agent.
     list: SpooledTempFile,
     planned: u64,
+    revived: u64,
+    ended: u64,
     with_effects: u64,
     not_selected: u64,
     skipped: u64,
@@ -60,6 +62,8 @@ pub(super) fn run(client: &Client, args: &RewindArgs, output: Output) -> Result<
         to: args.to.clone(),
         list: SpooledTempFile::new(MAX_PLAN_MEMORY),
         planned: 0,
+        revived: 0,
+        ended: 0,
         with_effects: 0,
         not_selected: 0,
         skipped: 0,
@@ -143,6 +147,8 @@ impl Run<'_> {
         self.status.clear();
         print_item(self.output, plan, || plan_text(plan, effects))?;
         self.planned += 1;
+        self.revived += u64::from(!plan.exists && plan.will_exist);
+        self.ended += u64::from(plan.exists && !plan.will_exist);
         self.last_change = self.last_change.take().max(plan.undone.first().map(|change| change.time.clone()));
         self.list.write_all(json!([plan.key, newest]).to_string().as_bytes()).map_err(list_failed)
     }
@@ -162,6 +168,9 @@ impl Run<'_> {
         let Self { to, args, skipped, .. } = self;
         let given = if *to == args.to { String::new() } else { format!(", given as {:?}", args.to) };
         let mut text = format!("Plan: rewind {} to {to} (UTC{given}), and skip {skipped}.\n", agents(self.planned));
+        if self.revived + self.ended > 0 {
+            text += &format!("This brings back {} that had ended, and ends {}.\n", agents(self.revived), self.ended);
+        }
         if self.not_selected > 0 {
             text += &format!("No matching change needs to be undone in {}.\n", agents(self.not_selected));
         }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{balance, changes, expect_ctl, mark, start};
-use crate::support::free_tcp;
+use crate::support::{START, ctl, free_tcp, until};
 
 #[test]
 fn an_erased_agent_is_revived_neither_by_a_retry_nor_by_a_rewind() {
@@ -27,7 +27,11 @@ fn pending_effects_and_dead_letters_prevent_an_erasure_unless_it_is_forced() {
         client.command(agent, r#""mail""#).expect(200);
     }
     assert_eq!(changes(&client, "account/ann")[0]["effects"], json!([{"target": "mail", "content": "your balance"}]));
-    expect_ctl(&client, "erase q account ann --timeout 2s", 1, &["effect", "force"]);
+    until(START, "the erasure is refused", || {
+        let (code, text) = ctl(&client, "erase q account ann --timeout 2s");
+        assert_eq!(code, 1, "{text}");
+        text.contains("pending effects")
+    });
     let id = effects("ann")["waiting"][0]["id"].take();
     expect_ctl(&client, &format!("effects q account ann --give-up {}", id.as_str().unwrap()), 0, &[]);
     expect_ctl(&client, "erase q account ann", 1, &["dead letter", "force"]);

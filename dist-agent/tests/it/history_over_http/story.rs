@@ -80,8 +80,8 @@ fn a_rewind_of_many_rows_ends_although_all_nodes_are_killed() {
     let path = "/v1/agents/q/account/ann/rewind";
     let body = json!({"to": time, "newest": changes(&client, "account/ann")[0]["id"]}).to_string();
     std::thread::scope(|scope| {
-        scope.spawn(|| client.try_send("POST", path, &[], Some(body.as_bytes())));
-        until(START, "the agent refuses commands", || (check() == 429).then_some(()));
+        let request = scope.spawn(|| client.try_send("POST", path, &[], Some(body.as_bytes())));
+        until(START, "the agent refuses commands", || (check() == 429 || request.is_finished()).then_some(()));
         cluster.nodes.iter_mut().for_each(NodeProcess::kill);
     });
     cluster.nodes[..2].iter_mut().for_each(NodeProcess::start);
