@@ -293,10 +293,10 @@ impl FleetConfigBuilder {
         self.set(|config| Ok(config.with_max_kept_log_bytes(bytes)))
     }
 
-    /// Sets the time within which deleted and overwritten data leaves the node's files: at least 1 min (default 7
+    /// Sets the time within which deleted and overwritten data leaves the node's files: at least 2 min (default 7
     /// days). Three times in this period, the node rewrites its log, and the files of all groups that have changed.
     pub fn erase_within(self, period: Duration) -> Self {
-        let period = at_least("erase_within", period, Duration::from_secs(60), "at least 1 min");
+        let period = at_least("erase_within", period, Duration::from_secs(120), "at least 2 min");
         self.set(|config| Ok(FleetConfig { erase_within: period?, ..config }))
     }
 
@@ -351,7 +351,7 @@ mod tests {
             .sleep_after(None)
             .release_after(second)
             .max_kept_log_bytes(7)
-            .erase_within(60 * second)
+            .erase_within(120 * second)
             .build();
         let expected = FleetConfig {
             group: GroupConfig::default(),
@@ -363,7 +363,7 @@ mod tests {
             sleep_after: None,
             release_after: second,
             max_kept_log_bytes: 7,
-            erase_within: 60 * second,
+            erase_within: 120 * second,
         };
         assert_eq!(built, Ok(expected));
         assert_eq!(FleetConfig::builder().build(), Ok(FleetConfig::default()));

@@ -15,6 +15,9 @@ use crate::status_line::StatusLine;
 /// The pause between two requests for the progress of a purge.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// A purge starts only after the agents of deleted quotas are removed, which may take minutes.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Nodes refuse a longer timeout.
 const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
@@ -24,11 +27,14 @@ pub(super) fn erase(client: &Client, agent: &AgentName, force: bool) -> Result<A
     // The node waits for pending effects, so the first attempt gets all the time. Further rounds would end with a
     // timeout, which would hide the reason.
     client.reach_in_time()?;
+    // This read only serves the warning, so its errors are left to the next request.
+    let is_missing = client.ask(&routes::AGENT.at(&[quota, module, key])).is_ok_and(|agent| !agent.body.active);
     let request = Request::of(&call).waits(Waits::Never).within(client.timeout);
     let request = request.patience(client.timeout.min(MAX_NODE_TIMEOUT));
     client.http.send(&request, || false).map_err(|problem| failed(problem, None))?;
+    let warning = if is_missing { " (it had ended or never existed: check the key)" } else { "" };
     Ok(Answer::message(format!(
-        "{quota}/{module}/{key} is erased; to remove its data from the nodes' files now, run `ctl purge`"
+        "{quota}/{module}/{key} is erased{warning}; to remove its data from the nodes' files now, run `ctl purge`"
     )))
 }
 
@@ -36,7 +42,10 @@ pub(super) fn erase(client: &Client, agent: &AgentName, force: bool) -> Result<A
 pub(super) fn purge(client: &Client) -> Result<Answer, CtlError> {
     client.reach_in_time()?;
     let ask = |since| client.ask_with_retries(&routes::PURGE.at(&[]).json(&Purge { since }));
-    let (mut report, mut status) = (ask(None)?, StatusLine::new());
+    let start = routes::PURGE.at(&[]).json(&Purge::default());
+    let request = Request::of(&start).idempotent().waits(Waits::Never).within(START_TIMEOUT).patience(START_TIMEOUT);
+    let started = client.http.send(&request, || false).map_err(|problem| failed(problem, None))?;
+    let (mut report, mut status) = (start.answer(&started.body)?, StatusLine::new());
     while !report.running.is_empty() {
         if status.is_due() {
             status.draw(&format!("waiting for {}", report.running.join(", ")));

@@ -19,7 +19,7 @@ pub(super) fn keep(client: &Client, module: &str, keep: &str) -> Result<Answer, 
     let module = if module == ALL_MODULES { "each module without a setting of its own" } else { module };
     Ok(Answer::message(match keep {
         OFF => format!("the history of {module} is switched off, and its changes are being deleted"),
-        _ => format!("the history of {module} keeps each change for {keep}"),
+        _ => format!("the history of {module} keeps each change for {keep}, and deletes older ones"),
     }))
 }
 

@@ -274,7 +274,11 @@ fn plan_text(plan: &RewindPlan, effects: Option<String>) -> String {
 fn undo_command(RewindArgs { quota, module, key, .. }: &RewindArgs, time: &str) -> String {
     let is_plain = |key: &str| key.chars().all(|character| character.is_alphanumeric() || "_-.@/:".contains(character));
     let Some(key) = key else { return format!("ctl rewind {quota} {module} --to {time} --cause rewind") };
-    let word = if is_plain(key) { key.clone() } else { format!("'{}'", escape_controls(key).replace('\'', r"'\''")) };
+    let word = match key {
+        _ if is_plain(key) => key.clone(),
+        _ if escape_controls(key) == key.as_str() => format!("'{}'", key.replace('\'', r"'\''")),
+        _ => format!("$'{}'", key.as_bytes().escape_ascii()),
+    };
     match key.starts_with('-') {
         true => format!("ctl rewind --to {time} -- {quota} {module} {word}"),
         false => format!("ctl rewind {quota} {module} {word} --to {time}"),

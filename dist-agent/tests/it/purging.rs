@@ -213,3 +213,22 @@ fn a_restart_keeps_the_schedule_and_health_reports_an_overdue_purge() {
     until(PERIOD, "the purge ends", || is_overdue() == Some(false));
     is_clean(node).unwrap();
 }
+
+#[test]
+#[ignore = "long"]
+fn a_purge_covers_a_deleted_quota_and_a_history_that_was_switched_off() {
+    let cluster = Cluster::start(1, false, &[]);
+    let client = cluster.client(0);
+    client.put_quota("q", "null");
+    client.put("/v1/history/*", r#"{"keep": "1d"}"#).expect(204);
+    write_markers(client);
+    client.command("counter/c", r#"{"add": 1}"#).expect(200);
+    client.command(&format!("counter/{}", marker("ended")), r#"{"add": 1}"#).expect(200);
+    client.delete(&format!("/v1/agents/q/counter/{}", marker("ended"))).expect(204);
+    until_found(&data_dir(&cluster.nodes[0]), &["history", "receipt", "ended"]);
+    client.put("/v1/history/counter", r#"{"keep": "off"}"#).expect(204);
+    assert!(client.delete("/v1/quotas/q").status < 300);
+    let (code, text) = purge(client);
+    assert_eq!(code, 0, "{text}");
+    is_clean(&cluster.nodes[0]).unwrap();
+}

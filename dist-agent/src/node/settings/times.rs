@@ -49,7 +49,7 @@ mod tests {
         assert_eq!(sleep_after("never"), Ok(SleepAfter(None)));
         assert_eq!(sleep_after("1s"), Ok(SleepAfter(Some(Duration::from_secs(1)))));
         assert!(sleep_after("1ms").unwrap_err().contains("100 ms"));
-        assert!(erase_within("59s").unwrap_err().contains("at least 1 min"));
+        assert!(erase_within("119s").unwrap_err().contains("at least 2 min"));
         assert!(tick_interval("0s").is_err());
         assert_eq!((stop_delay("0s"), stop_delay("1h")), (Ok(Duration::ZERO), Ok(MAX_STOP_DELAY)));
         assert!(stop_delay("61m").unwrap_err().contains("at most 1h"));

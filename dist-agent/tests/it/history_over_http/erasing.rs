@@ -14,6 +14,7 @@ fn an_erased_agent_is_revived_neither_by_a_retry_nor_by_a_rewind() {
     for _ in 0..2 {
         expect_ctl(&client, "erase q account ann", 0, &["is erased"]);
     }
+    expect_ctl(&client, "erase q account typo", 0, &["check the key"]);
     expect_ctl(&client, deposit, 1, &["its reply is lost"]);
     expect_ctl(&client, &format!("rewind q account --to {time} --yes"), 0, &["Nothing was changed"]);
     assert_eq!((balance(&client, "ann"), changes(&client, "account/ann")), (Value::Null, json!([])));

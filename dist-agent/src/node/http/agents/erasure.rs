@@ -33,6 +33,9 @@ pub(in crate::node::http) async fn purge(
 ) -> Result<Answer<Purged>, ApiError> {
     let (serving, body) = (shared.serving()?, options.json(body).await?);
     let Purge { since } = if body.is_empty() { Purge::default() } else { from_json(&body)? };
+    if since.is_none() {
+        serving.agents.quotas().await_deletions(options.timeout()).await?;
+    }
     let report = serving.fleet().purge(since.as_deref().map(time).transpose()?, options.timeout()).await;
     let PurgeReport { since, done, running, down, failed, .. } =
         report.map_err(|error| ApiError::new(Code::NotReady, error.to_string()))?;
