@@ -8,7 +8,7 @@ use super::run::Run;
 use crate::cluster::{client::Request, counting::QUOTA};
 
 const REWINDS_PER_LIST: u64 = 20;
-const LISTS_PER_PURGE: u64 = 20;
+const LISTS_PER_PURGE: u64 = 2;
 
 pub fn run(run: &Run<'_>) -> Result<String> {
     let ask = |request: Request<'_>| -> Result<Value> { Ok(serde_json::from_slice(&run.send(&request)?)?) };
@@ -18,7 +18,7 @@ pub fn run(run: &Run<'_>) -> Result<String> {
         let list = format!("list/rewound-{}", rewinds / REWINDS_PER_LIST);
         let path = |action: &str| format!("/v1/agents/{QUOTA}/{list}/{action}");
         let items = || ask(Request::query(path("query"), br#"{"oldest": {}}"#)).map(|mut body| body["answer"].take());
-        let newest = || ask(Request::get(path("history?limit=1"))).map(|mut body| body["changes"][0].take());
+        let newest = || ask(Request::get(path("history?limit=1"))).map(|body| body["changes"][0].clone());
 
         let number = run.command(&list, &json!({"append": {"value": rewinds}}))?;
         let (expected, good) = (items()?, newest()?);
