@@ -1,6 +1,6 @@
-//! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/metrics.md#transport
+//! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/metrics.md#transport
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#transport
-//! [Security]: https://github.com/dist-agent/dist-agent/blob/main/docs/security.md
+//! [Security]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md
 #![doc = include_str!("../README.md")]
 
 #[cfg(any(test, fuzzing))]

@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus. They expect the scrape job `dist-agent`, as shown in docs/metrics.md. The latency
+# Alerting rules for Prometheus. They expect the scrape job `dist-agent`, as shown in docs/reference/metrics.md. The latency
 # thresholds assume data centre disks.
 groups:
   - name: dist-agent

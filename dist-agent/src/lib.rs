@@ -1,13 +1,13 @@
-//! [Writing agents]: https://github.com/dist-agent/dist-agent/blob/main/docs/agents.md
-//! [HTTP interface]: https://github.com/dist-agent/dist-agent/blob/main/docs/http.md
-//! [Flags and settings]: https://github.com/dist-agent/dist-agent/blob/main/docs/settings.md
-//! [console]: https://github.com/dist-agent/dist-agent/blob/main/docs/commands.md#dev
-//! [web page]: https://github.com/dist-agent/dist-agent/blob/main/docs/operations.md#watch-a-cluster
-//! [Operating a cluster]: https://github.com/dist-agent/dist-agent/blob/main/docs/operations.md
-//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/guarantees.md
+//! [Writing agents]: https://github.com/dist-agent/dist-agent/blob/main/docs/build/agents.md
+//! [HTTP interface]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/http.md
+//! [Flags and settings]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/settings.md
+//! [console]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/commands.md#dev
+//! [web page]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/operations.md#watch-a-cluster
+//! [Operating a cluster]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/operations.md
+//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 //! [live worker]: https://github.com/dist-agent/dist-agent/blob/main/raft-fleet/workers/README.md
-//! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/limits.md
-//! [certificates]: https://github.com/dist-agent/dist-agent/blob/main/docs/security.md#certificates-of-nodes
+//! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md
+//! [certificates]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md#certificates-of-nodes
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -106,15 +106,15 @@ pub use serde;
 /// Runs the examples in the repository's README and in the manual as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
-#[doc = include_str!("../../docs/agents.md")]
-#[doc = include_str!("../../docs/collections.md")]
-#[doc = include_str!("../../docs/versions.md")]
-#[doc = include_str!("../../docs/trait.md")]
-#[doc = include_str!("../../docs/push.md")]
-#[doc = include_str!("../../docs/finding.md")]
+#[doc = include_str!("../../docs/build/agents.md")]
+#[doc = include_str!("../../docs/build/collections.md")]
+#[doc = include_str!("../../docs/build/versions.md")]
+#[doc = include_str!("../../docs/reference/trait.md")]
+#[doc = include_str!("../../docs/build/push.md")]
+#[doc = include_str!("../../docs/build/finding.md")]
 struct RepositoryPages;
 
-/// Runs the examples in `docs/own-server.md` as doctests.
+/// Runs the examples in `docs/build/own-server.md` as doctests.
 #[cfg(all(doctest, feature = "node"))]
-#[doc = include_str!("../../docs/own-server.md")]
+#[doc = include_str!("../../docs/build/own-server.md")]
 struct OwnServerPage;

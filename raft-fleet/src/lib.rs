@@ -1,6 +1,6 @@
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#many-groups
-//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/guarantees.md
-//! [Formats]: https://github.com/dist-agent/dist-agent/blob/main/docs/formats.md
+//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
+//! [Formats]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
 #![doc = include_str!("../README.md")]
 
 mod former_names;

@@ -1,8 +1,8 @@
-//! [Shards]: https://github.com/dist-agent/dist-agent/blob/main/docs/sharding.md#how-a-shard-splits
-//! [Policy]: https://github.com/dist-agent/dist-agent/blob/main/docs/sharding.md#policy
-//! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/limits.md#keyspaces
+//! [Shards]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#how-a-shard-splits
+//! [Policy]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#policy
+//! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md#keyspaces
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#keyspaces
-//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/guarantees.md
+//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 #![doc = include_str!("../README.md")]
 
 mod former_names;

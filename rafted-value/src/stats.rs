@@ -1,5 +1,5 @@
 //! The names of this crate's metrics, which are reported through the [`metrics`](https://docs.rs/metrics) facade;
-//! docs/metrics.md describes them. The metrics of groups have the label `type`, which names the type of the group's
+//! docs/reference/metrics.md describes them. The metrics of groups have the label `type`, which names the type of the group's
 //! value. They have no label for the group's name, because groups are created and removed all the time. The metrics of
 //! the write-ahead log are summed over all logs in the process.
 

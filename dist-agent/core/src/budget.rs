@@ -35,7 +35,7 @@
 //! # }
 //! ```
 //!
-//! [Budgets]: https://github.com/dist-agent/dist-agent/blob/main/docs/budgets.md
+//! [Budgets]: https://github.com/dist-agent/dist-agent/blob/main/docs/build/budgets.md
 
 mod handle;
 mod state;

@@ -30,7 +30,7 @@ const PAGE: u32 = 1_000;
 /// Stores the states of live workers in agents. When a state is saved, it is durable on a majority of nodes.
 ///
 /// The store works only when every node runs a program that includes it. If an
-/// [upgrade](https://github.com/dist-agent/dist-agent/blob/main/docs/upgrades.md) adds the store, that upgrade must
+/// [upgrade](https://github.com/dist-agent/dist-agent/blob/main/docs/operate/upgrades.md) adds the store, that upgrade must
 /// also not be on hold (`ctl upgrade hold`). Until both conditions are met, workers do not start, and registering a
 /// worker's name fails with [`StartFailed`](fleet_workers::NameError::StartFailed).
 ///

@@ -1,5 +1,5 @@
 //! An assistant: each agent is one session with a language model. It remembers the conversation (the *talk*), calls the
-//! model and a tool, and waits up to a week for a person's approval. `docs/assistant.md` explains it.
+//! model and a tool, and waits up to a week for a person's approval. `dist-agent/examples/assistant/README.md` explains it.
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example assistant -- dev

@@ -1,4 +1,4 @@
-//! A chat for browsers, with rooms and private messages. `docs/chat.md` explains it.
+//! A chat for browsers, with rooms and private messages. `dist-agent/examples/chat/README.md` explains it.
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example chat -- dev

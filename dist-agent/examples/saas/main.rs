@@ -1,5 +1,5 @@
 //! A chat service with a language model. Users sign up with a unique address, have credits and any number of chats, and
-//! get mails on a schedule. The example has no login: `docs/chat.md` explains how to add one.
+//! get mails on a schedule. The example has no login: `dist-agent/examples/chat/README.md` explains how to add one.
 //!
 //! ```text
 //! cargo run -p dist-agent --features node --example saas -- dev

@@ -28,7 +28,7 @@ use crate::versions::Block;
 /// The option `tells = TYPE` sets the type of the messages for listeners. The option `version = N` belongs to the trait
 /// `Upgrade`. For a struct `Room`, the macro adds `RoomHandle`, `RoomCommand` and `RoomQuery` to the module, and
 /// imports `Room` next to it. See
-/// [Writing agents](https://github.com/dist-agent/dist-agent/blob/main/docs/agents.md).
+/// [Writing agents](https://github.com/dist-agent/dist-agent/blob/main/docs/build/agents.md).
 #[proc_macro_attribute]
 pub fn agent(options: proc_macro::TokenStream, module: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let expanded = syn::parse(options).and_then(|options| agent::expand(options, syn::parse(module)?));

@@ -114,7 +114,7 @@ impl NodeBuilder {
     ///
     /// The node reserves the paths `/`, `/healthz`, `/readyz`, `/metrics`, `/dashboard/…` and `/v1/…`. If you add a
     /// route with such a path, the node stops with an error that names the route.
-    /// [Your own server](https://github.com/dist-agent/dist-agent/blob/main/docs/own-server.md) has all rules.
+    /// [Your own server](https://github.com/dist-agent/dist-agent/blob/main/docs/build/own-server.md) has all rules.
     ///
     /// ```no_run
     /// use dist_agent::axum::{Router, extract::State, routing::get};

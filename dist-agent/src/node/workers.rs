@@ -39,7 +39,7 @@ impl NodeHandle {
 impl NodeBuilder {
     /// Runs live workers on the node, in addition to its agents. `begin` starts the workers and returns them. Each node
     /// calls it as soon as the node serves requests. The node waits for `begin` to return before it becomes
-    /// [ready](https://github.com/dist-agent/dist-agent/blob/main/docs/http-admin.md#health-and-metrics). If `begin`
+    /// [ready](https://github.com/dist-agent/dist-agent/blob/main/docs/reference/http-admin.md#health-and-metrics). If `begin`
     /// returns an error, the node stops with that error. `GET /v1/workers` and `ctl workers` list the workers of all
     /// nodes.
     ///

@@ -1,4 +1,4 @@
-//! Tests the steps that `docs/guarantees.md` gives for fixing handlers while they still run on every replica.
+//! Tests the steps that `docs/reference/guarantees.md` gives for fixing handlers while they still run on every replica.
 
 use std::time::Duration;
 

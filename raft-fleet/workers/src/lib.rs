@@ -1,5 +1,5 @@
 //! [dist-agent]: https://github.com/dist-agent/dist-agent/blob/main/dist-agent/README.md#live-workers
-//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/guarantees.md
+//! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#live-workers
 //! [`raft_fleet::Fleet`]: https://docs.rs/raft-fleet/latest/raft_fleet/struct.Fleet.html
 //! [`StateStore`]: https://docs.rs/fleet-workers/latest/fleet_workers/saving/trait.StateStore.html

@@ -17,7 +17,7 @@ from test_sinks import get, is_listening, needs_nodes, running_alone, until
 @contextlib.contextmanager
 def nginx(folder: Path, node: Node) -> Iterator[str]:
     """Runs nginx in front of the node. Yields the node's URL behind the proxy."""
-    block = (MANUAL / "security.md").read_text().split("```nginx\n")[1].split("```")[0]
+    block = (MANUAL / "operate/security.md").read_text().split("```nginx\n")[1].split("```")[0]
     assert "http://10.0.0.1:8101" in block
     port = free_port()
     server = f"server {{ listen 127.0.0.1:{port}; {block.replace('http://10.0.0.1:8101', node.address)} }}"

@@ -41,7 +41,7 @@ def recipes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
             with Client(node.address, timeout=TIMEOUT) as cluster:
                 names = SimpleNamespace(cluster=cluster, mails=sink.asked, call_the_model=lambda cost: ("hi", cost))
                 names.stream_the_model = lambda cost: (("hi", count + 1) for count in range(cost))
-                page = (MANUAL / "budgets.md").read_text()
+                page = (MANUAL / "build/budgets.md").read_text()
                 exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), vars(names))
                 yield names
         finally:

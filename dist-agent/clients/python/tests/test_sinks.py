@@ -137,7 +137,7 @@ class Example:
 def test_the_manual_shows_the_examples() -> None:
     for name in ("flask_sink.py", "express_sink.mjs"):
         code = (EXAMPLES / name).read_text()
-        assert f"\n{code}```" in (MANUAL / "sinks.md").read_text()
+        assert f"\n{code}```" in (MANUAL / "build/sinks.md").read_text()
         assert len(code.splitlines()) <= 10
 
 

@@ -40,7 +40,7 @@ pub fn read<A: Agent>(state: StoredState<'_>) -> Result<A, HandlerError> {
         return Err(HandlerError::OtherFormat(format!(
             "its state has version {version} of module {:?}, but this program has different types for that version: \
              start the program that wrote the state, or write `#[since({})]` before each new field and variant, as in \
-             docs/versions.md{cause}",
+             docs/build/versions.md{cause}",
             A::MODULE,
             version.saturating_add(1)
         )));

@@ -198,7 +198,7 @@ fn other_advice(next: u32) -> String {
 fn advice_for_methods(next: u32) -> String {
     format!(
         "Change it back, and add a field or method with `#[since({next})]`; `#[internal]` hides an old method. Or convert \
-         the data with `version = {next}` and `impl Upgrade`, as in docs/versions.md"
+         the data with `version = {next}` and `impl Upgrade`, as in docs/build/versions.md"
     )
 }
 

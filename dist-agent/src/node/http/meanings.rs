@@ -1,6 +1,6 @@
-//! The help texts of the metrics. A test checks that docs/metrics.md has the same texts.
+//! The help texts of the metrics. A test checks that docs/reference/metrics.md has the same texts.
 
-/// The name and help text of each metric of a node, in the order of docs/metrics.md.
+/// The name and help text of each metric of a node, in the order of docs/reference/metrics.md.
 const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
@@ -12,7 +12,7 @@ const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_activations_total", "agents created by commands sent through this node"),
     (
         "dist_agent_handlers_on_replicas_total",
-        "handler calls that ran on all replicas, not only on the leader; such handlers must be pure (docs/upgrades.md)",
+        "handler calls that ran on all replicas, not only on the leader; such handlers must be pure (docs/operate/upgrades.md)",
     ),
     ("dist_agent_stuck_effects", "agents with effects undeliverable for 30 s, in the shards that this node leads"),
     ("dist_agent_dead_letters_total", "effects that have failed permanently, counted on the node that tried them"),
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_help_texts() {
-        let page = include_str!("../../../../docs/metrics.md");
+        let page = include_str!("../../../../docs/reference/metrics.md");
         let rows = page.lines().filter_map(|line| {
             let mut cells = line.strip_prefix("| `")?.strip_suffix('|')?.split('|');
             let (name, kind) = (cells.next()?.trim().strip_suffix('`')?, cells.next()?.trim());

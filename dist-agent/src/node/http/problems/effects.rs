@@ -25,7 +25,7 @@ fn near_limit(node: &str, is_state: bool, agents: &[NearLimit]) -> Option<Proble
         true => (
             "state_near_limit",
             "state",
-            "Move data that grows into collections (List, Map, or the module list): see docs/collections.md",
+            "Move data that grows into collections (List, Map, or the module list): see docs/build/collections.md",
         ),
         false => ("collections_near_limit", "collections", "Remove old rows, or raise Agent::MAX_COLLECTION_BYTES"),
     };
