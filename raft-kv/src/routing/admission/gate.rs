@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::fair_queue::FairQueue;
 use super::overload::Overload;
-use super::pace::{Mark, Pace};
+use super::pace::{Mark, Pace, Speed};
 use crate::hash::KeyHash;
 use crate::routing::request::TimeLimit;
 
@@ -228,7 +228,8 @@ impl Gate {
     /// Estimates the wait in the queue, assuming that the commands ahead are as large as this one.
     fn expected_wait(&self, party: &str, demand: Demand) -> Duration {
         let units = self.waiting.ahead_of(party) as f64 * f64::from(demand.units);
-        let seconds = self.pace.speed().map_or(0.0, |speed| units / speed.units_per_second.max(1.0));
-        Duration::from_secs_f64(seconds)
+        // Callers that give up early measure a rate of zero, but have only seen that the shard was briefly silent.
+        let rate = |speed: Speed| speed.units_per_second.max(speed.reply_time.as_secs_f64().recip()).max(1.0);
+        Duration::from_secs_f64(self.pace.speed().map_or(0.0, |speed| units / rate(speed)))
     }
 }

@@ -210,3 +210,12 @@ async fn the_end_of_a_slow_batch_does_not_make_a_shard_seem_far_away() {
         batch.into_iter().for_each(|permit| permit.finish(End::Answered));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_give_up_during_an_election_do_not_shut_out_patient_ones() {
+    let shard = Shard::new(10_000, ms(1));
+    shard.work(2 * SECOND);
+    let _impatient = shard.offer(2_000, 1, ms(20)).await;
+    let patient = join_all((0..64).map(|_| shard.send("a", SMALL, 60 * SECOND))).await;
+    assert!(patient.iter().all(|sent| matches!(sent, Ok((Outcome::Done, _)))), "{patient:?}");
+}
