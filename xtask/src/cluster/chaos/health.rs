@@ -48,16 +48,15 @@ pub fn settle(client: &Client, members: &[String], groups: usize) -> Result<Dura
 /// repeated if the assignments have changed meanwhile. The last attempt has no such excuse.
 pub fn watch_for_elections(client: &Client, members: &[String]) -> Result<Calm> {
     for attempt in 1..=CALM_TRIES {
-        let first = views(client, members)?;
-        let before = terms(&first);
-        let (waited, late) = with_scheduling_delay(|| wait(CALM));
+        let ((first, waited, last), late) =
+            with_scheduling_delay(|| (views(client, members), wait(CALM), views(client, members)));
         waited?;
-        let last = views(client, members);
+        let before = first.as_deref().map(terms).unwrap_or_default();
         let mut groups = before.len();
         if late >= OVERLOAD_DELAY {
             println!("          the machine is overloaded: a thread waited {late:?} for a core");
         } else {
-            let last = last?;
+            let (first, last) = (first?, last?);
             let after = terms(&last);
             let risen = after.iter().filter(|(name, term)| before.get(*name) != Some(term));
             let risen: Vec<_> = risen.map(|(name, term)| format!("{name} (now in term {term})")).collect();
