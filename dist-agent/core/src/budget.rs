@@ -39,6 +39,8 @@
 
 mod handle;
 mod state;
+#[cfg(feature = "node")]
+mod description;
 mod holds;
 mod account;
 mod notices;

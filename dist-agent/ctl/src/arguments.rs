@@ -60,6 +60,13 @@ pub enum Output {
     Json,
 }
 
+/// The language of generated types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Language {
+    Typescript,
+    Python,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(crate) enum CtlCommand {
     /// Shows whether the cluster serves requests, and whether it is safe to stop a node now. Also lists problems, and
@@ -105,6 +112,14 @@ pub(crate) enum CtlCommand {
     Methods {
         /// The module (agent type) whose methods to list. The default is all modules
         module: Option<String>,
+    },
+    /// Prints a source file with a typed class for each module, for the TypeScript or the Python client
+    Types {
+        /// The language of the file
+        language: Language,
+        /// The modules (agent types) to include. The default is all modules that describe their methods
+        #[arg(value_name = "MODULE")]
+        modules: Vec<String>,
     },
     /// Lists dead letters (effects that have failed permanently), sends them again, or drops them
     DeadLetters(DeadLetterArgs),

@@ -2,6 +2,7 @@
 
 mod agent_requests;
 mod inspecting;
+mod types;
 mod history;
 mod rewind;
 mod changes;
@@ -220,6 +221,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Show(agent) => inspecting::show(client, agent),
         CtlCommand::Rows(rows) => return inspecting::rows(client, rows, args.output).map(|()| None),
         CtlCommand::Methods { module } => inspecting::methods(client, module.as_deref()),
+        CtlCommand::Types { language, modules } => types::run(client, *language, modules),
         CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
         CtlCommand::Effects(args) => effects::waiting(client, args),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),

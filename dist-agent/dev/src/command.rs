@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 31] = [
+pub const CTL_NAMES: [&str; 32] = [
     "command",
     "load",
     "query",
@@ -35,6 +35,7 @@ pub const CTL_NAMES: [&str; 31] = [
     "show",
     "rows",
     "methods",
+    "types",
     "dead-letters",
     "effects",
     "end",
@@ -97,7 +98,8 @@ Keys and shards:
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
   agents, backup, dead-letters, delete, effects, end, erase, events, get, groups, history, keyspace, listen, load,
-  purge, query-all, quota, recover, restore, rewind, rows, show, top, upgrade, wait-safe, watch, watch-keys, workers
+  purge, query-all, quota, recover, restore, rewind, rows, show, top, types, upgrade, wait-safe, watch, watch-keys,
+  workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

@@ -3,11 +3,14 @@
 pub(crate) mod changes;
 pub(crate) mod codec;
 pub(crate) mod methods;
-mod command_names;
+pub(crate) mod command_names;
 mod losses;
 #[cfg(test)]
 mod random_versions;
 
+use std::borrow::Cow;
+
+use dist_agent_core::generated::schemars::{JsonSchema, Schema, SchemaGenerator};
 use rafted_value::rkyv;
 use serde::de::{Deserialize, Deserializer, Error as _};
 use serde::ser::{Serialize, Serializer};
@@ -122,6 +125,20 @@ impl Serialize for Json {
             Self::Array(values) => serializer.collect_seq(values),
             Self::Object(members) => serializer.collect_map(members.iter().map(|(name, value)| (name, value))),
         }
+    }
+}
+
+impl JsonSchema for Json {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        "Json".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        true.into()
     }
 }
 

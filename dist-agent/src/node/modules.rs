@@ -10,13 +10,16 @@ mod topic;
 
 use dist_agent_core::agent::timers::OnTick;
 use dist_agent_core::agent::{Agent, Outcome};
+use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
+use dist_agent_core::methods::description::Description;
 
 pub(crate) use self::list::JsonList;
 pub(crate) use self::schedule::Schedule;
 pub(crate) use self::timer::SinkTimer;
 pub use self::topic::{Published, Topic, TopicCommand, TopicQuery};
 pub use crate::node::json::Json;
+use crate::node::json::methods::{command, described, query};
 pub use dist_agent_core::budget::Budget;
 
 /// Each lease is an agent. If a lease is free and gets no command for this many ticks, that agent is removed. With
@@ -27,11 +30,13 @@ crate::messages! {
     /// The state of the module `counter`: a number.
     pub struct Counter { value: i64 }
     /// Commands of a [`Counter`].
+    #[derive(JsonSchema)]
     pub enum CounterCommand {
         /// Adds to the number, saturating at the bounds of `i64`. The reply is the new value.
-        Add(i64),
+        Add(#[schemars(example = 1)] i64),
     }
     /// The query of a [`Counter`] and of a [`Register`].
+    #[derive(JsonSchema)]
     pub enum Get {
         /// Reads the value.
         Get,
@@ -40,6 +45,7 @@ crate::messages! {
     /// The state of the module `register`: any JSON value.
     pub struct Register { value: Json }
     /// Commands of a [`Register`].
+    #[derive(JsonSchema)]
     pub enum RegisterCommand {
         /// Sets the value. The reply is the previous value, or null.
         Set(Json),
@@ -53,11 +59,13 @@ crate::messages! {
     /// The state of the module `log`: a list of JSON values.
     pub struct Log { entries: Vec<Json> }
     /// Commands of a [`Log`].
+    #[derive(JsonSchema)]
     pub enum LogCommand {
         /// Appends a value. The reply is the number of values.
         Append(Json),
     }
     /// Queries of a [`Log`].
+    #[derive(JsonSchema)]
     pub enum LogQuery {
         /// Reads the values from the given index to the end. The first value has index 0.
         From(u64),
@@ -66,6 +74,7 @@ crate::messages! {
     /// The state of the module `lease`: a lock that one owner holds for a limited time.
     pub struct Lease { owner: Option<Json> }
     /// Commands of a [`Lease`].
+    #[derive(JsonSchema)]
     pub enum LeaseCommand {
         /// Acquires the lease if it is free, or renews it if the same owner holds it. The reply is whether that
         /// succeeded.
@@ -74,18 +83,22 @@ crate::messages! {
         Release(Release),
     }
     /// The arguments of [`LeaseCommand::Acquire`].
+    #[derive(JsonSchema)]
     pub struct Acquire {
         /// Any JSON value that identifies the owner.
         pub owner: Json,
         /// The number of ticks for which the lease is held, at least 1.
+        #[schemars(example = 10)]
         pub ticks: u64,
     }
     /// The argument of [`LeaseCommand::Release`].
+    #[derive(JsonSchema)]
     pub struct Release {
         /// Any JSON value that identifies the owner.
         pub owner: Json,
     }
     /// Queries of a [`Lease`].
+    #[derive(JsonSchema)]
     pub enum LeaseQuery {
         /// Reads the owner of the lease; null if it is free.
         Owner,
@@ -114,6 +127,7 @@ crate::messages! {
         pub note: Json,
     }
     /// Queries of a [`Timer`].
+    #[derive(JsonSchema)]
     pub enum TimerQuery {
         /// Reads the notes that have fired, oldest first.
         Fired,
@@ -128,6 +142,8 @@ crate::messages! {
 
 impl Agent for Counter {
     const MODULE: &'static str = "counter";
+    const METHODS_DESCRIBED: Option<&'static Description> =
+        Some(&described::<CounterCommand, Get>(&[command::<i64>("add"), query::<i64>("get")]));
     type Command = CounterCommand;
     type Reply = i64;
     type Query = Get;
@@ -146,6 +162,12 @@ impl Agent for Counter {
 
 impl Agent for Register {
     const MODULE: &'static str = "register";
+    const METHODS_DESCRIBED: Option<&'static Description> = Some(&described::<RegisterCommand, Get>(&[
+        command::<Json>("set"),
+        command::<bool>("cas"),
+        command::<()>("clear"),
+        query::<Json>("get"),
+    ]));
     type Command = RegisterCommand;
     type Reply = Json;
     type Query = Get;
@@ -168,6 +190,8 @@ impl Agent for Register {
 
 impl Agent for Log {
     const MODULE: &'static str = "log";
+    const METHODS_DESCRIBED: Option<&'static Description> =
+        Some(&described::<LogCommand, LogQuery>(&[command::<u64>("append"), query::<Vec<Json>>("from")]));
     type Command = LogCommand;
     type Reply = u64;
     type Query = LogQuery;
@@ -189,6 +213,11 @@ impl Agent for Log {
 
 impl Agent for Lease {
     const MODULE: &'static str = "lease";
+    const METHODS_DESCRIBED: Option<&'static Description> = Some(&described::<LeaseCommand, LeaseQuery>(&[
+        command::<bool>("acquire"),
+        command::<bool>("release"),
+        query::<Json>("owner"),
+    ]));
     type Command = LeaseCommand;
     type Reply = bool;
     type Query = LeaseQuery;

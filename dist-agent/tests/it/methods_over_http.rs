@@ -185,7 +185,8 @@ fn openapi_has_the_types_and_comments_of_methods() {
     assert_eq!(request["description"], "Sells pieces of an item, and returns how many are left.");
     assert_eq!(request["properties"]["sell"]["properties"]["item"]["type"], "string");
     assert_eq!(of_sell(&post["responses"]["200"], "/properties/reply/anyOf")["type"], "integer");
-    assert!(of_sell(&post["responses"]["409"], "/properties/refusal/anyOf").to_string().contains("too_few"));
+    let refusal = of_sell(&post["responses"]["409"], "/properties/refusal/anyOf");
+    assert!(openapi.pointer(&refusal["$ref"].as_str().unwrap()[1..]).unwrap().to_string().contains("too_few"));
 }
 
 #[test]

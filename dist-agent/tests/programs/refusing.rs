@@ -1,4 +1,7 @@
-//! A node for the tests of HTTP clients. Its module has a constructor, and commands and queries that refuse.
+//! A node for the tests of HTTP clients. Its shop has a constructor, and commands and queries that refuse.
+
+#[path = "refusing/odd.rs"]
+mod odd;
 
 #[dist_agent::agent("shop")]
 mod shop {
@@ -46,5 +49,5 @@ mod shop {
 }
 
 fn main() -> std::process::ExitCode {
-    dist_agent::Node::builder().agent::<shop::Shop>().main()
+    dist_agent::Node::builder().agent::<shop::Shop>().agent::<odd::Odd>().main()
 }

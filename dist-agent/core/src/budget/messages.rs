@@ -55,6 +55,7 @@ crate::messages! {
     /// A kind of time window.
     #[derive(Copy, Eq)]
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum Window {
         /// The first use opens a window, and all units come back when it ends.
         Fixed,
@@ -63,6 +64,7 @@ crate::messages! {
     /// When all units of a limit come back, in UTC.
     #[derive(Copy, Eq)]
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum Resets {
         /// At each full hour.
         Hourly,
@@ -80,6 +82,7 @@ crate::messages! {
     /// limits, or charged.
     #[derive(Copy, Eq, Default)]
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum AtEnd {
         /// The units are free again.
         #[default]
@@ -150,6 +153,7 @@ crate::messages! {
 
     /// The arguments of [`BudgetCommand::Settle`].
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct Settle {
         /// The name of the hold, if the units were reserved.
         pub hold: Option<String>,
@@ -162,6 +166,7 @@ crate::messages! {
     /// The reply to a [`BudgetCommand`]. `left` has an entry for each limit that is named in the command, or in the
     /// command's hold. After `Drop`, it is empty.
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum BudgetReply {
         /// The command `Set`, `Add` or `Drop` has succeeded.
         Changed {
@@ -214,6 +219,7 @@ crate::messages! {
 
     /// A query of a budget.
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum BudgetQuery {
         /// Reads how many units of each limit are used, held and left.
         Usage,
@@ -253,6 +259,7 @@ crate::messages! {
 
     /// Up to 1,000 open holds.
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct HoldPage {
         /// The holds, sorted by name.
         pub holds: Vec<OpenHold>,
@@ -262,6 +269,7 @@ crate::messages! {
 
     /// A hold that has not ended.
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct OpenHold {
         /// The name of the hold.
         pub hold: String,

@@ -50,6 +50,9 @@ impl Agent for WideBudget {
     const MODULE: &'static str = "budget";
     const FORMS: u32 = BUDGET_FORMS;
     const NEWEST_VERSION_FORMS: u32 = WIDE_BUDGET_FORMS;
+    #[cfg(feature = "node")]
+    const METHODS_DESCRIBED: Option<&'static crate::methods::description::Description> =
+        Some(&super::description::BUDGET);
     type Command = BudgetCommand;
     type Reply = BudgetReply;
     type Query = BudgetQuery;

@@ -14,6 +14,7 @@ pub(super) type Limits = BTreeMap<String, Limit>;
 
 crate::messages! {
     #[derive(Eq)]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct Limit {
         pub(super) units: u64,
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
@@ -36,6 +37,7 @@ crate::messages! {
     }
 
     #[derive(Eq)]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub(crate) struct Notify {
         pub(super) sink: String,
         pub(super) at_percent: Vec<u8>,
@@ -44,19 +46,28 @@ crate::messages! {
         pub(super) on_refusal: bool,
     }
 
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum BudgetCommand {
+        /// Creates or changes limits. Used, held and added units stay.
         Set(BTreeMap<String, Limit>),
+        /// Uses units, if all named limits have enough.
         Take(Take),
+        /// Holds units for `for_ms`, if all named limits have enough.
         Reserve(Reserve),
+        /// Counts units as used, even if fewer are left. With `hold`, also ends that hold.
         Settle(Settle),
+        /// Makes an open hold end `for_ms` from now.
         Extend {
             hold: String,
             for_ms: u64,
         },
+        /// Ends a hold, and charges nothing.
         Release {
             hold: String,
         },
+        /// Adds extra units, which do not expire.
         Add(Units),
+        /// Removes limits. Removing the last limit deletes the budget.
         Drop(Vec<String>),
     }
 
@@ -67,6 +78,7 @@ crate::messages! {
         pub(super) limits: BTreeMap<String, Limit>,
     }
 
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct Reserve {
         pub(super) hold: String,
         pub(super) units: Units,
@@ -77,12 +89,14 @@ crate::messages! {
         pub(super) limits: BTreeMap<String, Limit>,
     }
 
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum BudgetAnswer {
         Usage(BTreeMap<String, Usage>),
         Holds(HoldPage),
     }
 
     #[derive(Eq)]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct Usage {
         pub(super) limit: Limit,
         pub(super) used: u64,

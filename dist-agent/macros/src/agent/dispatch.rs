@@ -189,23 +189,27 @@ impl Agent {
     }
 
     fn description(&self) -> TokenStream {
-        let schema = |ty: &dyn quote::ToTokens| quote!(<#ty as __generated::schemars::JsonSchema>::json_schema);
+        let schema = |ty: &syn::Type| {
+            let ty = self.scope.for_schema(ty);
+            quote!(__generated::schemars::SchemaGenerator::subschema_for::<#ty>)
+        };
+        let optional = |ty: &Option<syn::Type>| ty.as_ref().map(schema).map_or(quote!(None), |of| quote!(Some(#of)));
         let methods = self.methods.iter().filter(|method| !method.is_internal).map(|method| {
-            let (name, is_query, result) =
-                (method.name(), method.kind == Kind::Query, schema(&self.scope.for_schema(&method.result)));
-            let refusal = method.error.as_ref().map(|error| schema(&self.scope.for_schema(error)));
-            let refusal = refusal.map_or(quote!(None), |schema| quote!(Some(#schema)));
+            let (name, is_query, result) = (method.name(), method.kind == Kind::Query, schema(&method.result));
+            let refusal = optional(&method.error);
             quote!(__generated::Method { name: #name, is_query: #is_query, result: #result, refusal: #refusal })
         });
         let collections = self.state.collections.iter().map(|collection| {
             let (Collection { stored_name, key, value, .. }, name, format) = (collection, collection.field.to_string(), collection.format());
             quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: __generated::show_row::<#key, #value, #format> })
         });
-        let (commands, queries) = (schema(&self.generated("Command")), schema(&self.generated("Query")));
+        let (commands, queries) = (self.generated("Command"), self.generated("Query"));
+        let message = optional(&self.options.tells);
         quote! {
             const METHODS_DESCRIBED: Option<&'static __generated::Description> = Some(&__generated::Description {
-                commands: #commands,
-                queries: #queries,
+                commands: <#commands as __generated::schemars::JsonSchema>::json_schema,
+                queries: <#queries as __generated::schemars::JsonSchema>::json_schema,
+                message: #message,
                 methods: &[#(#methods),*],
                 collections: &[#(#collections),*],
             });

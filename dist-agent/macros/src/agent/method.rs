@@ -165,7 +165,8 @@ impl Argument {
         // An argument that is no longer used keeps its name in JSON.
         let used = pattern.ident.to_string().strip_prefix('_').and_then(|name| syn::parse_str(name).ok());
         let ident: Ident = used.unwrap_or_else(|| pattern.ident.clone());
-        let attributes = ["since", "was", "foreign", "serde", "doc"].map(|name| take(&mut input.attrs, name)).concat();
+        let attributes =
+            ["since", "was", "foreign", "serde", "schemars", "doc"].map(|name| take(&mut input.attrs, name)).concat();
         let stored_name =
             take_former_names(&mut attributes.clone())?.into_iter().next().unwrap_or_else(|| ident.to_string());
         Ok(Self {

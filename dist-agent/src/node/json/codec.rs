@@ -70,7 +70,7 @@ pub(crate) trait Codec: Send + Sync {
     /// The module's version. Commands are encoded in this version.
     fn version(&self) -> u32;
 
-    /// The methods and collections, if the module is written with methods.
+    /// The methods and collections, if the module is written with methods or is built in.
     fn description(&self) -> Option<&'static Description>;
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// A stored command of this version as JSON text, or `None` if this program cannot read it.

@@ -3,83 +3,95 @@
 use dist_agent_api::bodies::MethodRow;
 use dist_agent_api::routes;
 use dist_agent_core::generated::schemars::generate::SchemaSettings;
-use dist_agent_core::methods::description::{Description, Method, SchemaOf};
+use dist_agent_core::generated::schemars::{JsonSchema, SchemaGenerator};
+use dist_agent_core::methods::description::{Description, Method};
 use serde_json::{Value, json};
 
-/// The schemas of one module.
-struct Schemas<'a> {
-    description: &'a Description,
-    generator: dist_agent_core::generated::schemars::SchemaGenerator,
+/// Describes a built-in module that implements the trait. `C` and `Q` are the enums of its commands and queries.
+pub(crate) const fn described<C: JsonSchema, Q: JsonSchema>(methods: &'static [Method]) -> Description {
+    Description { commands: C::json_schema, queries: Q::json_schema, message: None, methods, collections: &[] }
 }
 
-impl<'a> Schemas<'a> {
-    /// Only types that contain themselves get definitions. Each module has its own, because their names may be equal.
-    fn new(module: &str, description: &'a Description) -> Self {
-        let settings = SchemaSettings::draft2020_12().with(|all| {
-            all.inline_subschemas = true;
-            all.definitions_path = format!("/components/schemas/agent.{module}/$defs").into();
-        });
-        Self { description, generator: settings.into_generator() }
-    }
-
-    fn of(&mut self, schema: SchemaOf) -> Value {
-        schema(&mut self.generator).to_value()
-    }
-
-    /// Returns the commands or the queries, each with the schema of its body.
-    fn requests(&mut self, is_query: bool) -> Vec<(&'a Method, Value)> {
-        let all = self.of(if is_query { self.description.queries } else { self.description.commands });
-        let of =
-            |method: &Method| all["oneOf"].as_array()?.iter().find(|one| one["required"][0] == method.name).cloned();
-        self.description.methods.iter().filter_map(|method| Some((method, of(method)?))).collect()
-    }
+/// Describes a command whose reply is an `R`.
+pub(crate) const fn command<R: JsonSchema>(name: &'static str) -> Method {
+    Method { name, is_query: false, result: SchemaGenerator::subschema_for::<R>, refusal: None }
 }
 
-/// Adds the module's own routes for commands and queries. They are copies of the general ones, with precise types.
+/// Describes a query whose answer is an `A`.
+pub(crate) const fn query<A: JsonSchema>(name: &'static str) -> Method {
+    Method { is_query: true, ..command::<A>(name) }
+}
+
+/// Returns the commands or the queries, each with the schema of its body.
+fn bodies(description: &Description, is_query: bool, generator: &mut SchemaGenerator) -> Vec<(&'static Method, Value)> {
+    let all = if is_query { description.queries } else { description.commands }(generator).to_value();
+    let of =
+        |name: &str| all["oneOf"].as_array()?.iter().find(|one| one["required"][0] == name || one["const"] == name);
+    description.methods.iter().filter_map(|method| Some((method, of(method.name)?.clone()))).collect()
+}
+
+/// Adds the module's own routes for commands, queries and listeners. They are copies of the general ones, with precise
+/// types. Each request, result and refusal has its method's name as its title, by which `ctl types` pairs them.
 pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &Description) {
-    let mut schemas = Schemas::new(module, description);
+    // Each module has its own definitions, because their names may be equal.
+    let settings = SchemaSettings::draft2020_12()
+        .with(|all| all.definitions_path = format!("/components/schemas/agent.{module}/$defs").into());
+    let (mut inputs, mut outputs) = (settings.clone().into_generator(), settings.for_serialize().into_generator());
     for (general, field, is_query) in
         [(routes::COMMAND.route.path, "reply", false), (routes::QUERY.route.path, "answer", true)]
     {
         let (mut requests, mut results, mut refusals) = (Vec::new(), Vec::new(), Vec::new());
-        for (method, request) in schemas.requests(is_query) {
+        for (method, request) in bodies(description, is_query, &mut inputs) {
             requests.push(titled(request, method));
-            results.push(titled(schemas.of(method.result), method));
-            refusals.extend(method.refusal.map(|schema| titled(schemas.of(schema), method)));
+            results.push(titled((method.result)(&mut outputs).to_value(), method));
+            refusals.extend(method.refusal.map(|schema| titled(schema(&mut outputs).to_value(), method)));
         }
         if requests.is_empty() {
             continue;
         }
-        let (mut path, content) =
-            (openapi["paths"][general].clone(), |schema| json!({"application/json": {"schema": schema}}));
-        path["parameters"].as_array_mut().into_iter().for_each(|all| all.retain(|one| one["name"] != "module"));
-        path["post"]["tags"] = json!([module]);
-        path["post"]["requestBody"]["content"] = content(json!({"oneOf": requests}));
-        let responses = &mut path["post"]["responses"];
+        let content = |schema| json!({"application/json": {"schema": schema}});
+        let post = copy_route(openapi, general, "post", module);
+        post["requestBody"]["content"] = content(json!({"oneOf": requests}));
+        let responses = &mut post["responses"];
         responses["200"]["content"] =
             content(json!({"type": "object", "required": [field], "properties": {field: {"anyOf": results}}}));
         if !refusals.is_empty() {
             let error = json!({"$ref": "#/components/schemas/Error", "properties": {"refusal": {"anyOf": refusals}}});
             responses["409"] = json!({"description": "refused, or another conflict", "content": content(error)});
         }
-        openapi["paths"][general.replace("{module}", module)] = path;
     }
-    let definitions = schemas.generator.take_definitions(true);
+    if let Some(message) = description.message {
+        let get = copy_route(openapi, routes::LISTEN.route.path, "get", module);
+        get["responses"]["200"]["content"]["text/event-stream"]["schema"] = message(&mut outputs).to_value();
+    }
+    // A type that is both read and written has one definition, so that a reply can be sent back as an argument.
+    let mut definitions = outputs.take_definitions(true);
+    definitions.extend(inputs.take_definitions(true));
     if !definitions.is_empty() {
         openapi["components"]["schemas"][format!("agent.{module}")] = json!({"$defs": definitions});
     }
 }
 
+/// Copies a general route for one module, and returns the copy's operation.
+fn copy_route<'a>(openapi: &'a mut Value, general: &str, verb: &str, module: &str) -> &'a mut Value {
+    let (mut path, own) = (openapi["paths"][general].clone(), general.replace("{module}", module));
+    path["parameters"].as_array_mut().into_iter().for_each(|all| all.retain(|one| one["name"] != "module"));
+    path[verb]["tags"] = json!([module]);
+    openapi["paths"][&own] = path;
+    &mut openapi["paths"][own][verb]
+}
+
 /// Lists the commands, and then the queries.
-pub(crate) fn rows(module: &str, description: &Description) -> Vec<MethodRow> {
-    let mut schemas = Schemas::new(module, description);
+pub(crate) fn rows(description: &Description) -> Vec<MethodRow> {
+    let settings = SchemaSettings::draft2020_12().with(|all| all.inline_subschemas = true);
+    let mut generator = settings.into_generator();
     let row = |(method, schema): (&Method, Value)| MethodRow {
         name: method.name.to_owned(),
         kind: if method.is_query { "query" } else { "command" }.to_owned(),
         description: schema["description"].as_str().unwrap_or_default().to_owned(),
         body: blank(&schema),
     };
-    [false, true].into_iter().flat_map(|is_query| schemas.requests(is_query)).map(row).collect()
+    [false, true].into_iter().flat_map(|is_query| bodies(description, is_query, &mut generator)).map(row).collect()
 }
 
 fn titled(schema: Value, method: &Method) -> Value {
@@ -90,8 +102,11 @@ fn titled(schema: Value, method: &Method) -> Value {
 
 /// Returns a simple value that has this schema. An optional value is null.
 fn blank(schema: &Value) -> Value {
-    if let Some(given) =
-        schema.get("default").or(schema.get("const")).or(schema["enum"].get(0).filter(|_| !schema["type"].is_array()))
+    if let Some(given) = schema["examples"]
+        .get(0)
+        .or(schema.get("default"))
+        .or(schema.get("const"))
+        .or(schema["enum"].get(0).filter(|_| !schema["type"].is_array()))
     {
         return given.clone();
     }

@@ -41,8 +41,8 @@ mod timers {
         pub fn set(
             &mut self,
             cx: &mut Context<Self>,
-            name: String,
-            after_ms: Option<u64>,
+            #[schemars(example = &"reminder")] name: String,
+            #[schemars(example = 60_000)] after_ms: Option<u64>,
             at_ms: Option<LogTime>,
             every_ms: Option<u64>,
             sink: Option<String>,

@@ -228,3 +228,20 @@ fn json_that_is_no_command_of_the_module_is_refused_with_a_message() {
         assert!(!error.to_string().is_empty(), "{module} {text}");
     }
 }
+
+#[test]
+fn descriptions_name_every_request() {
+    use crate::node::json::{command_names::variants, methods::rows};
+
+    fn check<A: HttpAgent>() {
+        let described = Vec::from_iter(rows(A::METHODS_DESCRIBED.unwrap()).into_iter().map(|row| row.name));
+        assert_eq!(described, [variants::<A::Command>(), variants::<A::Query>()].concat(), "{}", A::MODULE);
+    }
+    check::<Counter>();
+    check::<Register>();
+    check::<Log>();
+    check::<Lease>();
+    check::<SinkTimer>();
+    check::<Topic>();
+    check::<dist_agent_core::budget::WideBudget>();
+}

@@ -12,12 +12,15 @@ use dist_agent_core::agent::{Agent, Moment, Outcome};
 use dist_agent_core::effects::Effect;
 use dist_agent_core::effects::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
 use dist_agent_core::forms::OUTGOING_FORMS;
+use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::{AgentId, check_name};
+use dist_agent_core::methods::description::Description;
 use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
 
 use super::{After, Pending, Timer, TimerCommand};
 use crate::node::json::Json;
+use crate::node::json::methods::{command, described, query};
 
 /// The maximum size of a note for a sink, as JSON. It is below the 100 kB that common web frameworks accept by default.
 const MAX_NOTE_BYTES: usize = 64 << 10;
@@ -48,12 +51,17 @@ crate::messages! {
     }
 
     /// Version 2 of [`TimerCommand`].
+    #[derive(JsonSchema)]
     pub(crate) enum SinkTimerCommand {
+        /// Schedules a note, which fires after this many ticks.
         After(#[serde(deserialize_with = "deliverable")] SinkAfter),
     }
 
     /// Version 2 of [`After`].
+    #[derive(JsonSchema)]
+    #[schemars(inline, description = "")]
     pub(crate) struct SinkAfter {
+        #[schemars(example = 10)]
         ticks: u64,
         note: Json,
         /// The sink that gets the note when it fires. Without a sink, the note is added to the fired notes.
@@ -93,6 +101,8 @@ impl Agent for SinkTimer {
     /// the old `Timer`. The reason is that the cluster may still be rolled back to a release of dist-agent that knows
     /// only `Timer`.
     const NEWEST_VERSION_FORMS: u32 = OUTGOING_FORMS;
+    const METHODS_DESCRIBED: Option<&'static Description> =
+        Some(&described::<SinkTimerCommand, super::TimerQuery>(&[command::<()>("after"), query::<Vec<Json>>("fired")]));
     type Command = SinkTimerCommand;
     type Reply = ();
     type Query = super::TimerQuery;

@@ -3,10 +3,13 @@
 use dist_agent_core::agent::timers::OnTick;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::forms::OUTGOING_FORMS;
+use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::listeners::Tells;
+use dist_agent_core::methods::description::Description;
 
 use crate::node::json::Json;
+use crate::node::json::methods::{command, described, query};
 
 /// A topic is removed if it gets no command for this many ticks. With ticks of one second, this is one day.
 const IDLE_TOPIC_TICKS: u64 = 86_400;
@@ -16,18 +19,21 @@ crate::messages! {
     pub struct Topic { published: u64 }
     /// Commands of a [`Topic`].
     #[non_exhaustive]
+    #[derive(JsonSchema)]
     pub enum TopicCommand {
         /// Sends a value to the topic's listeners. The reply is the number of values that were published so far.
         Publish(Json),
     }
     /// Queries of a [`Topic`].
     #[non_exhaustive]
+    #[derive(JsonSchema)]
     pub enum TopicQuery {
         /// Reads the number of values that were published so far.
         Count,
     }
     /// The message that a [`Topic`] sends to its listeners.
     #[non_exhaustive]
+    #[derive(JsonSchema)]
     pub struct Published {
         /// The index of the value. The first value has index 0.
         pub index: u64,
@@ -43,6 +49,10 @@ impl Tells for Topic {
 impl Agent for Topic {
     const MODULE: &'static str = "topic";
     const FORMS: u32 = OUTGOING_FORMS;
+    const METHODS_DESCRIBED: Option<&'static Description> = Some(&Description {
+        message: Some(schemars::SchemaGenerator::subschema_for::<Published>),
+        ..described::<TopicCommand, TopicQuery>(&[command::<u64>("publish"), query::<u64>("count")])
+    });
     type Command = TopicCommand;
     type Reply = u64;
     type Query = TopicQuery;

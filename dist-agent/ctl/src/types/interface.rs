@@ -1,0 +1,106 @@
+//! Reads the methods and types of a module from a node's OpenAPI description.
+
+use std::collections::BTreeSet;
+
+use dist_agent_api::routes;
+use serde_json::Value;
+
+use super::names::{Names, capitalized};
+use super::shape::{Definitions, Shape, doc_of, items, members};
+
+pub(super) const REFUSAL_DOC: &str = "Returns the value with which the method has refused. Any other error propagates.";
+pub(super) const WATCH_DOC: &str = "Yields the query's current answer, and then the new answer after each change.";
+pub(super) const LISTEN_DOC: &str = "Begins to listen to the agent's messages.";
+pub(super) const AGENT_DOC: &str = "The untyped handle, which also has `end`, `erase` and the agent's history.";
+
+pub(super) struct Module {
+    pub(super) name: String,
+    /// The start of the identifiers of the module's types.
+    pub(super) prefix: String,
+    pub(super) class: String,
+    pub(super) types: Vec<NamedType>,
+    pub(super) methods: Vec<Method>,
+    pub(super) message: Option<Shape>,
+}
+
+pub(super) struct NamedType {
+    pub(super) name: String,
+    pub(super) doc: String,
+    pub(super) shape: Shape,
+}
+
+pub(super) struct Method {
+    /// The name in JSON.
+    pub(super) name: String,
+    pub(super) doc: String,
+    pub(super) is_query: bool,
+    /// `None` if the request is only the method's name.
+    pub(super) argument: Option<Shape>,
+    pub(super) result: Shape,
+    pub(super) refusal: Option<Shape>,
+}
+
+/// Returns the modules that have routes of their own.
+pub(super) fn described(openapi: &Value) -> BTreeSet<&str> {
+    let paths = members(&openapi["paths"]).map(|(path, _)| path);
+    let modules = paths.filter_map(|path| Some(path.strip_prefix("/v1/agents/{quota}/")?.split_once("/{key}/")?.0));
+    modules.filter(|module| *module != "{module}").collect()
+}
+
+impl Module {
+    /// `names` has the identifiers at the top level of the file.
+    pub(super) fn read(openapi: &Value, name: &str, names: &mut Names) -> Self {
+        let mut prefix = capitalized(name);
+        if !prefix.starts_with(char::is_alphabetic) {
+            prefix.insert_str(0, "Module");
+        }
+        let class = names.add(&format!("{prefix}Agent"));
+        let schemas = members(&openapi["components"]["schemas"][format!("agent.{name}")]["$defs"]);
+        let mut identifier = |name| names.add(&format!("{prefix}{}", capitalized(name)));
+        let definitions =
+            Definitions(schemas.map(|(name, schema)| (name.as_str(), (identifier(name), schema))).collect());
+        let types = Vec::from_iter(definitions.0.values().map(|(name, schema)| NamedType {
+            name: name.clone(),
+            doc: doc_of(schema),
+            shape: definitions.shape(schema),
+        }));
+        let route = |general: &str| &openapi["paths"][general.replace("{module}", name)];
+        let mut methods = read_methods(&route(routes::COMMAND.route.path)["post"], false, &definitions);
+        methods.extend(read_methods(&route(routes::QUERY.route.path)["post"], true, &definitions));
+        let events = &route(routes::LISTEN.route.path)["get"]["responses"]["200"]["content"]["text/event-stream"];
+        let message = events.get("schema").map(|schema| definitions.shape(schema));
+        Self { name: name.to_owned(), prefix, class, types, methods, message }
+    }
+
+    /// Returns each method with its identifier. Call this first, so that no generated helper takes a method's name.
+    pub(super) fn named_methods(&self, names: &mut Names) -> Vec<(String, &Method)> {
+        self.methods.iter().map(|method| (names.add(&method.name), method)).collect()
+    }
+
+    pub(super) fn doc(&self) -> String {
+        format!("A handle to one agent of the module `{}`. Creating it sends no request.", self.name)
+    }
+}
+
+fn read_methods(post: &Value, is_query: bool, definitions: &Definitions<'_>) -> Vec<Method> {
+    let method = |request: &Value| {
+        let name = request["title"].as_str()?;
+        let returned = |status: &str, field: &str| {
+            let all = &schema_of(&post["responses"][status])["properties"][field]["anyOf"];
+            items(all).find(|one| one["title"] == name).map(|schema| definitions.shape(schema))
+        };
+        // The fields of a struct become the method's arguments.
+        let argument = request["properties"].get(name).map(|schema| {
+            let target = definitions.target(schema).map(|(_, target)| definitions.shape(target));
+            target.filter(|shape| matches!(shape, Shape::Object(_))).unwrap_or_else(|| definitions.shape(schema))
+        });
+        let result = returned("200", if is_query { "answer" } else { "reply" })?;
+        let refusal = returned("409", "refusal");
+        Some(Method { name: name.to_owned(), doc: doc_of(request), is_query, argument, result, refusal })
+    };
+    items(&schema_of(&post["requestBody"])["oneOf"]).filter_map(method).collect()
+}
+
+fn schema_of(body: &Value) -> &Value {
+    &body["content"]["application/json"]["schema"]
+}
