@@ -2,6 +2,7 @@
 //! [HTTP interface]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/http.md
 //! [Flags and settings]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/settings.md
 //! [console]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/commands.md#dev
+//! [tutorial]: https://github.com/dist-agent/dist-agent/blob/main/docs/start.md
 //! [web page]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/operations.md#watch-a-cluster
 //! [Operating a cluster]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/operations.md
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
@@ -111,10 +112,11 @@ pub use serde;
 #[doc = include_str!("../../docs/build/versions.md")]
 #[doc = include_str!("../../docs/reference/trait.md")]
 #[doc = include_str!("../../docs/build/push.md")]
-#[doc = include_str!("../../docs/build/finding.md")]
+#[doc = include_str!("../../docs/build/many-agents.md")]
 struct RepositoryPages;
 
-/// Runs the examples in `docs/build/own-server.md` as doctests.
+/// Runs the examples that need the feature `node` as doctests.
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../docs/build/own-server.md")]
-struct OwnServerPage;
+#[doc = include_str!("../../docs/start.md")]
+struct NodePages;

@@ -1,0 +1,96 @@
+//! Checks the length of the manual and its links. The pages are read at run time, so an edit needs no new build.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+#[cfg(unix)]
+mod tutorial;
+
+const MAX_TUTORIAL_WORDS: usize = 999;
+const MAX_START_AND_BUILD_WORDS: usize = 12_000;
+
+/// Pages that are also published elsewhere link to the repository's files with this prefix.
+const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
+
+fn repository() -> PathBuf {
+    Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).parent().unwrap().to_owned()
+}
+
+/// Returns the files with this extension in a folder and below it, except hidden, built and installed ones.
+fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in folder.read_dir().unwrap().map(Result::unwrap) {
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        if name.starts_with('.') || ["target", "node_modules", "site-packages"].contains(&name.as_str()) {
+            continue;
+        }
+        if entry.file_type().unwrap().is_dir() {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|its| its == extension) {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// Returns a page without its code blocks.
+fn prose(page: &Path) -> String {
+    fs::read_to_string(page).unwrap().split("```").step_by(2).collect()
+}
+
+/// Returns the targets of inline links and of link definitions.
+fn links(text: &str) -> impl Iterator<Item = &str> {
+    let inline = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+    let defined = text.lines().filter_map(|line| Some(line.split_once("]: ")?.1));
+    inline.chain(defined).filter(|target| !target.contains(' '))
+}
+
+/// Returns the anchor that GitHub gives a heading.
+fn anchor_of(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|&letter| letter.is_alphanumeric() || "-_".contains(letter)).collect()
+}
+
+fn is_broken(file: &Path, link: &str) -> bool {
+    let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let target = match path.strip_prefix(REPOSITORY_URL) {
+        Some(path) => repository().join(path),
+        // Other sites are not checked, and rustdoc checks the links between Rust items.
+        None if path.contains(':') || file.extension().unwrap() == "rs" => return false,
+        None if path.is_empty() => file.to_owned(),
+        None => file.with_file_name(path),
+    };
+    let has_anchor = || prose(&target).lines().any(|line| line.starts_with('#') && anchor_of(line) == anchor);
+    !(target.exists() && (anchor.is_empty() || has_anchor()))
+}
+
+#[test]
+fn the_parts_for_new_users_are_short() {
+    let docs = repository().join("docs");
+    let words = |page: &Path| fs::read_to_string(page).unwrap().split_whitespace().count();
+    let tutorial = words(&docs.join("start.md"));
+    assert!(tutorial <= MAX_TUTORIAL_WORDS, "shorten the tutorial from {tutorial} to {MAX_TUTORIAL_WORDS} words");
+    let build: usize = files(&docs.join("build"), "md").iter().map(|page| words(page)).sum();
+    let all = tutorial + words(&docs.join("start-without-rust.md")) + build;
+    assert!(all <= MAX_START_AND_BUILD_WORDS, "shorten both parts from {all} to {MAX_START_AND_BUILD_WORDS} words");
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let index = repository().join("docs/README.md");
+    let listed: Vec<_> = links(&prose(&index)).map(|link| index.with_file_name(link)).collect();
+    for page in files(&repository().join("docs"), "md") {
+        assert!(page == index || listed.contains(&page), "add {} to docs/README.md", page.display());
+    }
+}
+
+#[test]
+fn every_link_leads_to_a_file_and_its_heading() {
+    let mut broken = Vec::new();
+    for file in [files(&repository(), "md"), files(&repository(), "rs")].concat() {
+        let text = prose(&file);
+        let targets = links(&text).filter(|link| is_broken(&file, link));
+        broken.extend(targets.map(|link| format!("{}: {link}", file.display())));
+    }
+    assert!(broken.is_empty(), "these links are broken:\n{}", broken.join("\n"));
+}
