@@ -51,7 +51,10 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut Schema
     let [query, body, answer] = route.schemas;
     let (query, description) = (json!(query(requests)), route.description.trim());
     let parameters = query["properties"].as_object().into_iter().flatten().map(|one| query_parameter(&query, one));
-    let parameters: Value = parameters.chain(route.headers.iter().copied().map(header)).collect();
+    let token = (route.is_for_users && route.may_stream()).then(
+        || json!({"name": "access_token", "in": "query", "description": "A user's JWT.", "schema": {"type": "string"}}),
+    );
+    let parameters: Value = parameters.chain(token).chain(route.headers.iter().copied().map(header)).collect();
     let summary = description.split(". ").next();
     let mut operation = json!({"summary": summary, "description": description, "parameters": parameters});
     let bytes = route.takes_bytes.then(|| json!({BYTES: other_content(BYTES)}));

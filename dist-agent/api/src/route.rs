@@ -30,6 +30,8 @@ pub struct Route {
     pub first_field: Option<&'static str>,
     /// Whether a node answers before it serves other requests.
     pub is_early: bool,
+    /// Whether end users may use the route. Its handler must check what their token allows.
+    pub is_for_users: bool,
     pub(crate) description: &'static str,
     pub(crate) headers: &'static [Header],
     pub(crate) answer_headers: &'static [&'static str],
@@ -55,6 +57,7 @@ impl Route {
             statuses: &[200],
             first_field: A::FIRST_FIELD,
             is_early: false,
+            is_for_users: false,
             description,
             headers: &[],
             answer_headers: &[],

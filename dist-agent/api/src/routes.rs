@@ -49,13 +49,13 @@ macro_rules! routes {
 routes! {
     /// Runs a command once. The command may create the agent.
     COMMAND = POST "/v1/agents/{quota}/{module}/{key}/command", WRITE, agents::command((), Value) -> Reply,
-        headers: &[IdempotencyKey, Keep, Refusals, RateLimit, ExactIntegers], errors: &[500];
+        headers: &[IdempotencyKey, Keep, Refusals, RateLimit, ExactIntegers], errors: &[500], is_for_users: true;
     /// Runs many commands. By default, the commands for one agent run in the given order.
     COMMANDS = POST "/v1/agents/{quota}", WRITE, agents::commands((), Commands) -> Results,
-        headers: &[RateLimit, ExactIntegers];
+        headers: &[RateLimit, ExactIntegers], is_for_users: true;
     /// Runs a query, which is linearizable by default. A query never creates an agent.
     QUERY = POST "/v1/agents/{quota}/{module}/{key}/query", READ, agents::query((), Value) -> QueryAnswer,
-        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[409, 500];
+        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[409, 500], is_for_users: true;
     /// Sends a query to all agents of one module in a quota. Each page is read at a different moment. A page may be
     /// empty although more pages follow.
     QUERY_ALL = POST "/v1/query_all/{quota}/{module}", READ, agents::query_all(PageQuery, Value) -> Answers,
@@ -64,14 +64,14 @@ routes! {
     /// data is `{"active": true, "version": V, "answer": A}`, or `{"active": false}`. Of several rapid changes, you may
     /// get only the last.
     WATCH = GET "/v1/agents/{quota}/{module}/{key}/watch", READ, agents::watch(WatchQuery, ()) -> (),
-        headers: &[ExactIntegers, LastEventId], media: Some(EVENTS);
+        headers: &[ExactIntegers, LastEventId], media: Some(EVENTS), is_for_users: true;
     /// Streams the messages that an agent sends to its listeners. The first event is `ready`. Each message follows once
     /// and in order, as an event without a name. After the event `missed`, query the agent, and keep reading. A new
     /// stream can continue at the id of any event, on any node.
     LISTEN = GET "/v1/agents/{quota}/{module}/{key}/listen", READ, agents::listen(ListenQuery, ()) -> (),
-        headers: &[LastEventId], media: Some(EVENTS), errors: &[409];
+        headers: &[LastEventId], media: Some(EVENTS), errors: &[409], is_for_users: true;
     /// Reads the state of an agent linearizably, without running the agent's code. A missing agent is not an error.
-    AGENT = GET "/v1/agents/{quota}/{module}/{key}", READ, agents::inspect((), ()) -> StoredAgent;
+    AGENT = GET "/v1/agents/{quota}/{module}/{key}", READ, agents::inspect(StoredAgentQuery, ()) -> StoredAgent;
     /// Reads a page of one collection of an agent, in the order of its keys. The module must show its state.
     ROWS = GET "/v1/agents/{quota}/{module}/{key}/collections/{name}", READ, agents::rows(RowPageQuery, ()) -> RowPage;
     /// Ends an agent: deletes its state, timeout, pending effects and dead letters. A missing agent gives 404.

@@ -30,9 +30,23 @@ pub enum Caller {
     /// The command does not name its sender. Earlier releases of dist-agent send such commands. While the cluster can
     /// still be rolled back to one of those releases, `handle_command_from` gets `Unknown` for every command.
     Unknown,
+    /// An end user, whose token the application's server has signed. Such tokens work only for the modules that a
+    /// `[[signer]]` names in the file of `--tokens`.
+    User {
+        /// The token's claim `sub`.
+        subject: String,
+    },
 }
 
 impl Caller {
+    /// The subject of an end user's token. `None` for other callers.
+    pub fn subject(&self) -> Option<&str> {
+        match self {
+            Self::User { subject } => Some(subject),
+            _ => None,
+        }
+    }
+
     /// The name of an HTTP client. `None` for other callers, and on a node without `--tokens`.
     pub fn client_name(&self) -> Option<&str> {
         match self {
@@ -50,6 +64,7 @@ impl fmt::Display for Caller {
             Self::Program => f.write_str("the program"),
             Self::Client { name: Some(name), role } => write!(f, "the HTTP client {name:?} with the role {role}"),
             Self::Client { name: None, .. } => f.write_str("an HTTP client without a name"),
+            Self::User { subject } => write!(f, "the user {subject:?}"),
             Self::Unknown => f.write_str("an unknown caller"),
         }
     }

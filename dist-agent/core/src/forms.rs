@@ -56,6 +56,9 @@ pub(crate) const BUDGET_FORMS: u32 = 3;
 pub(crate) const WIDE_BUDGET_FORMS: u32 = 4;
 /// Refused effects become dead letters, and single effects can be changed.
 pub const LOSSLESS_FORMS: u32 = 4;
+
+/// The first formats in which a command can name an end user as its sender.
+pub(crate) const END_USER_FORMS: u32 = 4;
 /// Quotas count and limit the bytes of their agents.
 pub(crate) const QUOTA_BYTES_FORMS: u32 = 4;
 /// Agents with methods can run.

@@ -29,6 +29,7 @@ mod series;
 pub(crate) mod meanings;
 mod unread;
 mod admission;
+mod cross_origin;
 mod large_bodies;
 mod request;
 pub(crate) mod connections;
@@ -223,19 +224,25 @@ async fn common_layer(
     request: Request,
     next: Next,
 ) -> Response {
-    around(&shared, None, request, |request| admission::admit(State(admission), request, next)).await
+    around((&shared, &admission), None, request, |request| admission::admit(State(admission.clone()), request, next))
+        .await
 }
 
 /// Runs all steps of [`common_layer`] except admission. The program's own routes use these steps, too. `route` is the
 /// pattern of the request's path, for the metrics. A router attaches this pattern to the request, so pass `route` only
 /// if the request has bypassed the routers.
 async fn around<F: Future<Output = Response>>(
-    shared: &SharedState,
+    (shared, Admission { origins, .. }): (&SharedState, &Admission),
     route: Option<&'static str>,
     request: Request,
     answer: impl FnOnce(Request) -> F,
 ) -> Response {
-    let mut response = unread::read_rest(request, |request| count(route, request, answer)).await;
+    let origin = origins.of(request.headers()).cloned();
+    let mut response = match origins.preflight(&request) {
+        Some(response) => response,
+        None => unread::read_rest(request, |request| count(route, request, answer)).await,
+    };
+    origins.share(origin, response.headers_mut());
     // Make proxies and browsers revalidate every answer, because an answer may be outdated immediately. Without this
     // header, some of them cache an answer because of its status code. Others cache it if the path looks like a file
     // name, as with the key `logo.png`.

@@ -305,7 +305,12 @@ fn admission(args: &HttpArgs) -> Result<Admission, ServerError> {
             "tokens and data cross the network as plain text: use --http-tls, or put a TLS proxy in front of this node"
         );
     }
-    Ok(Admission::new(clients, args.max_open_requests).with_any_host(args.insecure_http))
+    let origins = args.allowed_origins.concat();
+    if clients.is_none() && !origins.is_empty() {
+        tracing::warn!("the pages of --allowed-origins have full access to this node: restrict them with --tokens");
+    }
+    let admission = Admission::new(clients, args.max_open_requests).with_any_host(args.insecure_http);
+    Ok(admission.with_origins(origins).with_streams(connections::max_listeners(args.max_listeners)))
 }
 
 async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {

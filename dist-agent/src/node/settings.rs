@@ -3,6 +3,7 @@
 
 mod file;
 mod http;
+mod origins;
 mod host_address;
 mod seeds;
 mod sinks;

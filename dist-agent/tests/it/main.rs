@@ -30,6 +30,7 @@ mod developing;
 mod devices;
 mod effects;
 mod effects_in_order;
+mod end_users;
 mod ending;
 mod ending_over_http;
 mod environment;
@@ -51,6 +52,7 @@ mod listening;
 mod loading;
 #[cfg(unix)]
 mod failing_disk;
+mod manual;
 mod many_tenants;
 mod max_age;
 mod methods;

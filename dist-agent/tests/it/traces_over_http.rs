@@ -75,7 +75,7 @@ fn the_steps_of_a_request_are_part_of_the_callers_trace() {
     let (_node, client) = start(&endpoint, &proxy);
     client.put_quota("q", "null");
     let parent = format!("00-{TRACE}-{PARENT}-01");
-    let path = "/v1/agents/q/counter/c/command";
+    let path = "/v1/agents/q/counter/c/command?access_token=eyJ";
     client.send("POST", path, &[("traceparent", &parent)], Some(b"{\"add\": 1}")).expect(200);
 
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -90,6 +90,7 @@ fn the_steps_of_a_request_are_part_of_the_callers_trace() {
             spans.extend(found.filter(|span| hex(&span.trace_id) == TRACE));
         }
     }
+    assert!(!format!("{spans:?}").contains("eyJ"), "no span may contain the parameters of a URL");
     let root = spans.iter().find(|span| is_root(span)).unwrap();
     assert_eq!(root.name, "POST /v1/agents/{quota}/{module}/{key}/command");
     let child = |parent: &Span, name: &str| {

@@ -108,6 +108,8 @@ rafted_value::messages! {
         Client { name: Option<String>, role: u8 },
         /// An agent that gets the reply in the command `then`.
         Asking { agent: String, then: VersionedCommand },
+        /// The subject of an end user's token.
+        User(String),
     }
 
     /// The quota slot that the agent took when it was created.

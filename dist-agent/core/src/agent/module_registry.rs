@@ -607,7 +607,7 @@ impl<A: Agent> Module for TypedModule<A> {
 
 /// Returns the reason why `caller` may not send this command, if there is one.
 fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<String> {
-    if A::is_internal_command(command) && matches!(caller, Caller::Client { .. } | Caller::Unknown) {
+    if A::is_internal_command(command) && !matches!(caller, Caller::Program | Caller::Agent(_) | Caller::Sink(_)) {
         return Some(format!("the method is `#[internal]`, so {caller} {NOT_ALLOWED}"));
     }
     if !A::allows(caller, command) {

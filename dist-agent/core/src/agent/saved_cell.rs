@@ -158,7 +158,7 @@ fn needs_version_5(command: &AgentCommand) -> bool {
     match command {
         Repair { .. } | WithoutGrowth { .. } | DecidedWithRows { .. } | TimeoutWithRows(..) | OrElse(_) => true,
         Recorded { .. } | Rewind(_) | Erase { .. } => true,
-        From { sender, .. } => matches!(**sender, Sender::Asking { .. }),
+        From { sender, .. } => matches!(**sender, Sender::Asking { .. } | Sender::User(_)),
         Restore(saved) | RestoreHeld(saved) => is_of_version_5(&saved.cell),
         _ => false,
     }

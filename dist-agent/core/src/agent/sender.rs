@@ -31,6 +31,7 @@ impl From<Call> for AgentCommand {
                 Some(then) => Sender::Asking { agent: id.stored(), then },
                 None => Sender::Agent(id.stored()),
             },
+            Caller::User { subject } => Sender::User(subject),
             Caller::Sink(name) => Sender::Sink { name, answers },
             Caller::Client { name, role } => Sender::Client {
                 name,
@@ -47,6 +48,7 @@ impl From<Sender> for Caller {
             Sender::Agent(agent) | Sender::Asking { agent, .. } => {
                 AgentId::from_stored(&agent).map_or(Self::Unknown, Self::Agent)
             }
+            Sender::User(subject) => Self::User { subject },
             Sender::Sink { name, .. } => Self::Sink(name),
             Sender::Client { name, role } => {
                 ROLES.get(usize::from(role)).map_or(Self::Unknown, |&role| Self::Client { name, role })

@@ -23,7 +23,7 @@ use crate::effects::outbox::EffectId;
 use crate::effects::{EffectKind, VersionedCommand};
 use crate::error::cause::{ASK_ANOTHER_NODE, Cause, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
-use crate::forms::LOSSLESS_FORMS;
+use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
 use crate::id::AgentId;
 use crate::quotas::cache::{Room, Terms};
 use crate::quotas::client::SlotAnswer;
@@ -213,6 +213,10 @@ impl<'a> CommandExecution<'a> {
         )?;
         if let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) {
             key.check_keep(&self.agents.nodes, self.timeout).await?;
+            self.timeout = self.left();
+        }
+        if self.caller.subject().is_some() {
+            Box::pin(self.agents.nodes.require_forms(END_USER_FORMS, "an end user's command", self.timeout)).await?;
             self.timeout = self.left();
         }
         let published = self.agents.nodes.published();

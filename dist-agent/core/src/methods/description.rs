@@ -25,6 +25,8 @@ pub struct Description {
     pub methods: &'static [Method],
     /// The collections.
     pub collections: &'static [Collection],
+    /// The type of the messages for listeners, if the agent has any.
+    pub message: Option<SchemaOf>,
 }
 
 /// One method.

@@ -43,7 +43,7 @@ pub(super) async fn modules(State(shared): State<Shared>) -> Result<Answer<Modul
             version: serving.agents.version_for_all(module),
             newest: *newest,
             lacking: lacking.map(str::to_owned).collect(),
-            methods: shared.codecs.get(module).and_then(|codec| Some(methods::rows(module, codec.description()?))),
+            methods: shared.codecs.get(module).and_then(|codec| Some(methods::rows(codec.description()?))),
             shows_state: shared.codecs.shows(module),
         }
     };

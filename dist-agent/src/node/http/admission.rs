@@ -2,6 +2,9 @@
 //! authenticates the client. It then checks that the client has the required role, and may use the requested quota
 //! (tenant). Finally, it limits the number of open requests.
 
+mod users;
+mod user_shares;
+
 use std::borrow::Cow;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -26,6 +29,8 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use self::user_shares::UserShares;
+use super::cross_origin::Origins;
 use super::large_bodies::LargeBodies;
 use super::request::timeout_of;
 use super::{dashboard, sse};
@@ -42,9 +47,8 @@ fn route_of(request: &Request) -> Option<&'static Route> {
     routes::ALL.iter().copied().find(|route| route.path == path && route.method == method)
 }
 
-/// Reserves a quarter of `--max-open-requests` for the node's built-in routes. The user's program can add its own
-/// routes, which are public. Without the reserve, anonymous requests to those routes could use up the whole limit, and
-/// lock the operator out.
+/// Reserves a quarter of `--max-open-requests` for the listed clients. Without the reserve, end users and anonymous
+/// requests to the program's own routes could use up the whole limit, and lock the operator out.
 const RESERVED_FOR_NODE_DIVISOR: u32 = 4;
 
 /// The routes that show an overload to the operator. They must still answer when the limit on open requests is reached.
@@ -79,6 +83,9 @@ pub(crate) struct Admission {
     monitoring_permits: Arc<Semaphore>,
     max_open: u32,
     late_requests: Arc<AtomicU32>,
+    user_requests: Arc<UserShares>,
+    user_streams: Arc<UserShares>,
+    pub(super) origins: Origins,
     pub(super) large_bodies: LargeBodies,
 }
 
@@ -87,7 +94,28 @@ impl Admission {
     pub(crate) fn new(clients: Option<watch::Receiver<Arc<Clients>>>, max_open: u32) -> Self {
         let [permits, monitoring_permits] = [max_open as usize, MAX_EXTRA_MONITORING].map(Semaphore::new).map(Arc::new);
         let (late_requests, large_bodies) = (Arc::default(), LargeBodies::new(u64::MAX));
-        Self { clients, has_any_host: false, permits, monitoring_permits, max_open, late_requests, large_bodies }
+        Self {
+            clients,
+            has_any_host: false,
+            permits,
+            monitoring_permits,
+            max_open,
+            late_requests,
+            user_requests: UserShares::new("open requests (or fewer large ones)", max_open as usize),
+            user_streams: UserShares::new("streams", usize::MAX),
+            origins: Origins::default(),
+            large_bodies,
+        }
+    }
+
+    /// Sets the origins whose web pages may call the node.
+    pub(crate) fn with_origins(self, origins: Vec<String>) -> Self {
+        Self { origins: Origins(origins.into()), ..self }
+    }
+
+    /// Limits each end user to a share of the node's streams.
+    pub(crate) fn with_streams(self, node_max: usize) -> Self {
+        Self { user_streams: UserShares::new("streams", node_max), ..self }
     }
 
     /// Limits large bodies to a share of the node's memory.
@@ -169,6 +197,12 @@ impl Admission {
         // send anything.
         let may_write = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
         self.check_site(request, may_write)?;
+        let caller = self.caller_of_public(request, if may_write { Role::Write } else { Role::Read });
+        request.extensions_mut().insert(Authenticated(caller));
+        self.public_permit(request)
+    }
+
+    fn public_permit(&self, request: &Request) -> Result<OwnedSemaphorePermit, ApiError> {
         let reserved = self.max_open / RESERVED_FOR_NODE_DIVISOR;
         if self.permits.available_permits() <= reserved as usize {
             let message = format!(
@@ -177,8 +211,6 @@ impl Admission {
             );
             return Err(ApiError::new(Code::Overloaded, message));
         }
-        let caller = self.caller_of_public(request, if may_write { Role::Write } else { Role::Read });
-        request.extensions_mut().insert(Authenticated(caller));
         self.permit(request)
     }
 
@@ -196,7 +228,7 @@ impl Admission {
     /// Refuses requests that a web page of another site may have caused.
     fn check_site(&self, request: &Request, may_write: bool) -> Result<(), ApiError> {
         require_one_host_header(request)?;
-        if may_write {
+        if may_write && (self.origins.of(request.headers()).is_none() || has_browsers_credentials(request)) {
             refuse_cross_site_writes(request)?;
         }
         if self.clients.is_none() && !self.has_any_host {
@@ -252,6 +284,12 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
         return next.run(request).await;
     };
     let stream = route.filter(|route| route.may_stream());
+    let url_token = stream.filter(|route| route.is_for_users).and_then(|_| users::take_url_token(&mut request));
+    let is_browsers_stream = sse::is_requested(request.headers());
+    if let Some(token) = url_token.or_else(|| admission.user_token(&request).map(str::to_owned)) {
+        let answer = Box::pin(admission.admit_user(&token, route, request, next)).await.into_response();
+        return if is_browsers_stream { sse::retry_on_temporary_error(answer) } else { answer };
+    }
     let is_only_stream = stream.is_some_and(|route| route.first_field.is_none());
     let revoked = stream.and_then(|_| admission.revocation(&request));
     match admission.check_routed(&mut request, needed).await {
@@ -268,7 +306,7 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
                 _ => answer,
             }
         }
-        Err(error) if error.code == Code::Overloaded && sse::is_requested(request.headers()) => {
+        Err(error) if error.code == Code::Overloaded && is_browsers_stream => {
             sse::retry_on_temporary_error(error.into_response())
         }
         Err(error) => {
@@ -324,7 +362,23 @@ fn refuse_cross_site_writes(request: &Request) -> Result<(), ApiError> {
     if is_from_here {
         return Ok(());
     }
-    Err(ApiError::new(Code::Forbidden, "cross-site requests from a browser may only read"))
+    let message = "cross-site requests from a browser may only read: add the page's origin to --allowed-origins, and \
+                   authenticate with `Authorization: Bearer TOKEN`";
+    Err(ApiError::new(Code::Forbidden, message))
+}
+
+/// Whether the client would be identified by a password or a certificate. A browser adds these by itself, so they must
+/// not count for pages of other origins, not even for allowed ones.
+fn has_browsers_credentials(request: &Request) -> bool {
+    match request.headers().contains_key(header::AUTHORIZATION) {
+        true => bearer(request.headers()).is_none(),
+        false => request.extensions().get::<CertifiedNames>().is_some(),
+    }
+}
+
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
 }
 
 /// Prevents DNS rebinding on a node without authentication, by rejecting host names that contain a dot. Otherwise, a
@@ -424,16 +478,16 @@ fn forbidden(client: &ApiClient, reason: &str) -> ApiError {
 }
 
 /// Makes the request count as open until the body of its answer has been sent completely.
-pub(super) fn until_sent(answer: Response, permit: OwnedSemaphorePermit) -> Response {
+pub(super) fn until_sent(answer: Response, permit: impl Send + Unpin + 'static) -> Response {
     answer.map(|body| Body::new(OpenRequestBody { body, _permit: permit }))
 }
 
-struct OpenRequestBody {
+struct OpenRequestBody<P> {
     body: Body,
-    _permit: OwnedSemaphorePermit,
+    _permit: P,
 }
 
-impl HttpBody for OpenRequestBody {
+impl<P: Unpin> HttpBody for OpenRequestBody<P> {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -27,6 +27,7 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
+use super::auth::Action;
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::state::Serving;
 use crate::node::http::answer::Answer;
@@ -58,15 +59,20 @@ pub(super) async fn run_command(
     options: Options,
     body: Body,
 ) -> Result<Answer<Reply>, ApiError> {
+    options.check_user(id, Action::Address)?;
     let codec = codec(shared, id.module())?;
-    let command = codec.command(&options.json(body).await?, options.integers);
+    let command = {
+        let json = options.json(body).await?;
+        options.check_user(id, Action::Command(&json))?;
+        codec.command(&json, options.integers)
+    };
     let command = command.map_err(|error| malformed("command", id, &error))?;
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
     let reply = codec.reply(&reply).map_err(|error| match codec.description() {
         Some(_) => reply_without_json(error),
-        // Agents on the trait keep their released code.
+        // Users' agents on the trait keep their released code.
         None => ApiError::new(Code::Internal, error.to_string()),
     })??;
     Answer::json(&Reply { reply })
@@ -81,8 +87,11 @@ pub(super) async fn query(
 ) -> Result<Answer<QueryAnswer>, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
+    options.check_user(&id, Action::Address)?;
     let codec = codec(&shared, id.module())?;
-    let query = codec.query(&options.json(body).await?, options.integers);
+    let json = options.json(body).await?;
+    options.check_user(&id, Action::Query(&json))?;
+    let query = codec.query(&json, options.integers);
     let query = query.map_err(|error| malformed("query", &id, &error))?;
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
     let found = serving.agents.query_with(&id, query, options).await?;

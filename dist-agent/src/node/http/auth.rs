@@ -1,7 +1,10 @@
 //! The clients of the HTTP server, and their roles. Both are read from a file. Clients authenticate with a token or a
-//! certificate.
+//! certificate. The file also has the keys that verify the tokens of end users.
 
 mod file;
+mod user;
+mod signer;
+mod ring_provider;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
@@ -13,9 +16,11 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
+use self::signer::{Signer, SignerEntry};
 use crate::node::settings::toml_file::wrong_toml;
 
 pub(crate) use self::file::follow;
+pub(crate) use self::user::{Action, User};
 pub(crate) use dist_agent_api::Role;
 
 /// The minimum length of a token. A shorter token could be guessed.
@@ -42,7 +47,8 @@ impl ApiClient {
 pub(crate) struct Clients {
     by_token: HashMap<TokenHash, Arc<ApiClient>>,
     by_certificate: BTreeMap<String, Arc<ApiClient>>,
-    /// Whether the file contains any token in plain text, rather than as a hash.
+    signers: HashMap<String, Arc<Signer>>,
+    /// Whether the file contains a signer's secret, or any token in plain text rather than as a hash.
     has_secrets: bool,
 }
 
@@ -77,17 +83,25 @@ impl Clients {
             added.map_err(|reason| FileError::at(path, text, start, format!("client {name:?}: {reason}")))?;
             names.insert(name);
         }
+        for entry in file.signer {
+            let (start, name) = (entry.span().start, entry.get_ref().name.clone());
+            let added = clients.add_signer(entry.into_inner());
+            added.map_err(|reason| FileError::at(path, text, start, format!("signer {name:?}: {reason}")))?;
+        }
         Ok(clients)
+    }
+
+    fn add_signer(&mut self, entry: SignerEntry) -> Result<(), String> {
+        self.has_secrets |= entry.secret.is_some();
+        match self.signers.insert(entry.name.clone(), Arc::new(Signer::new(entry)?)) {
+            None => Ok(()),
+            Some(_) => Err("an earlier signer has this name; give each key its own name".into()),
+        }
     }
 
     fn add(&mut self, entry: ClientEntry) -> Result<(), String> {
         let ClientEntry { name, token, sha256, certificate, role, quotas } = entry;
-        if quotas.as_ref().is_some_and(Vec::is_empty) {
-            return Err("`quotas` is empty; name at least one quota, or omit it to allow all quotas".into());
-        }
-        for quota in quotas.iter().flatten() {
-            check_name("quota", quota).map_err(|error| error.to_string())?;
-        }
+        check_quotas(quotas.as_deref())?;
         let client = Arc::new(ApiClient { name, role, quotas });
         let hash = match (token, sha256, certificate) {
             (Some(Secret(token)), None, None) => {
@@ -117,6 +131,13 @@ impl Clients {
     }
 }
 
+fn check_quotas(quotas: Option<&[String]>) -> Result<(), String> {
+    if quotas.is_some_and(<[_]>::is_empty) {
+        return Err("`quotas` is empty; name at least one quota, or omit it to allow all quotas".into());
+    }
+    quotas.into_iter().flatten().try_for_each(|quota| check_name("quota", quota)).map_err(|error| error.to_string())
+}
+
 /// Checks that a token can be sent in a header and cannot be guessed, and hashes it.
 fn checked(token: &str) -> Result<TokenHash, String> {
     if token.len() < MIN_TOKEN_BYTES || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -142,6 +163,8 @@ pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
 struct ClientsFile {
     #[serde(default)]
     client: Vec<Spanned<ClientEntry>>,
+    #[serde(default)]
+    signer: Vec<Spanned<SignerEntry>>,
 }
 
 #[derive(Deserialize)]
@@ -219,7 +242,15 @@ mod tests {
         let client = |name: &str, how: &str| format!("[[client]]\nname = \"{name}\"\nrole = \"read\"\n{how}\n");
         let token = format!("token = \"{TOKEN}\"");
         let good = client("a", &token);
+        let signer = |how: &str| format!("[[signer]]\nname = 'web'\nmodules = ['topic']\nalgorithm = {how}\n");
+        let good_signer = signer(&format!("'hs256'\nsecret = '{TOKEN}{TOKEN}'"));
         let table = [
+            (format!("{good}{good_signer}{good_signer}"), "line 10: signer \"web\": an earlier signer"),
+            (good.clone() + &good_signer.replace("'topic'", ""), "`modules` is empty"),
+            (good.clone() + &good_signer.replace("hs256", "none"), "HS256 with a `secret`"),
+            (good.clone() + &signer("'HS256'\nsecret = 'short'"), "has 5 bytes, and needs 32"),
+            (good.clone() + &signer("'HS256'\nsecret = '-----BEGIN PUBLIC KEY-----'"), "as `public_key`"),
+            (good.clone() + &signer("'EdDSA'\npublic_key = 'short'"), "no public Ed25519 key"),
             (String::new(), "at least 1"),
             (client("a", ""), "exactly one"),
             (client("a", &format!("{token}\ncertificate = \"n1\"")), "exactly one"),

@@ -1,8 +1,8 @@
 //! Answers `POST /v1/agents/QUOTA/MODULE/KEY/command` without axum's router. This is the most frequent request, and the
 //! router would slow it down: on each request, the router and its layers clone their services and box several futures.
 //!
-//! The router still has this route, and gets the unusual requests, such as those with a percent-encoded path. This
-//! module and the router call the same functions to admit, run and count a request.
+//! The router still has this route, and gets the unusual requests, such as those with a percent-encoded path or an
+//! end user's token. Both ways call the same functions to admit, run and count a request.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,10 +29,11 @@ pub(crate) struct CommandRoute {
 
 impl Shortcut for CommandRoute {
     fn answer(self: Arc<Self>, request: Request) -> Result<BoxFuture<'static, Response>, Box<Request>> {
-        let Some(id) = usual_agent(&request) else { return Err(Box::new(request)) };
-        Ok(Box::pin(
-            async move { around(&self.shared, Some(COMMAND), request, |request| self.admit(&id, request)).await },
-        ))
+        let id = usual_agent(&request).filter(|_| self.admission.user_token(&request).is_none());
+        let Some(id) = id else { return Err(Box::new(request)) };
+        Ok(Box::pin(async move {
+            around((&self.shared, &self.admission), Some(COMMAND), request, |request| self.admit(&id, request)).await
+        }))
     }
 }
 

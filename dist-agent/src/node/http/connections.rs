@@ -149,7 +149,7 @@ pub(crate) async fn serve(
 
 /// Returns how many listeners and other event streams the node accepts. The result is `configured`,
 /// capped at three quarters of `max_connections()`. The last quarter remains for commands and health checks.
-pub(super) fn max_listeners(configured: u32) -> usize {
+pub(crate) fn max_listeners(configured: u32) -> usize {
     (configured as usize).min(max_connections() / 4 * 3)
 }
 

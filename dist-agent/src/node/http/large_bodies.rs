@@ -73,7 +73,7 @@ impl LargeBodies {
     }
 }
 
-fn counted_bytes(headers: &HeaderMap) -> u64 {
+pub(super) fn counted_bytes(headers: &HeaderMap) -> u64 {
     let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let assumed = || if headers.contains_key(header::TRANSFER_ENCODING) { CHUNKED_BYTES } else { 0 };
     length.unwrap_or_else(assumed).min(MAX_BODY_BYTES as u64)

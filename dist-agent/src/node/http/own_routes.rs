@@ -123,7 +123,9 @@ async fn own_layer(
         let panicked = "the handler of this route panicked; the node's standard error has the message";
         handled.unwrap_or_else(|_| ApiError::new(Code::Internal, panicked).into_response())
     };
-    let response = around(&shared, None, request, |request| admission::admit_public(&admission, request, answer)).await;
+    let response =
+        around((&shared, &admission), None, request, |request| admission::admit_public(&admission, request, answer))
+            .await;
     if is_stream { sse::retry_on_temporary_error(response) } else { response }
 }
 

@@ -2,6 +2,7 @@
 //! with the errors of the HTTP interface.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::{Body, HttpBody as _};
@@ -22,11 +23,11 @@ use dist_agent_core::node_support::rate;
 use dist_agent_core::node_support::time::read_time;
 use futures_util::StreamExt as _;
 use quota::Rate;
-use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR};
+use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 
-use super::auth::from_hex;
+use super::auth::{Action, User, from_hex};
 use crate::node::json::codec::Integers;
 
 /// The maximum number of bytes that are drained (read and discarded) from the body of a request. A body is drained if
@@ -123,6 +124,8 @@ pub(crate) struct Options {
     pub(crate) idempotency: Option<IdempotencyKey>,
     pub(crate) rate_limit: Option<Rate>,
     pub(crate) integers: Integers,
+    /// The end user who has sent the request. `None` for other clients.
+    pub(crate) user: Option<Arc<User>>,
     /// Whether the client waits for `100 Continue` before it sends the body.
     expects_continue: bool,
 }
@@ -131,19 +134,38 @@ impl<S: Send + Sync> FromRequestParts<S> for Options {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Self::read(&parts.headers, Instant::now())
+        Self::read_for(parts.extensions.get().cloned(), &parts.headers, Instant::now())
     }
 }
 
 impl Options {
     pub(super) fn read(headers: &HeaderMap, now: Instant) -> Result<Self, ApiError> {
+        Self::read_for(None, headers, now)
+    }
+
+    fn read_for(user: Option<Arc<User>>, headers: &HeaderMap, now: Instant) -> Result<Self, ApiError> {
         let timeout = timeout_of(headers)?;
+        if let Some(user) = user.as_ref().filter(|_| headers.contains_key(RATE_HEADER)) {
+            return Err(user.forbidden("X-Rate-Limit would replace the quota's rate, so omit this header"));
+        }
         let key = text(headers, &IDEMPOTENCY_HEADER)?;
         let refusals = if key.is_some() { text(headers, &REFUSALS_HEADER)? } else { None };
-        let idempotency = idempotency(key, text(headers, &KEEP_HEADER)?, refusals)?;
+        let idempotency = idempotency(user.as_deref(), key, text(headers, &KEEP_HEADER)?, refusals)?;
         let rate_limit = text(headers, &RATE_HEADER)?.map(read_rate).transpose()?;
         let expects_continue = headers.contains_key(header::EXPECT);
-        Ok(Self { deadline: now + timeout, idempotency, rate_limit, integers: integers(headers)?, expects_continue })
+        Ok(Self {
+            deadline: now + timeout,
+            idempotency,
+            rate_limit,
+            integers: integers(headers)?,
+            user,
+            expects_continue,
+        })
+    }
+
+    /// Fails if the request is from an end user whose token does not allow the action.
+    pub(crate) fn check_user(&self, id: &AgentId, action: Action<'_>) -> Result<(), ApiError> {
+        self.user.as_ref().map_or(Ok(()), |user| user.check(id, action))
     }
 
     /// Returns the time that is left until the deadline.
@@ -206,11 +228,19 @@ pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Opti
 
 /// Parses the values of `Idempotency-Key`, `Idempotency-Keep-Ms` and `Idempotency-Refusals`.
 pub(super) fn idempotency(
+    user: Option<&User>,
     key: Option<&str>,
     keep: Option<&str>,
     refusals: Option<&str>,
 ) -> Result<Option<IdempotencyKey>, ApiError> {
     let Some(mut key) = key.map(read_key).transpose()? else { return Ok(None) };
+    if let Some(user) = user {
+        key = user.scoped(&key)?;
+        let most = REPLIES_KEPT_FOR.as_millis();
+        if let Some(given) = keep.filter(|given| given.parse().is_ok_and(|millis: u128| millis > most)) {
+            return Err(user.forbidden(&format!("Idempotency-Keep-Ms is {given}, and may be at most {most} (a day)")));
+        }
+    }
     if let Some(given) = keep {
         key = read_keep(key, given)?;
     }

@@ -6,14 +6,14 @@ use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, IgnoredAny, Visitor};
 
 /// Returns the names that the variants of `T` have in JSON. The list is empty unless serde reads `T` as an enum.
-pub(super) fn variants<T: DeserializeOwned>() -> &'static [&'static str] {
+pub(crate) fn variants<T: DeserializeOwned>() -> &'static [&'static str] {
     let mut names: &[&str] = &[];
     drop(T::deserialize(Probe(&mut names)));
     names
 }
 
 /// Returns the name in `"name"` or `{"name": …}`.
-pub(super) fn name_in(json: &str) -> Option<String> {
+pub(crate) fn name_in(json: &str) -> Option<String> {
     match serde_json::from_str::<BTreeMap<String, IgnoredAny>>(json) {
         Ok(members) if members.len() == 1 => members.into_keys().next(),
         _ => serde_json::from_str(json).ok(),

@@ -248,6 +248,7 @@ mod tests {
         }
         let value = match form {
             _ if name == "seed-srv" => "_db._udp.test",
+            _ if name == "allowed-origins" => "https://app.test",
             "HOST:PORT" => "127.0.0.1:9",
             "NAME=URL" => "a=http://127.0.0.1:9/",
             "N" => "3",

@@ -15,6 +15,9 @@ const MAX_OPEN_REQUESTS: i64 = 16_000;
 /// most three quarters of the server's 131,072 connections, and this bound is just below that.
 const MAX_LISTENERS: i64 = 98_000;
 
+/// The origins in one flag. The alias keeps clap from treating each of them as a value of its own.
+type OriginList = Vec<String>;
+
 /// The settings of a node's HTTP server.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct HttpArgs {
@@ -36,6 +39,9 @@ pub(crate) struct HttpArgs {
     /// header. So if a browser can reach the node, any web page that is open in that browser has full access, too
     #[arg(long, env = "DIST_AGENT_INSECURE_HTTP", conflicts_with = "tokens", value_parser = BoolishValueParser::new())]
     pub(crate) insecure_http: bool,
+    /// Let web pages of these origins call the node, such as `https://app.example.com`. Separate several with commas
+    #[arg(long, env = "DIST_AGENT_ALLOWED_ORIGINS", value_name = "ORIGINS", value_parser = super::origins::origins)]
+    pub(crate) allowed_origins: Vec<OriginList>,
     /// The maximum number of concurrent HTTP requests. Further requests get status 429
     #[arg(long, env = "DIST_AGENT_MAX_OPEN_REQUESTS", value_name = "N", default_value = "4096", value_parser = clap::value_parser!(u32).range(1..=MAX_OPEN_REQUESTS))]
     pub(crate) max_open_requests: u32,

@@ -45,6 +45,10 @@ mod peer {
             }
         }
 
+        pub fn greet(&mut self, cx: &mut Context<Self>) -> Option<String> {
+            cx.caller().subject().map(str::to_owned)
+        }
+
         #[internal]
         pub fn note(&mut self, end: String, bytes: usize) {
             self.ends.put(end.clone(), [self.ends.get(&end).unwrap_or_default(), vec![bytes]].concat());
@@ -82,6 +86,9 @@ fn each_call_gets_one_answer_in_a_test() {
     assert_eq!(me.ends().unwrap(), ENDS);
     let as_client = agents.get_as::<Peer>(Caller::Client { name: None, role: Role::Admin }, "q", "me");
     assert!(as_client.served("forged".into(), String::new()).unwrap_err().is_forbidden());
+    let as_user = agents.get_as::<Peer>(Caller::User { subject: "ann".into() }, "q", "me");
+    assert!(as_user.note("forged".into(), 0).unwrap_err().is_forbidden());
+    assert_eq!((as_user.greet().unwrap().as_deref(), as_client.greet().unwrap()), (Some("ann"), None));
     as_client.send("serves".into()).unwrap();
     assert!(me.ends().unwrap().contains("sent [0]"));
 }

@@ -181,7 +181,11 @@ fn a_claim_holds_until_it_is_released_expires_or_is_taken_from_a_dead_process() 
 fn each_caller_survives_its_encoding() {
     let client = |name: Option<&str>, role| Caller::Client { name: name.map(str::to_owned), role };
     let clients = [client(Some("ann"), Role::Read), client(Some("bob"), Role::Write), client(None, Role::Admin)];
-    let others = [Caller::Agent(AgentId::from_stored(KEY).unwrap()), Caller::Sink("s".into())];
+    let others = [
+        Caller::Agent(AgentId::from_stored(KEY).unwrap()),
+        Caller::Sink("s".into()),
+        Caller::User { subject: "ann".into() },
+    ];
     for caller in clients.into_iter().chain(others).chain([Caller::Program, Caller::Unknown]) {
         let command = AgentCommand::from(Call {
             caller: caller.clone(),

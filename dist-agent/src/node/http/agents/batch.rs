@@ -27,11 +27,14 @@ use serde_json::value::RawValue;
 use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
+use crate::node::http::auth::Action;
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
 
 /// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
 /// a leader cannot hold up the commands for other shards.
 const MAX_RUNNING_PER_SHARD: usize = 128;
+/// The same for an end user, so that all open requests of one user leave room at a shard.
+const MAX_RUNNING_FOR_USER: usize = 4;
 
 /// A command's reply is always included in the HTTP answer if it has at most this size.
 const MAX_SMALL_REPLY_BYTES: usize = 4 << 10;
@@ -103,7 +106,7 @@ impl Batch<'_> {
         let mut by_agent: HashMap<AgentId, Vec<Waiting>> = HashMap::new();
         let mut independent = Vec::new();
         for (index, item) in items.iter().enumerate() {
-            match read(quota, index, item) {
+            match read(&self.options, quota, index, item) {
                 Ok((id, waiting)) if self.is_ordered => by_agent.entry(id).or_default().push(waiting),
                 Ok((id, waiting)) => independent.push((id, vec![waiting])),
                 Err(error) => results[index] = failure(error),
@@ -113,9 +116,10 @@ impl Batch<'_> {
         for (id, commands) in by_agent.into_iter().chain(independent) {
             by_shard.entry(self.agents.shard_of(&id)).or_default().push(Box::pin(self.run_in_order(id, commands)));
         }
+        let running = if self.options.user.is_some() { MAX_RUNNING_FOR_USER } else { MAX_RUNNING_PER_SHARD };
         let mut shards = FuturesUnordered::new();
         for agents in by_shard.into_values() {
-            shards.push(stream::iter(agents).buffer_unordered(MAX_RUNNING_PER_SHARD).concat());
+            shards.push(stream::iter(agents).buffer_unordered(running).concat());
         }
         while let Some(finished) = shards.next().await {
             for (index, result) in finished {
@@ -196,14 +200,16 @@ impl Batch<'_> {
     }
 }
 
-fn read(quota: &str, index: usize, item: &RawValue) -> Result<(AgentId, Waiting), ApiError> {
+fn read(options: &Options, quota: &str, index: usize, item: &RawValue) -> Result<(AgentId, Waiting), ApiError> {
     let item: CommandItem = serde_json::from_str(item.get()).map_err(|error| {
         ApiError::invalid(format!("the item is not an object with \"module\", \"key\" and \"command\": {error}"))
     })?;
     let keep = item.idempotency_keep_ms.map(|millis| millis.to_string());
     let key = item.idempotency_key.as_deref().map(str::trim);
-    let key = idempotency(key, keep.as_deref(), item.idempotency_refusals.as_deref())?;
-    Ok((AgentId::of(quota, &item.module, &item.key)?, Waiting { index, command: item.command, key }))
+    let key = idempotency(options.user.as_deref(), key, keep.as_deref(), item.idempotency_refusals.as_deref())?;
+    let id = AgentId::of(quota, &item.module, &item.key)?;
+    options.check_user(&id, Action::Command(item.command.get().as_bytes()))?;
+    Ok((id, Waiting { index, command: item.command, key }))
 }
 
 /// Whether a command may still run after this error, either because it is still in progress or because the client will

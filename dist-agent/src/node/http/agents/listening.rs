@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::codec;
 use crate::node::http::Shared;
+use crate::node::http::auth::Action;
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options};
 use crate::node::http::sse::{KEEP_ALIVE, respond_encoded};
@@ -50,6 +51,7 @@ pub(in crate::node::http) async fn listen(
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
+    options.check_user(&id, Action::Listen)?;
     codec(&shared, id.module())?;
     let show = shared.codecs.messages(id.module()).ok_or_else(|| {
         let module = id.module();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::HeaderMap;
 use axum::response::{Response, sse};
 use dist_agent_api::bodies::{AgentEvent, WatchQuery};
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::{codec, malformed};
 use crate::node::http::Shared;
+use crate::node::http::auth::{Action, User};
 use crate::node::http::events::LAST_EVENT_ID;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, integers};
 use crate::node::http::sse::respond;
@@ -45,10 +46,15 @@ pub(in crate::node::http) async fn watch(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     ApiQuery(asked): ApiQuery<WatchQuery>,
+    user: Option<Extension<Arc<User>>>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
+    if let Some(Extension(user)) = user {
+        user.check(&id, Action::Listen)?;
+        asked.query.iter().try_for_each(|query| user.check(&id, Action::Query(query.as_bytes())))?;
+    }
     let codec = codec(&shared, id.module())?;
     let integers = integers(&headers)?;
     let query = asked.query.map(|query| codec.query(query.as_bytes(), integers)).transpose();

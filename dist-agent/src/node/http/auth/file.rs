@@ -17,7 +17,8 @@ pub(crate) fn follow(path: PathBuf) -> Result<watch::Receiver<Arc<Clients>>, Fil
 fn clients(path: &Path) -> Result<Clients, FileError> {
     let clients = Clients::read(path, &text_file::read(path)?)?;
     if clients.has_secrets && !text_file::is_private(path)? {
-        let reason = "other users can read the tokens in it: chmod 600, or replace each `token` with `sha256`";
+        let reason = "other users can read the tokens in it: chmod 600, or replace each `token` with `sha256`, and \
+                      each `secret` with a `public_key`";
         return Err(FileError::new(path, reason));
     }
     Ok(clients)
