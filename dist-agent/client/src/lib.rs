@@ -81,6 +81,8 @@ pub struct Client {
     agent: ureq::Agent,
     targets: RwLock<Vec<Target>>,
     first: FirstNode,
+    /// The bearer token of all requests.
+    token: Option<String>,
     is_cancelled: fn() -> bool,
     /// Whether calls use `SHORT_DEADLINE`, because nodes are known to be down.
     has_short_deadline: AtomicBool,
@@ -229,9 +231,12 @@ impl<'a> Request<'a> {
     }
 
     /// Builds the method, URL and headers for one attempt on the node at `base`.
-    fn head(&self, base: &str, timeout: Duration, deadline: Duration) -> Builder {
+    fn head(&self, base: &str, token: Option<&str>, timeout: Duration, deadline: Duration) -> Builder {
         let head = http::Request::builder().method(&self.method).uri(format!("{base}{}", self.path));
         let mut head = head.header(Header::Timeout.name(), node_timeout(timeout).as_millis().max(1).to_string());
+        if let Some(token) = token {
+            head = head.header(http::header::AUTHORIZATION, format!("Bearer {token}"));
+        }
         if let Some(Key { key, is_reusable }) = &self.key {
             head = head.header(Header::IdempotencyKey.name(), key);
             if !is_reusable {
@@ -264,7 +269,21 @@ impl Client {
     /// Returns a new client for the same nodes. The new client has its own connection pool, whose connections are
     /// closed when the new client is dropped.
     pub fn with_new_pool(&self) -> Client {
-        Self::of(self.targets(), FirstNode::Random, ureq::Agent::config_builder()).cancel_when(self.is_cancelled)
+        let client = Self::of(self.targets(), FirstNode::Random, ureq::Agent::config_builder());
+        client.cancel_when(self.is_cancelled).with_token(self.token.clone())
+    }
+
+    /// Sends this bearer token with each request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_token(self, token: Option<String>) -> Client {
+        Client { token, ..self }
+    }
+
+    /// Returns the token that was given to `with_token`.
+    #[doc(hidden)]
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
     }
 
     /// Makes all calls stop retrying when `is_cancelled` returns `true`, for instance after Ctrl-C.
@@ -288,6 +307,7 @@ impl Client {
             agent: config.into(),
             targets,
             first,
+            token: None,
             is_cancelled: || false,
             has_short_deadline,
             defects: Mutex::default(),
@@ -509,7 +529,7 @@ impl Client {
 
     /// Sends one request to one node.
     fn send_attempt(&self, base: &str, request: &Request<'_>, timeout: Duration) -> Result<Response, ureq::Error> {
-        let head = request.head(base, timeout, request.deadline.unwrap_or_else(|| self.deadline()));
+        let head = request.head(base, self.token(), timeout, request.deadline.unwrap_or_else(|| self.deadline()));
         let response = match request.body {
             Some(body) => self.agent.run(self.with_timeouts(head.body(body)?, timeout))?,
             None => self.agent.run(self.with_timeouts(head.body(())?, timeout))?,
@@ -549,7 +569,7 @@ impl Client {
         this: Attempt,
         last: Option<&Event>,
     ) -> Result<http::Response<ureq::Body>, ureq::Error> {
-        let mut head = request.head(base, this.timeout, Duration::ZERO);
+        let mut head = request.head(base, self.token(), this.timeout, Duration::ZERO);
         if let Some(last) = last {
             head = head.header(Header::LastEventId.name(), &last.id);
         }

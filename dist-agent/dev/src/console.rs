@@ -409,7 +409,8 @@ impl<'a> Console<'a> {
     fn ctl(&mut self) -> Ctl {
         let running = self.running();
         let http = self.nodes.http().into_iter().filter(|(name, _)| running.contains(name));
-        Ctl { program: self.nodes.program().to_owned(), http: http.map(|(_, http)| http).collect() }
+        let token = self.client.token().map(str::to_owned);
+        Ctl { program: self.nodes.program().to_owned(), http: http.map(|(_, http)| http).collect(), token }
     }
 
     /// Runs a `ctl` command, which prints its own answer.

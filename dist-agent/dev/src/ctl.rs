@@ -38,6 +38,9 @@ const EXIT_USAGE: i32 = 2;
 /// they are meant for a different cluster, not for the console's own.
 const VARIABLE_PREFIX: &str = "DIST_AGENT_CTL_";
 
+/// The variable from which `ctl` reads its token.
+const TOKEN_VARIABLE: &str = "DIST_AGENT_CTL_TOKEN";
+
 /// The error for a failed `ctl` command. `ctl` itself has already printed the reason.
 #[derive(Clone, Debug)]
 pub struct FailedCtl(String);
@@ -51,10 +54,11 @@ impl std::fmt::Display for FailedCtl {
 impl std::error::Error for FailedCtl {}
 
 /// An executable that has the subcommand `ctl`, and the addresses of the nodes to send requests to.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Ctl {
     pub program: PathBuf,
     pub http: Vec<SocketAddr>,
+    pub token: Option<String>,
 }
 
 impl Ctl {
@@ -100,6 +104,7 @@ impl Ctl {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(VARIABLE_PREFIX)) {
             command.env_remove(name);
         }
+        command.envs(self.token.iter().map(|token| (TOKEN_VARIABLE, token)));
         let http: Vec<String> = self.http.iter().map(|address| format!("http://{address}")).collect();
         command.args(["ctl", "--http", &http.join(",")]);
         command.args(timeout.iter().flat_map(|timeout| ["--timeout", timeout]));
@@ -152,7 +157,7 @@ mod tests {
         let program = directory.path().join("ctl");
         std::fs::write(&program, format!("#!/bin/sh\ncd {}\n{script}\n", directory.path().display())).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700)).unwrap();
-        Ctl { program, http: Vec::new() }
+        Ctl { program, http: Vec::new(), token: None }
     }
 
     #[test]

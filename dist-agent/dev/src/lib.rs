@@ -63,6 +63,7 @@ mod ranges;
 pub mod record;
 #[doc(hidden)]
 pub mod table;
+mod tokens;
 #[doc(hidden)]
 pub mod view;
 
@@ -123,21 +124,33 @@ pub struct Options {
     /// A TOML file with the options of HTTP sinks, such as headers and signing secrets
     #[arg(long, value_name = "FILE")]
     sink_options: Option<String>,
+    /// A TOML file with the HTTP clients and the signers of end users' tokens. The console uses the first client that
+    /// has the role `admin`, a plain `token` and no `quotas`
+    #[arg(long, value_name = "FILE")]
+    tokens: Option<String>,
+    /// Origins of the web pages that may call the nodes, such as `http://localhost:5173`, separated by commas
+    #[arg(long, value_name = "ORIGINS")]
+    allowed_origins: Vec<String>,
+    /// Further flags for all nodes, as in `-- --tick-interval 100ms`. `node --help` lists them
+    #[arg(last = true, value_name = "NODE_FLAGS")]
+    further_flags: Vec<String>,
     /// Whether the console switches histories on. Only `dev` does, so that other tools measure the default settings.
     #[arg(skip)]
     keeps_history: bool,
 }
 
 impl Options {
-    /// Returns the flags for sinks as environment variables for the nodes. During an upgrade, some nodes run an older
-    /// program. That program would refuse unknown flags, but it ignores unknown variables.
-    fn sink_variables(&self) -> Vec<(String, String)> {
+    /// Returns the nodes' settings as environment variables. During an upgrade, some nodes run an older program.
+    /// That program would refuse unknown flags, but it ignores unknown variables.
+    fn node_variables(&self) -> Vec<(String, String)> {
         let lists = [
             ("DIST_AGENT_SINK", &self.sink[..]),
             ("DIST_AGENT_SINK_PATIENCE", &self.sink_patience),
             ("DIST_AGENT_SINK_CONCURRENCY", &self.sink_concurrency),
             ("DIST_AGENT_SINK_CA", self.sink_ca.as_slice()),
             ("DIST_AGENT_SINK_OPTIONS", self.sink_options.as_slice()),
+            ("DIST_AGENT_TOKENS", self.tokens.as_slice()),
+            ("DIST_AGENT_ALLOWED_ORIGINS", &self.allowed_origins),
         ];
         let given = lists.into_iter().filter(|(_, values)| !values.is_empty());
         given.map(|(name, values)| (name.to_owned(), values.join(","))).collect()

@@ -22,7 +22,7 @@ use crate::{
     nodes::{NODES_VARIABLE, Nodes, Setup},
     ports, programs,
     rehearsal::{self, Plan, lines},
-    signals,
+    signals, tokens,
 };
 
 /// The default ports of the first node.
@@ -134,19 +134,20 @@ pub fn run(
     fs::create_dir_all(&directory)
         .with_context(|| format!("cannot create the data directory {}", directory.display()))?;
     let addresses = ports::addresses(options.nodes as usize, base_port, http_port)?;
-    let mut variables = options.sink_variables();
+    let mut variables = options.node_variables();
     variables.push((NODES_VARIABLE.to_owned(), options.nodes.to_string()));
     let setup = Setup {
         program: if let Session::Rehearsal(plan) = session { plan.old.clone() } else { program.clone() },
         directory: directory.clone(),
         memory: options.memory,
-        flags: Vec::new(),
+        flags: options.further_flags.clone(),
         environment: Some(Arc::new(move |_| variables.clone())),
     };
     let nodes = Nodes::new(setup, &addresses, addresses.len());
-    let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
+    let token = options.tokens.as_deref().and_then(tokens::admin_token);
+    let client = Client::new(nodes.http()).cancel_when(signals::interrupted).with_token(token);
     let mut console = Console::new(nodes, &client, judge);
-    let result = run_console(&mut console, &client, &directory, session, &program, options.keeps_history);
+    let result = run_console(&mut console, &client, &directory, session, &program, options);
     let killed = stop(&mut console, &result);
     result.and(killed)
 }
@@ -157,17 +158,24 @@ fn run_console(
     directory: &Path,
     session: &Session<'_>,
     program: &Path,
-    keeps_history: bool,
+    options: &Options,
 ) -> Result<()> {
     let start = Instant::now();
     console.nodes().start(&NodeSelection::All, client)?;
-    let history = keeps_history.then(|| keep_history(client));
+    let file_without_admin = options.tokens.as_ref().filter(|_| client.token().is_none());
+    let history = (options.keeps_history && file_without_admin.is_none()).then(|| keep_history(client));
     let http = console.nodes().http();
     println!("{} nodes ready after {:.1} s", http.len(), start.elapsed().as_secs_f64());
     for (name, address) in &http {
         println!("  {name}  http://{address}/");
     }
     println!("data and logs: {}", directory.display());
+    if let Some(file) = file_without_admin {
+        println!(
+            "the console found no token for itself in {file}, so the nodes will refuse its requests: add a [[client]] \
+             with role = \"admin\", a plain `token` and no `quotas`, save the file as UTF-8, and start again"
+        );
+    }
     match history {
         Some(Ok(true)) => println!("changes of agents are kept for {HISTORY_KEPT_FOR}: see `history` and `rewind`"),
         Some(Err(error)) => println!("to record changes, run `history keep * {HISTORY_KEPT_FOR}` later ({error})"),
