@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! static executable --+--> target/dist/dist-agent-VERSION-TARGET.tar.gz --> unpacked elsewhere, and tested
-//! licences -----------+
+//! licences -----------+--> target/dist/pip, target/dist/npm --> installed in an empty folder, and tested
 //! bill of materials --+
 //! sources ---------------> packages for crates.io --> tested with a crate outside the workspace
 //! ```
@@ -10,6 +10,7 @@
 mod outside;
 mod second_build;
 mod program;
+mod pip_and_npm;
 mod packages;
 
 mod bill_of_materials;
@@ -25,12 +26,12 @@ use dist_agent_dev::session::exit_code;
 
 #[derive(Args)]
 pub struct Options {
-    /// Build the packages for crates.io instead of the release archive
+    /// Build the packages for crates.io instead of the release archive and the packages for pip and npm
     #[arg(long)]
     crates: bool,
-    /// Build the packages for crates.io, and test them. The test builds and runs a crate outside the workspace with the
-    /// newest versions of all dependencies. It also checks that the packages compile with the lowest allowed versions
-    /// of their direct dependencies
+    /// Build everything, and test it. The packages for pip and npm are installed and used in an empty folder. Those for
+    /// crates.io are used by a crate outside the workspace, with the newest versions of all dependencies. They must
+    /// also compile with the lowest allowed versions of their direct dependencies
     #[arg(long, conflicts_with = "crates")]
     check: bool,
     /// Check that the release archive is reproducible: build it again in another folder, and compare it with the
@@ -42,12 +43,18 @@ pub struct Options {
 /// Builds the archive or the packages, depending on the options.
 pub fn run(options: &Options) -> ExitCode {
     let made = match options {
-        Options { check: true, .. } => outside::check(),
+        Options { check: true, .. } => check(),
         Options { crates: true, .. } => packages::pack().map(drop),
         Options { reproduce: true, .. } => second_build::compare(),
         _ => program::pack(),
     };
     exit_code(made)
+}
+
+fn check() -> anyhow::Result<()> {
+    program::pack()?;
+    pip_and_npm::check()?;
+    outside::check()
 }
 
 pub use self::outside::resolve;

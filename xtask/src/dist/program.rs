@@ -15,7 +15,7 @@ use super::{
     crates::{self, Macros},
     licenses,
     packages::directory,
-    tar,
+    pip_and_npm, tar,
 };
 use crate::workspace::{self, output, run};
 
@@ -37,7 +37,7 @@ const BILL_OF_MATERIALS: &str = "dist-agent.cdx.json";
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUM_TOOLS: [&[&str]; 2] = [&["sha256sum"], &["shasum", "--algorithm", "256"]];
 
-/// Builds the node, packs it, and tests the archive.
+/// Builds the node, packs it, and tests the archive. Then packs the archive's files for pip and npm.
 pub(super) fn pack() -> Result<()> {
     let (target, name) = (target()?, archive_folder()?);
     let program = build(&target)?;
@@ -57,11 +57,14 @@ pub(super) fn pack() -> Result<()> {
     files.iter_mut().for_each(|file| file.name.insert_str(0, &format!("{name}/")));
     let archive = archive_name()?;
     compress(&tar::archive(files)?, &directory().join(&archive))?;
-    smoke_test(&directory().join(&archive), &name)?;
+    let elsewhere = tempfile::tempdir()?;
+    run(Command::new("tar").arg("xzf").arg(directory().join(&archive)).current_dir(&elsewhere))?;
+    let unpacked = elsewhere.path().join(name);
+    smoke_test(&unpacked)?;
     write_checksums(&directory())?;
     let kilobytes = directory().join(&archive).metadata()?.len() / 1_000;
     println!("{kilobytes} kB  {}, and {CHECKSUMS} beside it", directory().join(archive).display());
-    Ok(())
+    pip_and_npm::pack(&unpacked)
 }
 
 /// Returns the file name of the archive for this machine.
@@ -118,15 +121,12 @@ fn compress(archive: &[u8], path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Unpacks the archive in an empty folder, and runs a cluster there.
-fn smoke_test(archive: &Path, name: &str) -> Result<()> {
-    let elsewhere = tempfile::tempdir()?;
-    run(Command::new("tar").arg("xzf").arg(archive).current_dir(&elsewhere))?;
-    let folder = elsewhere.path().join(name);
+/// Runs a cluster in the folder of the unpacked archive.
+fn smoke_test(folder: &Path) -> Result<()> {
     fs::write(folder.join("trial"), SMOKE_TEST_SCRIPT)?;
     let mut dev = Command::new(folder.join("dist-agent"));
     workspace::remove_cargo_run_variables(&mut dev);
-    run(dev.args(["dev", "--script", "trial"]).current_dir(&folder))
+    run(dev.args(["dev", "--script", "trial"]).current_dir(folder))
 }
 
 /// Writes the checksums of all archives in the folder. This includes any archives that were copied into the folder from
