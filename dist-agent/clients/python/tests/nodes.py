@@ -13,6 +13,8 @@ With `--sink`, the nodes have the HTTP sink `refusing`, which turns each effect 
 
 With `--secure`, the script starts a single node, which uses HTTPS and requires authentication. The JSON then also
 contains tokens and the paths of certificates.
+
+The arguments after `--` are passed to each node.
 """
 
 from __future__ import annotations
@@ -195,6 +197,7 @@ def main() -> None:
         if "--sink" in sys.argv:
             add_sink(nodes)
         for node in nodes:
+            node.command += sys.argv[sys.argv.index("--") + 1 :] if "--" in sys.argv else []
             node.start()
         for node in nodes:
             node.ask_until({200}, "GET", "/readyz")

@@ -29,6 +29,13 @@ def test_a_call_lasts_until_its_deadline_and_no_node_timeout_exceeds_the_remaini
     assert all(send.pause == 0 for index, send in enumerate(sent) if index % 3)
 
 
+def test_after_many_failures_a_stream_still_leaves_a_silent_node_soon() -> None:
+    call = Call(nodes=3, first=0, deadline=10.0, changes=False)
+    call.stream_started()
+    steps = [call.after(now, Answer(502, b"")) for now in range(20)]
+    assert all(isinstance(step, Send) and step.timeout <= 32 for step in steps)
+
+
 def test_a_node_that_hangs_does_not_use_up_the_deadline() -> None:
     call, now = Call(nodes=2, first=0, deadline=20.0, changes=True), 0.0
     tries = []

@@ -1,8 +1,9 @@
 /** The client, and its handles for agents and keyspaces. All requests are sent with `fetch`. */
 
 import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
+import { hostOf, IS_BROWSER, type Host } from "./browser.js";
 import { Budget } from "./budget.js";
-import { checkedAddress, checkedTimeout, checkedToken } from "./checks.js";
+import { checkedAddress, checkedTimeout } from "./checks.js";
 import { Call, FirstNodes, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
@@ -10,11 +11,13 @@ import { lost, trackSending } from "./failures.js";
 import { Gate } from "./gate.js";
 import { historyPage, type Change, type HistoryOptions, type HistoryPage } from "./history.js";
 import { KeyChanges, type KeyChange } from "./key-changes.js";
+import { Listener, type ListenOptions } from "./listener.js";
 import * as requests from "./requests.js";
-import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey, Ready } from "./requests.js";
-import type { AgentAnswer, MaxAge, Received, Request, Seen, SentLetters, Value } from "./requests.js";
+import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey } from "./requests.js";
+import type { AgentAnswer, MaxAge, QuotaLimits, Request, Seen, SentLetters, Value } from "./requests.js";
 import type { Sending } from "./sender.js";
-import { AttemptTimer, now, onAbort, sleep } from "./timers.js";
+import { AttemptTimer, now, sleep } from "./timers.js";
+import { TokenSource } from "./token-source.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -38,8 +41,14 @@ const WATCH_IDLE_TIMEOUT = 40_000;
 
 /** The settings of a `Client`. */
 export interface ClientOptions {
-  /** The bearer token with which the client authenticates. */
-  readonly token?: string | undefined;
+  /**
+   * The bearer token with which the client authenticates, or a function that returns a new token.
+   *
+   * The client calls the function before its first request, and whenever a node refuses the token. Concurrent calls
+   * share the result. If the function fails or hangs, the client calls it again, for as long as a call or a stream
+   * waits. All tokens must belong to the same user, because nodes recognize a retry only from the same user.
+   */
+  readonly token?: string | (() => string | Promise<string>) | undefined;
   /** The default timeout of a whole call, including retries, in milliseconds. Defaults to 10,000. */
   readonly timeout?: number | undefined;
   /** An `Agent` from the package `undici` 7, to trust your own CA or to send a client certificate. Node.js only. */
@@ -69,7 +78,8 @@ function resultOf<T>(sending: Sending<T>, answer: NodeAnswer): T {
  */
 export class Client {
   readonly #nodes: readonly string[];
-  readonly #headers: Readonly<Record<string, string>>;
+  readonly #hosts: readonly (Host | undefined)[];
+  readonly #tokens: TokenSource;
   readonly #dispatcher: object | undefined;
   readonly #timeout: number;
   readonly #names = new Names(() => requests.randomName(8));
@@ -86,12 +96,8 @@ export class Client {
     // Shuffle the nodes, so that the clients of a failed node do not all fail over to the same node.
     this.#nodes = shuffled(given.map(checkedAddress));
     this.#first = new FirstNodes(given.length);
-    const { token } = options;
-    // Disable compression, because a compressing proxy would change the ETags of values. Browsers drop this header.
-    this.#headers = {
-      "Accept-Encoding": "identity",
-      ...(token === undefined ? {} : { Authorization: `Bearer ${checkedToken(token)}` }),
-    };
+    this.#hosts = this.#nodes.map(hostOf);
+    this.#tokens = new TokenSource(options.token);
     this.#dispatcher = options.dispatcher;
     this.#timeout = checkedTimeout(options.timeout ?? 10_000);
   }
@@ -116,9 +122,28 @@ export class Client {
     return new Budget(this, requests.agentPath(quota, "budget", key));
   }
 
-  /** Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle. */
+  /** Returns a handle to a keyspace. Sends no request. Create the keyspace with `putKeyspace` before you use it. */
   keyspace(keyspace: string): Keyspace {
     return new Keyspace(this, requests.keyspacePath(keyspace));
+  }
+
+  /** Creates a quota (tenant). If the quota exists, replaces its limits. Needs the role `admin`. */
+  putQuota(quota: string, limits: QuotaLimits, options: CallOptions = {}): Promise<void> {
+    return this.run(requests.putQuota(quota, limits), options);
+  }
+
+  /**
+   * Creates a keyspace. If the keyspace exists, replaces its whole policy, and keeps its keys. Needs the role `admin`.
+   *
+   * `policy` has the fields of the HTTP interface, such as `{ min_shards: 4 }`. By default, the number of a new
+   * keyspace's shards adapts to the load.
+   */
+  putKeyspace(
+    keyspace: string,
+    policy: Readonly<Record<string, number>> = {},
+    options: CallOptions = {},
+  ): Promise<void> {
+    return this.run(requests.putKeyspace(keyspace, policy), options);
   }
 
   /**
@@ -199,12 +224,22 @@ export class Client {
     let step = call.begin(now());
     while ("send" in step) {
       await sleep(step.send.pause, signal);
-      const timer = new AttemptTimer(step.send.timeout, signal);
+      const { node } = step.send;
+      const unsent = (await this.#tokens.wait(call.deadline, signal)) ?? this.#hosts[node]?.refuseStream();
+      signal?.throwIfAborted();
+      if (unsent !== undefined) {
+        step = call.after(now(), unsent);
+        continue;
+      }
+      const timer = new AttemptTimer(Math.min(step.send.timeout, call.deadline - now()), signal);
+      this.#hosts[node]?.countStream(timer.signal);
+      const token = this.#tokens.latest;
       let got: NodeAnswer | Lost = { reason: "the stream ended", wasSent: true };
       let response: Response | undefined;
       try {
         response = await this.#fetch({ ...sending, request: events.resume(request) }, step.send, timer);
         if (response.body !== null && isStream(response)) {
+          this.#tokens.accept(token, node);
           events.connect();
           const reader = response.body.getReader();
           for (;;) {
@@ -218,7 +253,7 @@ export class Client {
             yield* found;
           }
         } else {
-          got = await answerOf(response);
+          got = this.#tokens.after(token, node, await answerOf(response));
         }
       } catch (error) {
         signal?.throwIfAborted();
@@ -226,10 +261,10 @@ export class Client {
         if (error instanceof requests.InvalidEvent) {
           throw errorOf(this.#notFromNode(request, call, 200, error.message), () => Promise.resolve());
         }
-        got = lost(error, timer.hasBegun);
+        got = this.#lost(node, error, timer);
       } finally {
         timer.abort();
-        if (response === undefined || response.status >= 500) this.#first.after(step.send.node, false, undefined);
+        if (response === undefined || response.status >= 500) this.#first.after(node, false, undefined);
       }
       step = call.after(now(), got);
     }
@@ -301,20 +336,29 @@ export class Client {
     deadline = now() + send.pause + send.timeout,
   ): Promise<NodeAnswer | Lost> {
     await sleep(send.pause, signal);
-    const gate = (this.#gates[send.node] ??= new Gate(this.#first, (...given) => this.#transmit(...given)));
+    const unsent = await this.#tokens.wait(deadline, signal);
+    if (unsent !== undefined) return unsent;
+    const host = this.#hosts[send.node];
+    const gate = (this.#gates[send.node] ??= new Gate(this.#first, (...given) => this.#transmit(...given), host));
     return await gate.pass(sending, send, deadline, signal);
   }
 
   async #transmit(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost> {
     const timer = new AttemptTimer(send.timeout, signal);
+    const token = this.#tokens.latest;
     try {
-      return await answerOf(await this.#fetch(sending, send, timer));
+      return this.#tokens.after(token, send.node, await answerOf(await this.#fetch(sending, send, timer)));
     } catch (error) {
       signal?.throwIfAborted();
-      return lost(error, timer.hasBegun);
+      return this.#lost(send.node, error, timer);
     } finally {
       timer.end();
     }
+  }
+
+  #lost(node: number, error: unknown, timer: AttemptTimer): Lost {
+    const failure = lost(error, timer.hasBegun);
+    return this.#hosts[node]?.explain(failure) ?? failure;
   }
 
   /** @internal */
@@ -331,13 +375,17 @@ export class Client {
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const deadline = now() + Math.min(this.timeoutOf(options), left);
     const first = this.#first.choose(request.mayBeOld === true);
-    return new Call({ nodes: this.#nodes.length, first, deadline, changes, mayHaveHappened, endsAgent, isKeyless });
+    const kind = { changes, endsAgent, isKeyless, isInBrowser: IS_BROWSER };
+    return new Call({ nodes: this.#nodes.length, first, deadline, mayHaveHappened, ...kind });
   }
 
-  #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
+  async #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
+    const [token, host] = [this.#tokens.latest, this.#hosts[send.node]];
     const headers = new Headers({
       "X-Timeout-Ms": String(send.nodeTimeout),
-      ...this.#headers,
+      // Disable compression, because a compressing proxy would change the ETags of values. Browsers drop this header.
+      "Accept-Encoding": "identity",
+      ...(token === undefined ? {} : { Authorization: `Bearer ${token.text}` }),
       ...request.headers,
       // Browsers drop the `Connection` header.
       ...(send.isLastOfConnection ? { Connection: "close" } : {}),
@@ -350,8 +398,13 @@ export class Client {
     const body = request.body ?? null;
     const { method } = request;
     const { signal } = timer;
-    const settings = { method, headers, body, signal, cache: "no-store", redirect: "manual" } as const;
-    return fetch(`${this.#nodes[send.node]}${request.path}`, { ...settings, ...trackSending(this.#dispatcher, timer) });
+    // Browsers cache only responses to GET. With `no-store`, Chromium would repeat the preflight for each command.
+    const cache = IS_BROWSER && method !== "GET" ? "default" : "no-store";
+    const settings = { method, headers, body, signal, cache, redirect: "manual" } as const;
+    const url = `${this.#nodes[send.node]}${request.path}`;
+    const response = await fetch(url, { ...settings, ...trackSending(this.#dispatcher, timer) });
+    if (host !== undefined) host.hasAnswered = true;
+    return response;
   }
 }
 
@@ -466,92 +519,6 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
     options: CallOptions & HistoryOptions = {},
   ): Promise<HistoryPage<Command, Reply, State>> {
     return this.#client.run(historyPage<Command, Reply, State>(this.#path, options), options);
-  }
-}
-
-/** The options of `Agent.listen`. */
-export interface ListenOptions extends CallOptions {
-  /**
-   * The position after which the listener begins: the `position` of an earlier item, or `START` for the oldest message
-   * that the agent keeps. If the agent has already dropped older messages, `START` first yields an item with `missed`
-   * set. By default, and with `null`, you get only new messages.
-   */
-  readonly after?: string | null | undefined;
-}
-
-type MessageStream<Message> = AsyncGenerator<Ready | Received<Message>, void, undefined>;
-
-/** An async iterator over an agent's messages. To close its connection, leave the `for await` loop or call `close`. */
-export class Listener<Message> implements AsyncIterableIterator<Received<Message>> {
-  readonly #stop = new AbortController();
-  readonly #events: MessageStream<Message>;
-  readonly #forget: () => void;
-  #position = "";
-  #isClosed = false;
-
-  private constructor(connect: (signal: AbortSignal) => MessageStream<Message>, caller: AbortSignal | undefined) {
-    this.#events = connect(this.#stop.signal);
-    this.#forget = onAbort(caller, () => this.#stop.abort(caller?.reason));
-  }
-
-  /** @internal */
-  static async begin<Message>(
-    connect: (signal: AbortSignal) => MessageStream<Message>,
-    caller: AbortSignal | undefined,
-  ): Promise<Listener<Message>> {
-    caller?.throwIfAborted();
-    const listener = new Listener(connect, caller);
-    await listener.#nextEvent();
-    return listener;
-  }
-
-  /**
-   * The position after the last item that you have received. Before the first item, it is the position at which the
-   * listener has begun. Pass it to `listen` to continue there, even in another process.
-   */
-  get position(): string {
-    return this.#position;
-  }
-
-  /** Waits for the next item. */
-  async next(): Promise<IteratorResult<Received<Message>, undefined>> {
-    for (;;) {
-      const event = await this.#nextEvent();
-      if (event === undefined) return { done: true, value: undefined };
-      if ("missed" in event) return { done: false, value: event };
-    }
-  }
-
-  /** Closes the connection, and ends the iteration, even if a loop is waiting for the next item. */
-  close(): void {
-    this.#isClosed = true;
-    this.#forget();
-    this.#stop.abort();
-  }
-
-  /** Closes the listener. A `for await` loop calls this method when you leave the loop. */
-  return(): Promise<IteratorResult<Received<Message>, undefined>> {
-    this.close();
-    return Promise.resolve({ done: true, value: undefined });
-  }
-
-  [Symbol.asyncIterator](): this {
-    return this;
-  }
-
-  async #nextEvent(): Promise<Ready | Received<Message> | undefined> {
-    try {
-      const { done, value } = await this.#events.next();
-      // After an abort, the stream may still yield events that it had received before.
-      this.#stop.signal.throwIfAborted();
-      if (done) return undefined;
-      this.#position = value.position;
-      return value;
-    } catch (error) {
-      if (this.#isClosed) return undefined;
-      this.close();
-      throw error;
-    }
   }
 }
 

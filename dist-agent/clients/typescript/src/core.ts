@@ -12,6 +12,7 @@
  * | 5xx not listed here, broken connection | outcome unknown | try the next node                                 |
  * | 429 `overloaded`                       | no effect       | try the next node                                 |
  * | any other 429                          | no effect       | retry on the same node after its `retry_after_ms` |
+ * | 401, if the token can be renewed       | no effect       | retry with a new token                            |
  * | other 4xx, 3xx, or 500 `agent_failed`  | final           | fail                                              |
  *
  * A *round* is one attempt on each node. Within a round, the client tries the next node immediately. After each round,
@@ -20,6 +21,9 @@
  *
  * An erase is *keyless*: it has no idempotency key, so a second attempt could erase an agent that was created after the
  * first one. Each attempt therefore gets all the time that is left, and the first unknown outcome ends the call.
+ *
+ * If a reused connection breaks, a browser sends the request again, and the page sees only the second response. So in a
+ * browser, a refusal whose cause may have arisen in between does not prove that a write had no effect.
  *
  * A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
  * each write. A serial is *open* until the outcome of its write is known.
@@ -44,6 +48,9 @@ const LONGEST_PAUSE = 1_000;
  * doubles after each attempt with an unknown outcome, so that retries do not pile up on slow nodes.
  */
 const FIRST_ATTEMPT_TIMEOUT = 4_000;
+
+/** The maximum timeout for reconnecting a stream. After many failures, a silent node would otherwise stall it. */
+const LONGEST_RECONNECT = 32_000;
 
 /**
  * If the first attempt would use all of a call's time, it gets only half, so that another node can be tried. But it
@@ -85,11 +92,15 @@ export interface Answer {
   readonly etag?: string | null;
   /** Whether the response has the header `X-Expires-In-Ms`. */
   readonly confirmsExpiry?: boolean;
+  /** Where to retry after a 401, if the client can get a new token. */
+  readonly withNewToken?: "here" | "elsewhere";
 }
 
 /** The result of an attempt that got no response. */
 export interface Lost {
   readonly reason: string;
+  /** The error code, if the client itself has held the request back. */
+  readonly code?: "no_token" | "too_many_streams";
   /** Whether the node may have received the request. */
   readonly wasSent: boolean;
   /** Whether a retry within this call would fail in the same way, for instance because of an untrusted certificate. */
@@ -154,10 +165,10 @@ const NOT_RUN_CODES = new Set(["no_leader", "not_ready", "other_version", "not_r
 /** Classifies a failed attempt according to the table at the top of this file. */
 function classify(got: Answer | Lost): [Problem, Next] {
   if ("reason" in got) {
-    const { reason: message, isPermanent } = got;
+    const { reason: message, code = "unreachable", isPermanent } = got;
     if (got.wasSent) return [{ kind: "unknown", code: "connection_lost", message }, "elsewhere"];
     const retryAfter = isPermanent ? PERMANENT_RETRY_AFTER : undefined;
-    return [{ kind: "not happened", code: "unreachable", message, retryAfter }, "elsewhere"];
+    return [{ kind: "not happened", code, message, retryAfter }, "elsewhere"];
   }
   const { status } = got;
   const error = readError(got);
@@ -165,6 +176,7 @@ function classify(got: Answer | Lost): [Problem, Next] {
   const problem = (kind: Kind): Problem => ({ kind, status, ...error });
   // Trust a 503 only if it has a node's own error code. A proxy may return 503 although the request ran.
   if (status === 503 && NOT_RUN_CODES.has(code)) return [problem("not happened"), "elsewhere"];
+  if (got.withNewToken !== undefined) return [problem("not happened"), got.withNewToken];
   if (code === "agent_failed") return [problem("refused"), "settled"];
   if (status >= 500) return [problem("unknown"), "elsewhere"];
   if (status === 429) return [problem("not happened"), code === "overloaded" ? "elsewhere" : "here"];
@@ -175,11 +187,16 @@ function classify(got: Answer | Lost): [Problem, Next] {
   return [problem("refused"), "nowhere"];
 }
 
+/** Whether a node that refuses a request in this way may have run the same request a moment earlier. */
+function mayFollowSuccess({ kind, status, message }: Problem): boolean {
+  return status !== undefined && (kind === "not happened" || (status === 401 && message.includes("expired")));
+}
+
 /**
  * Parses the code, the message and the retry delay of an error response. If the response does not come from a node, the
  * code is `http_STATUS`, and the message quotes the start of the body.
  */
-function readError({ status, body }: Answer): Omit<Problem, "kind" | "status"> {
+export function readError({ status, body }: Answer): Omit<Problem, "kind" | "status"> {
   const text = new TextDecoder().decode(body);
   try {
     const { error: code, message, retry_after_ms: retryAfter } = JSON.parse(text) as Record<string, unknown>;
@@ -206,6 +223,9 @@ export class Call {
   readonly #changes: boolean;
   readonly #endsAgent: boolean;
   readonly #isKeyless: boolean;
+  readonly #isInBrowser: boolean;
+  /** Whether a refusal may have been the response to a write that the browser had sent twice. */
+  #mayBeResent = false;
   #deadline: number;
   #attemptBegan = 0;
   #mayHaveHappened: boolean;
@@ -226,6 +246,7 @@ export class Call {
     mayHaveHappened?: boolean;
     endsAgent?: boolean | undefined;
     isKeyless?: boolean | undefined;
+    isInBrowser?: boolean;
   }) {
     this.node = options.first;
     this.#nodes = options.nodes;
@@ -234,6 +255,7 @@ export class Call {
     this.#mayHaveHappened = options.mayHaveHappened ?? false;
     this.#endsAgent = options.endsAgent ?? false;
     this.#isKeyless = options.isKeyless ?? false;
+    this.#isInBrowser = options.isInBrowser ?? false;
     if (this.#isKeyless) this.#attemptTimeout = MAX_TIMEOUT;
   }
 
@@ -261,11 +283,15 @@ export class Call {
     const isMissing = problem.status === 404 && problem.code === "agent_not_found";
     if (this.#endsAgent && isMissing && "status" in got) return { answer: got };
     if (next === "settled") return this.#end(problem, false);
-    if (next === "nowhere") return this.#end(problem, this.#mayHaveHappened);
+    this.#mayBeResent ||= this.#isInBrowser && this.#changes && mayFollowSuccess(problem);
+    // If a request is malformed, the browser's first copy was malformed too.
+    const isInDoubt = this.#mayBeResent && problem.status !== 400;
+    if (next === "nowhere") return this.#end(problem, this.#mayHaveHappened || isInDoubt);
     if (problem.kind === "unknown") {
       this.#mayHaveHappened ||= this.#changes;
       if (this.#isKeyless) return this.#end(problem, true);
-      this.#attemptTimeout = Math.min(this.#attemptTimeout * 2, MAX_TIMEOUT);
+      const longest = this.#deadline === Infinity ? LONGEST_RECONNECT : MAX_TIMEOUT;
+      this.#attemptTimeout = Math.min(this.#attemptTimeout * 2, longest);
     }
     // If the only address returned 503, close the connection after the next attempt. The address may be a Kubernetes
     // Service, which chooses a node per connection, not per request. Newer nodes close the connection themselves after
@@ -277,7 +303,8 @@ export class Call {
     const isRefused = (next === "here" || (this.#isKeyless && problem.status === 429)) && !this.#mayHaveHappened;
     const needed = isRefused ? Math.min(REFUSAL_MARGIN * (now - this.#attemptBegan), FIRST_ATTEMPT_TIMEOUT) : 0;
     const isOver = now + pause + Math.max(needed, SHORTEST_TRY) >= this.#deadline;
-    return isOver ? this.#end(this.#withDelay(now, problem), this.#mayHaveHappened) : this.#send(now, pause);
+    if (!isOver) return this.#send(now, pause);
+    return this.#end(this.#withDelay(now, problem), this.#mayHaveHappened || isInDoubt);
   }
 
   /**
@@ -298,7 +325,8 @@ export class Call {
   #chooseNode(problem: Problem, next: "elsewhere" | "here"): number {
     if (next === "here") {
       this.#startRound();
-      return problem.retryAfter || LONGEST_PAUSE;
+      // After a 401, the next attempt waits for a new token instead.
+      return problem.status === 401 ? 0 : problem.retryAfter || LONGEST_PAUSE;
     }
     this.node = (this.node + 1) % this.#nodes;
     this.#asked += 1;

@@ -9,8 +9,8 @@ export class DistAgentError extends Error {
   override readonly name: string = "DistAgentError";
   /**
    * The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-   * client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`, or
-   * `http_STATUS` (such as `http_502`) for a response that does not come from a node.
+   * client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`, `no_token`,
+   * `too_many_streams`, or `http_STATUS` (such as `http_502`) for a response that does not come from a node.
    */
   readonly code: string;
   /** The HTTP status of the last attempt, or `undefined` if that attempt got no response. */

@@ -19,6 +19,7 @@
  */
 
 import { answersOf, isExact, itemOf, KEY_BYTES, MAX_BYTES } from "./batch.js";
+import type { Host } from "./browser.js";
 import { nodeTimeoutOf, type Answer, type FirstNodes, type Lost, type Send } from "./core.js";
 import * as requests from "./requests.js";
 import type { Sending } from "./sender.js";
@@ -118,6 +119,7 @@ interface Flight {
 export class Gate {
   readonly #first: FirstNodes;
   readonly #transmit: Transmit;
+  readonly #host: Host | undefined;
   /** The queues that have tickets, in the order of their next turns. */
   readonly #lanes = new Map<string, Set<Ticket>>();
   /** The flights that are open or recent. */
@@ -129,8 +131,8 @@ export class Gate {
   #isOldUntil = -Infinity;
   #neededTime = 0;
 
-  constructor(first: FirstNodes, transmit: Transmit) {
-    [this.#first, this.#transmit] = [first, transmit];
+  constructor(first: FirstNodes, transmit: Transmit, host: Host | undefined) {
+    [this.#first, this.#transmit, this.#host] = [first, transmit, host];
   }
 
   /**
@@ -162,7 +164,9 @@ export class Gate {
     clearTimeout(this.#turnTimer);
     const time = now();
     this.#flights = this.#flights.filter(({ isOpen, began }) => isOpen || time < began + RECENT);
-    let room = MAX_OPEN_REQUESTS - this.#flights.filter(({ isOpen }) => isOpen).length;
+    // A request that times out in a browser's own queue has an unknown outcome. So let the tickets wait here.
+    const most = Math.min(MAX_OPEN_REQUESTS, this.#host?.freeConnections ?? Infinity);
+    let room = most - this.#flights.filter(({ isOpen }) => isOpen).length;
     let nextTurn = Infinity;
     // A lane that has had its turn moves to the end of the map, where this loop visits it again.
     for (const [lane, queue] of this.#lanes) {
@@ -328,5 +332,5 @@ function combined(tickets: Flight["tickets"]): Sending<unknown> {
 
 /** Whether the result is a failure that may be temporary. */
 function isTemporary(got: Result): boolean {
-  return "reason" in got || got.status === 429 || got.status >= 500;
+  return "reason" in got || got.status === 429 || got.status >= 500 || got.withNewToken !== undefined;
 }

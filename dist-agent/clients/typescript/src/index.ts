@@ -5,7 +5,7 @@ export type { Limit, Limits, OpenHold, ReserveOptions, TakeOptions, Units, Usage
 export { Hold } from "./budget.js";
 export type { Budget } from "./budget.js";
 export { Client } from "./client.js";
-export type { Agent, ClientOptions, Keyspace, Listener, ListenOptions } from "./client.js";
+export type { Agent, ClientOptions, Keyspace } from "./client.js";
 export {
   DistAgentError,
   ExpiryIgnored,
@@ -21,6 +21,7 @@ export {
 export type { CallOptions } from "./errors.js";
 export type { Change, HistoryOptions, HistoryPage } from "./history.js";
 export type { KeyChange } from "./key-changes.js";
+export type { Listener, ListenOptions } from "./listener.js";
 export { START } from "./requests.js";
 export type {
   AgentAnswer,
@@ -30,8 +31,11 @@ export type {
   Expiry,
   MaxAge,
   OwnKey,
+  QuotaLimits,
   Received,
   Seen,
   SentLetters,
   Value,
 } from "./requests.js";
+export { signToken } from "./user-tokens.js";
+export type { Grant } from "./user-tokens.js";

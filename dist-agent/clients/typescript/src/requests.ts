@@ -137,6 +137,16 @@ export interface Expiry {
   readonly expires?: number | undefined;
 }
 
+/** The limits of a quota. */
+export interface QuotaLimits {
+  /** The maximum number of agents, or `null` for any number. */
+  readonly limit: number | null;
+  /** The rate limit of each agent, as `"MS_PER_TOKEN,MAX_TOKENS"`, such as `"100,30"`. Defaults to none. */
+  readonly rateLimit?: string | undefined;
+  /** The maximum size of all agents together. `null` removes this limit. By default, it stays unchanged. */
+  readonly maxBytes?: number | null | undefined;
+}
+
 export const DAY = 24 * 3_600_000;
 
 const JSON_TYPE = { "Content-Type": "application/json" };
@@ -168,6 +178,23 @@ export function agentPath(quota: string, module: string, key: string): string {
 /** Returns the URL path of a keyspace. */
 export function keyspacePath(keyspace: string): string {
   return `/v1/kv/${quoted(keyspace)}`;
+}
+
+/** Builds the request that creates or changes a quota. */
+export function putQuota(quota: string, { rateLimit, maxBytes, ...others }: QuotaLimits): Request<void> {
+  // Send unknown fields too, so that the node refuses a misspelled limit.
+  const body = json({ rate_limit: rateLimit, max_bytes: maxBytes, ...others });
+  return { method: "PUT", path: `/v1/quotas/${quoted(quota)}`, read: noContent, changes: true, ...body };
+}
+
+/** Builds the request that creates a keyspace, or changes its policy. */
+export function putKeyspace(keyspace: string, policy: object): Request<void> {
+  const path = `/v1/keyspaces/${quoted(keyspace)}`;
+  return { method: "PUT", path, read: createdOrChanged, changes: true, ...json(policy) };
+}
+
+function createdOrChanged(answer: NodeAnswer): void {
+  if (answer.status !== 201) checkStatus(answer, 204);
 }
 
 /** Builds the request that sends a command to an agent. */

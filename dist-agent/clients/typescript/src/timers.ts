@@ -62,17 +62,18 @@ export function now(): number {
   return performance.now();
 }
 
-/** Waits for `pause`. Rejects as soon as the signal is aborted. */
-export async function sleep(pause: number, signal: AbortSignal | undefined): Promise<void> {
-  if (pause > 0) {
+/** Waits for `pause`, or until `wake` is aborted. Rejects as soon as `signal` is aborted. */
+export async function sleep(pause: number, signal: AbortSignal | undefined, wake?: AbortSignal): Promise<void> {
+  if (pause > 0 && signal?.aborted !== true) {
     await new Promise<void>((resolve) => {
       const end = (): void => {
         clearTimeout(timer);
         forget();
+        forgetWake();
         resolve();
       };
       const timer = setTimeout(end, pause);
-      const forget = onAbort(signal, end);
+      const [forget, forgetWake] = [onAbort(signal, end), onAbort(wake, end)];
     });
   }
   signal?.throwIfAborted();

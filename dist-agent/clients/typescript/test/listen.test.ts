@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { Call } from "../src/core.js";
 import { Messages } from "../src/requests.js";
 import { connect, type Answer } from "./servers.js";
 
@@ -63,6 +64,13 @@ test("a signal ends the connection, and the listener rejects with its reason", {
     await asked[index]?.closed;
   }
   assert.equal(asked.length, 3);
+});
+
+test("after many failures, a stream still leaves a silent node soon", () => {
+  const call = new Call({ nodes: 3, first: 0, deadline: 10_000, changes: false });
+  call.streamStarted();
+  const steps = Array.from({ length: 20 }, (_, now) => call.after(now, { status: 502, body: new Uint8Array() }));
+  assert.ok(steps.every((step) => "send" in step && step.send.timeout <= 32_000));
 });
 
 test("a silent stream is replaced", { timeout }, async (context) => {

@@ -4,66 +4,22 @@
  */
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn, type ChildProcess } from "node:child_process";
-import { once } from "node:events";
+import { execFileSync } from "node:child_process";
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { createInterface, type Interface } from "node:readline";
 import { after, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import * as undici from "undici";
 
 import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, Refused, START } from "../src/index.js";
 import type { Agent } from "../src/index.js";
+import { folder, Nodes, program, skip } from "./nodes.js";
 
-const program = process.env["DIST_AGENT_PROGRAM"] ?? "";
 const isFull = process.env["DIST_AGENT_FULL"] !== undefined;
 const count = isFull ? 10_000 : 300;
 /** The timeout of a call. It is long, because it only has to catch hangs: these tests do not measure speed. */
 const timeout = 600_000;
-const folder = fileURLToPath(new URL("../..", import.meta.url));
-
-interface Known {
-  readonly nodes: readonly string[];
-  readonly ca: string;
-  readonly token: string;
-  readonly certificate: string;
-  readonly key: string;
-}
-
-/** Runs `nodes.py` from the Python client's tests as a subprocess, and sends commands to it. */
-class Nodes {
-  readonly #process: ChildProcess;
-  readonly #lines: Interface;
-
-  private constructor(process: ChildProcess, lines: Interface, readonly known: Known) {
-    [this.#process, this.#lines] = [process, lines];
-  }
-
-  static start(...flags: string[]): Promise<Nodes> {
-    return Nodes.of(program, ...flags);
-  }
-
-  static async of(executable: string, ...flags: string[]): Promise<Nodes> {
-    const script = join(folder, "../python/tests/nodes.py");
-    const process = spawn("python3", [script, executable, ...flags], { stdio: ["pipe", "pipe", "inherit"] });
-    const lines = createInterface(process.stdout);
-    const [line] = (await once(lines, "line")) as [string];
-    return new Nodes(process, lines, JSON.parse(line) as Known);
-  }
-
-  async send(what: string): Promise<void> {
-    this.#process.stdin?.write(`${what}\n`);
-    await once(this.#lines, "line");
-  }
-
-  async stop(): Promise<void> {
-    this.#process.stdin?.end();
-    await once(this.#process, "exit");
-  }
-}
 
 async function parallel(callers: number, call: () => Promise<void>): Promise<void> {
   await Promise.all(Array.from({ length: callers }, call));
@@ -86,8 +42,6 @@ function inOrder(numbers: Iterable<number>): number[] {
 function read(path: string): string {
   return readFileSync(path, "utf8");
 }
-
-const skip = program === "" && "DIST_AGENT_PROGRAM is not set";
 
 void describe("on real nodes", { skip }, () => {
   let nodes: Nodes;

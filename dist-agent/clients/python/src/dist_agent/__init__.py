@@ -26,6 +26,7 @@ from ._key_changes import KeyChange
 from ._listener import AsyncListener, Listener
 from ._requests import START, AgentAnswer, AgentWithDeadLetters, DeadLetter, Message, Missed, Seen, SentLetters, Value
 from ._sync import Agent, Client, Keyspace
+from ._user_tokens import Grant, sign_token
 
 __all__ = [
     "START",
@@ -46,6 +47,7 @@ __all__ = [
     "DeadLetter",
     "DistAgentError",
     "ExpiryIgnored",
+    "Grant",
     "HistoryPage",
     "Hold",
     "HoldEnded",
@@ -71,4 +73,5 @@ __all__ = [
     "UnknownOutcome",
     "Usage",
     "Value",
+    "sign_token",
 ]

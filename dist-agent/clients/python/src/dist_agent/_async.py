@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import closing
-from types import TracebackType
+from types import EllipsisType, TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 import anyio
@@ -56,8 +56,35 @@ class AsyncClient(AsyncSender):
         return AsyncBudget(self, requests.agent_path(quota, "budget", key))
 
     def keyspace(self, keyspace: str) -> AsyncKeyspace:
-        """Returns a handle to a keyspace. Sends no request. The keyspace must be created before you use the handle."""
+        """Returns a handle to a keyspace. Sends no request. Create the keyspace with `put_keyspace` first."""
         return AsyncKeyspace(self, requests.keyspace_path(keyspace))
+
+    async def put_quota(
+        self,
+        quota: str,
+        *,
+        limit: int | None,
+        rate_limit: str | None = None,
+        max_bytes: int | EllipsisType | None = ...,
+        timeout: float | None = None,
+    ) -> None:
+        """Creates a quota (tenant). If the quota exists, replaces its limits. Needs the role `admin`.
+
+        - `limit` is the maximum number of agents, or `None` for any number.
+        - `rate_limit` is the rate limit of each agent, as `"MS_PER_TOKEN,MAX_TOKENS"`, such as `"100,30"`.
+        - `max_bytes` is the maximum size of all agents together. `None` removes it. By default, it stays unchanged.
+        """
+        await self._run(requests.put_quota(quota, limit, rate_limit, max_bytes), timeout)
+
+    async def put_keyspace(
+        self, keyspace: str, policy: Mapping[str, float] | None = None, *, timeout: float | None = None
+    ) -> None:
+        """Creates a keyspace. If it exists, replaces its whole policy, and keeps its keys. Needs the role `admin`.
+
+        `policy` has the fields of the HTTP interface, such as `{"min_shards": 4}`. By default, the number of a new
+        keyspace's shards adapts to the load.
+        """
+        await self._run(requests.put_keyspace(keyspace, policy), timeout)
 
     async def commands(
         self, quota: str, commands: Iterable[Command | tuple[str, str, Any]], *, timeout: float | None = None

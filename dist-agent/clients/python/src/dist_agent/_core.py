@@ -46,6 +46,9 @@ FIRST_ATTEMPT_TIMEOUT = 4.0
 """The timeout of the first attempt, in seconds. A short first timeout lets the call move on from a node that hangs. The
 timeout doubles after each attempt with an unknown outcome, so that retries do not pile up on slow nodes."""
 
+LONGEST_RECONNECT = 32.0
+"""The maximum timeout for reconnecting a stream. After many failures, a silent node would otherwise stall it."""
+
 SHORTEST_FIRST_ATTEMPT = 1.0
 """If the first attempt would use all of a call's time, it gets only half, so that another node can be tried. But it
 gets at least this many seconds, because a healthy node may need them."""
@@ -270,7 +273,8 @@ class Call:
             self._may_have_happened |= self._changes
             if self._is_keyless:
                 return self._end(problem)
-            self._attempt_timeout = min(self._attempt_timeout * 2, MAX_TIMEOUT)
+            longest = LONGEST_RECONNECT if self._deadline == math.inf else MAX_TIMEOUT
+            self._attempt_timeout = min(self._attempt_timeout * 2, longest)
         # If the only address returned 503, close the connection after the next attempt. The address may be a Kubernetes
         # Service, which chooses a node per connection, not per request. Newer nodes close the connection themselves
         # after a 503.

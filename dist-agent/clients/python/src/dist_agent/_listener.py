@@ -6,11 +6,11 @@ import contextlib
 import socket
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator
-from typing import Self
+from typing import Generic, Self
 
 import anyio
 
-from ._requests import Message, Missed, Ready
+from ._requests import Message, Missed, Ready, V
 
 
 class Stop:
@@ -29,7 +29,7 @@ class Stop:
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
 
-class Listener:
+class Listener(Generic[V]):
     """An iterator over an agent's messages. Call `close` when you are done, or use it in a `with` statement."""
 
     position: str
@@ -43,7 +43,7 @@ class Listener:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Message | Missed:
+    def __next__(self) -> Message[V] | Missed:
         try:
             for event in self._events:
                 if self._stop.requested.is_set():
@@ -73,7 +73,7 @@ class Listener:
         self.close()
 
 
-class AsyncListener:
+class AsyncListener(Generic[V]):
     """An async iterator over an agent's messages. Call `aclose` when you are done, or use it with `async with`.
 
     If you cancel the wait for an item, for instance with a timeout, the connection is closed. If you then ask for the
@@ -97,7 +97,7 @@ class AsyncListener:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Message | Missed:
+    async def __anext__(self) -> Message[V] | Missed:
         if self._waiting is not None:
             raise RuntimeError("another task is waiting for this listener's next item: call `listen` once in each task")
         if self._is_closed:

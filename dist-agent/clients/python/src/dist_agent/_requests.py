@@ -8,13 +8,22 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, NamedTuple, TypeVar
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from ._core import Answer, Kind, Problem
 from ._errors import ExpiryIgnored, Refused
 
 T = TypeVar("T")
+
+# The type of a message or an answer. Only type checkers need its default, which Python supports from 3.13 on.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    V = typing_extensions.TypeVar("V", default=Any)
+else:
+    V = TypeVar("V")
 
 # Always ask the node to refuse integers that it would round. This is safe because Python writes a large float with an
 # exponent, whereas JavaScript writes it like an integer.
@@ -81,22 +90,22 @@ class Value(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Seen:
+class Seen(Generic[V]):
     """One event of a watch: the agent's answer to the query at one point in time."""
 
     active: bool
     """Whether the agent exists."""
     version: int | None
     """The agent's version, which changes with each write. `None` if the agent does not exist."""
-    answer: Any
+    answer: V
     """The agent's answer to the query. `None` if the agent does not exist."""
 
 
 @dataclass(frozen=True)
-class Message:
+class Message(Generic[V]):
     """A message that an agent has sent to its listeners."""
 
-    value: Any
+    value: V
     """The content of the message, in the format that the agent's module defines."""
     position: str
     """The position just after this message. Pass it to `listen` to continue with the next message."""
@@ -179,6 +188,24 @@ def quota_path(quota: str) -> str:
 def keyspace_path(keyspace: str) -> str:
     """Returns the URL path of a keyspace."""
     return f"/v1/kv/{_quoted(keyspace)}"
+
+
+def put_quota(
+    quota: str, limit: int | None, rate_limit: str | None, max_bytes: int | EllipsisType | None
+) -> Request[None]:
+    """Builds the request that creates or changes a quota."""
+    body = {"limit": limit, "rate_limit": rate_limit, **({} if max_bytes is ... else {"max_bytes": max_bytes})}
+    return Request("PUT", f"/v1/quotas/{_quoted(quota)}", _no_content, _json(body), _JSON, changes=True)
+
+
+def put_keyspace(keyspace: str, policy: Mapping[str, float] | None) -> Request[None]:
+    """Builds the request that creates a keyspace, or changes its policy."""
+
+    def read(answer: Answer) -> None:
+        if answer.status != 201:
+            _check_status(answer, 204)
+
+    return Request("PUT", f"/v1/keyspaces/{_quoted(keyspace)}", read, _json(dict(policy or {})), _JSON, changes=True)
 
 
 def command(path: str, command: Any, key: str | None, keep: float | None = None) -> Request[Any]:
