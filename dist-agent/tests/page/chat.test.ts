@@ -118,5 +118,11 @@ test("three chat pages show every line once and in order, although a node is kil
   await victim.page.evaluate(axe.source);
   const { violations } = await victim.page.evaluate(() => (globalThis as unknown as { axe: typeof axe }).axe.run());
   assert.deepEqual([...complaints, ...violations.map(({ id }) => id)], []);
+
+  // The node's own page shows the messages of a room, but not its hidden state.
+  await other.page.goto(`${other.balancer.address}/#/agents/default/room`);
+  await other.page.locator(".preview", { hasText: "does not show its state" }).first().waitFor();
+  await other.page.goto(`${other.balancer.address}/#/agents/default/room/lobby`);
+  await other.page.locator(".messages li", { hasText: "bye" }).waitFor();
   if (load) assert.equal((await load.ended)[0], 0, "the exit code of CHAT_LOAD");
 });

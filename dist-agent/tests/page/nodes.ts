@@ -46,6 +46,8 @@ export class Nodes {
 export class Proxy {
   /** The paths of the requests that were outside `/ops/da/`. */
   readonly strays: string[] = [];
+  /** The number of open streams of messages. */
+  streams = 0;
   readonly #server: Server;
 
   private constructor(node: string) {
@@ -61,6 +63,13 @@ export class Proxy {
         given.pipe(answer);
       });
       passed.on("error", () => answer.destroy());
+      if (path.includes("/listen?")) {
+        this.streams += 1;
+        answer.on("close", () => {
+          this.streams -= 1;
+          passed.destroy();
+        });
+      }
       asked.pipe(passed);
     });
   }

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import axe from "axe-core";
 import { chromium, type Browser, type Page } from "playwright-core";
 
@@ -14,6 +15,22 @@ const PATIENCE = 30_000;
 
 /** This text appears once the page has loaded the cluster's health, even if there is a problem such as a full disk. */
 const SEEN = /^as n\d sees it$/;
+
+const HTML = "<img src=x onerror=alert(1)>";
+
+async function until(what: string, isTrue: () => boolean): Promise<void> {
+  const deadline = Date.now() + PATIENCE;
+  while (!isTrue()) {
+    assert.ok(Date.now() < deadline, what);
+    await sleep(20);
+  }
+}
+
+/** Waits until the page has polled the node, and has begun its next poll. */
+async function polled(page: Page): Promise<void> {
+  await page.waitForResponse("**/v1/health");
+  await page.waitForResponse("**/v1/whoami");
+}
 
 void describe("the page", () => {
   let [browser, nodes, secure, proxy]: [Browser?, Nodes?, Nodes?, Proxy?] = [];
@@ -58,6 +75,15 @@ void describe("the page", () => {
       const found = violations.map(({ id, nodes: places }) => `${id}: ${places.map(({ html }) => html).join(" ")}`);
       assert.deepEqual(found, [], `${colorScheme}, ${page.url()}`);
     }
+  }
+
+  /** Runs commands, each with the key of its agent. */
+  async function run(module: string, all: [string, unknown][], ordered = true): Promise<void> {
+    const body = JSON.stringify({ commands: all.map(([key, command]) => ({ module, key, command })), ordered });
+    const headers = { "X-Timeout-Ms": `${PATIENCE}` };
+    const answer = await fetch(`${proxy?.page}v1/agents/acme`, { method: "POST", headers, body });
+    const { results } = (await answer.json()) as { results: object[] };
+    assert.deepEqual(results.find((result) => "error" in result), undefined);
   }
 
   test("an admin splits a keyspace, and sees the new shards", async () => {
@@ -221,11 +247,141 @@ void describe("the page", () => {
     await page.getByRole("button", { name: "key" }).click();
     await page.getByLabel("Filter").fill("c-499");
     await page.getByText("11 of 5,000").waitFor();
-    assert.deepEqual([await rows.count(), await rows.first().innerText()], [11, "c-499\tcounter"]);
+    assert.deepEqual([await rows.count(), await rows.first().locator("th").innerText()], [11, "c-499"]);
     await page.getByLabel("Filter").fill("");
     await page.getByRole("button", { name: "Show 1,000" }).click();
     await page.getByRole("button", { name: "Show 5,000" }).click();
     await rows.nth(4999).waitFor();
+    await page.context().close();
+  });
+
+  test("a list loads only the states on the screen, once, and no huge state", async () => {
+    await run("log", Array.from({ length: 80 }, (_, index) => [`k${index + 10}`, { append: index }]));
+    await run("log", [[`a/${HTML}`, { append: { tag: "img", HTML } }], ["huge", { append: "x".repeat(500_000) }]]);
+    const page = await open("", "about:blank");
+    const [sizes, urls] = [[] as number[], new Set<string>()];
+    page.on("response", (answer) => {
+      if (!answer.url().includes("/acme/log/")) return;
+      urls.add(answer.url());
+      sizes.push(Number(answer.headers()["content-length"]));
+    });
+    await page.goto(`${proxy?.page}#/agents/acme/log`);
+    await page.getByRole("button", { name: "key" }).click();
+    const preview = (hasText: string): Promise<void> => page.locator(".preview", { hasText }).waitFor();
+    await preview(HTML);
+    await preview("at most 16384");
+    await polled(page);
+    assert.ok(sizes.length < 40 && Math.max(...sizes) < 1000, sizes.join());
+    assert.equal(urls.size, sizes.length);
+    assert.equal(await page.locator("main img").count(), 0);
+    await page.getByRole("link", { name: "k89" }).scrollIntoViewIfNeeded();
+    await preview("[ 79 ]");
+    await run("log", [["k10", { append: "new" }]]);
+    await page.getByRole("button", { name: "Reload" }).click();
+    await preview('[ 0, "new" ]');
+    await page.context().close();
+  });
+
+  test("a budget has bars and holds, also a thousand of each", async () => {
+    const reserve = (hold: string, units: object): [string, unknown] => [HTML, { reserve: { hold, units, for_ms: 3_600_000 } }];
+    const set = { [HTML]: { units: 100 }, rate: { units: 5, every_ms: 90_000 }, none: { units: 0 }, seats: { units: 1000 } };
+    await run("budget", [[HTML, { set }], [HTML, { take: { [HTML]: 50 } }], reserve(HTML, { [HTML]: 25 })]);
+    const page = await open("#/agents/acme/budget");
+    await page.getByText(`${HTML}: 25 left`).waitFor();
+    await page.getByRole("link", { name: HTML }).click();
+    assert.equal(await page.getByLabel("50 used, 25 held, 25 left").getAttribute("style"), "--used: 0.5; --taken: 0.75;");
+    await page.getByText("steadily, within 90 s").waitFor();
+    const holds = page.getByRole("region", { name: "Holds" }).locator("tbody tr");
+    await holds.getByText(`${HTML}: 25`).waitFor();
+    assert.equal(await page.locator("main img").count(), 0);
+    await page.evaluate(axe.source);
+    await accessible(page);
+
+    for (let first = 0; first < 1000; first += 100) {
+      await run("budget", Array.from({ length: 100 }, (_, index) => reserve(`h ${first + index}`, { seats: 1 })), false);
+    }
+    const more = Object.fromEntries(Array.from({ length: 996 }, (_, index) => [`team/${index}`, { units: 9 }]));
+    await run("budget", [[HTML, { set: more }], [HTML, { settle: { units: { "team/995": 12 } } }]]);
+    await page.getByText("1,000 of 1,000").nth(1).waitFor();
+    assert.deepEqual([await page.locator(".usage").count(), await holds.count()], [100, 100]);
+    await page.getByRole("region", { name: "Limits" }).getByRole("button", { name: "usage" }).click();
+    await page.locator("tbody tr").first().getByLabel("12 used, 0 held, -3 left").waitFor();
+    await page.getByRole("button", { name: "Next" }).click();
+    await holds.getByText("h 999").waitFor();
+    await run("budget", [[HTML, { release: { hold: "h 999" } }]]);
+    await page.getByText("No open holds").waitFor();
+    await page.context().close();
+  });
+
+  test("a topic shows its newest messages, and has a stream only while the user sees them", async () => {
+    const publish = (...values: unknown[]): Promise<void> => run("topic", values.map((value) => [HTML, { publish: value }]));
+    const streams = (count: number): Promise<void> => until(`${count} streams are open`, () => proxy?.streams === count);
+    await publish(`${HTML}\n\ndata: zoë\u2028`);
+    const page = await open(`#/agents/acme/topic/${encodeURIComponent(HTML)}`);
+    const rows = page.locator(".messages li");
+    await rows.getByText(`${HTML}\\n\\ndata: zoë`).waitFor();
+    assert.equal(await page.locator("main img").count(), 0);
+    let reconnects = 0;
+    page.on("request", (request) => (reconnects += Number(request.url().includes("/listen"))));
+    await publish("€".repeat(30_000));
+    await rows.locator("summary").click();
+    await page.getByRole("button", { name: "Send" }).click();
+    await rows.getByText("hello").waitFor();
+    await polled(page);
+    assert.deepEqual([reconnects, await rows.getByText("€ … (30,022 characters)").isVisible()], [0, true]);
+    await page.evaluate(axe.source);
+    await accessible(page);
+
+    const hide = (value: boolean): Promise<void> => page.evaluate((isHidden) => {
+      Object.defineProperty(document, "hidden", { value: isHidden, configurable: true });
+      document.dispatchEvent(new Event("visibilitychange"));
+    }, value);
+    await hide(true);
+    await streams(0);
+    await run("topic", Array.from({ length: 250 }, () => [HTML, { publish: 1 }]), false);
+    await hide(false);
+    await page.getByText("The newest 200 of 253").waitFor();
+    assert.equal(await rows.count(), 200);
+    await page.getByRole("button", { name: "Pause" }).click();
+    await streams(0);
+    await publish("lost");
+    assert.ok((await fetch(`${proxy?.page}v1/agents/acme/topic/${encodeURIComponent(HTML)}/erase`, { method: "POST" })).ok);
+    await publish("after the gap");
+    await page.getByRole("button", { name: "Continue" }).click();
+    await rows.getByText("Messages may be missing").waitFor();
+    await streams(1);
+    await page.getByRole("link", { name: "Nodes" }).click();
+    await streams(0);
+    await page.context().close();
+  });
+
+  test("messages continue after the node has restarted, each once", async () => {
+    const page = await open("#/agents/acme/topic/news", `${nodes?.known.nodes[1]}/`);
+    const values = page.locator(".messages .value");
+    await page.getByText("Live", { exact: true }).waitFor();
+    await run("topic", [["news", { publish: "a" }]]);
+    await values.waitFor();
+    await nodes?.tell("kill 2");
+    await page.getByText("Reconnecting").waitFor();
+    await run("topic", [["news", { publish: "b" }]]);
+    await nodes?.tell("start 2");
+    await values.getByText('"b"').waitFor();
+    assert.deepEqual(await values.allInnerTexts(), ['{"index":1,"value":"b"}', '{"index":0,"value":"a"}']);
+    await page.context().close();
+  });
+
+  test("the form of a built-in module begins with a command and a query that work", async () => {
+    const page = await open();
+    for (const module of ["timer", "schedule", "lease", "list", "log", "topic"]) {
+      await page.goto(`${proxy?.page}#/agents/acme/${module}/first`);
+      await page.getByRole("heading", { name: `acme/${module}/first` }).waitFor();
+      for (const kind of ["command", "query"]) {
+        await page.getByRole("radio", { name: kind }).check();
+        await page.getByLabel(`The ${kind}`).waitFor();
+        const [answer] = await Promise.all([page.waitForResponse(`**/${kind}`), page.getByRole("button", { name: "Send" }).click()]);
+        assert.ok(answer.ok(), await answer.text());
+      }
+    }
     await page.context().close();
   });
 
@@ -247,6 +403,8 @@ void describe("the page", () => {
         assert.equal((await changes(page).count()) > 0, role === "admin");
         await page.goto(`${address}/#/agents/acme/counter/c1`);
         await page.getByText(role === "admin" ? "ctl history keep counter 30d" : "You have the role read").waitFor();
+        await page.goto(`${address}/#/agents/acme/topic/news`);
+        await page.getByText("Live", { exact: true }).waitFor();
       }
       await page.context().close();
     }

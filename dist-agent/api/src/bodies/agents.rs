@@ -92,6 +92,11 @@ answers! {
         /// In place of `answer`, the error that the agent's method has returned.
         #[serde(deserialize_with = "even_null")] refusal?: RawJson,
     }
+    // Unknown parameters are ignored, as in the releases in which this route had no parameters.
+    StoredAgentQuery {
+        /// If the state's JSON has more bytes than this, the answer has `state_missing` instead of `state`.
+        max_state_bytes?: usize,
+    }
     StoredAgent {
         active: bool,
         state?: serde_json::Value,
@@ -107,6 +112,8 @@ answers! {
         leader: Option<String>, replicas: Vec<String>,
         /// The collections, if the agent has any.
         collections?: Vec<CollectionSize>,
+        /// `true` if clients may listen to the agents of this module. Otherwise the field is missing.
+        allows_listeners?: bool,
     }
     CollectionSize { name: String, rows: u64, bytes: u64 }
     RowPage { rows: Vec<Row>, next?: String }

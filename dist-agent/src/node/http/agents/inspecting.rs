@@ -4,7 +4,7 @@ use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{CollectionSize, Row, RowPage, RowPageQuery, StoredAgent};
+use dist_agent_api::bodies::{CollectionSize, Row, RowPage, RowPageQuery, StoredAgent, StoredAgentQuery};
 use dist_agent_core::agent::message::{AGENTS_KEYSPACE, RowsQuery};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::methods::description::Collection;
@@ -27,6 +27,7 @@ const MAX_SHOWN_BYTES: usize = 1 << 20;
 pub(in crate::node::http) async fn inspect(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiQuery(asked): ApiQuery<StoredAgentQuery>,
     options: Options,
 ) -> Result<Answer<StoredAgent>, ApiError> {
     let serving = shared.serving()?;
@@ -47,6 +48,7 @@ pub(in crate::node::http) async fn inspect(
         group: group.as_deref().map(str::to_owned),
         leader: found_in.and_then(|info| info.leader.as_ref()).map(|leader| leader.to_string()),
         replicas: found_in.map(|info| info.members.clone()).unwrap_or_default(),
+        allows_listeners: shared.codecs.messages(id.module()).map(|_| true),
         ..StoredAgent::default()
     };
     if let Some((version, bytes)) = &found.state {
@@ -56,7 +58,7 @@ pub(in crate::node::http) async fn inspect(
             CollectionSize { name: collection.name.to_owned(), rows, bytes }
         };
         agent.collections = (!collections.is_empty()).then(|| collections.iter().map(size).collect());
-        match state(&shared, id.module(), StoredState { version: *version, form: 0, bytes }) {
+        match state(&shared, id.module(), StoredState { version: *version, form: 0, bytes }, asked.max_state_bytes) {
             Ok(state) => agent.state = Some(state),
             Err(reason) => agent.state_missing = Some(reason),
         }
@@ -65,13 +67,17 @@ pub(in crate::node::http) async fn inspect(
 }
 
 /// The state as JSON, or the reason why it is not shown.
-fn state(shared: &Shared, module: &str, stored: StoredState<'_>) -> Result<Value, String> {
+fn state(shared: &Shared, module: &str, stored: StoredState<'_>, max_json: Option<usize>) -> Result<Value, String> {
     if stored.bytes.len() > MAX_SHOWN_BYTES {
         return Err(format!("the state has {} bytes; at most {MAX_SHOWN_BYTES} can be shown", stored.bytes.len()));
     }
-    match shared.codecs.state(module, stored) {
-        Some(state) => state.map_err(|error| format!("the state cannot be shown: {error}")),
-        None => Err(not_shown(module)),
+    let state = shared.codecs.state(module, stored).ok_or_else(|| not_shown(module))?;
+    let state = state.map_err(|error| format!("the state cannot be shown: {error}"))?;
+    match max_json.map(|max| (state.to_string().len(), max)) {
+        Some((bytes, max)) if bytes > max => {
+            Err(format!("the state has {bytes} bytes of JSON; at most {max} were requested"))
+        }
+        _ => Ok(state),
     }
 }
 

@@ -1,7 +1,7 @@
 /** The dialogs for admins, and the forms that send requests to agents. */
 
 import { fill, h } from "./dom.js";
-import { foresee, plural, pretty, python, without, word } from "./numbers.js";
+import { foresee, oneLine, plural, pretty, python, without, word } from "./numbers.js";
 import { button, code, copy, link, note, number, sign, table, text as textColumn, told } from "./parts.js";
 import { ask, ctl, list, may, path, state, token } from "./state.js";
 
@@ -157,15 +157,26 @@ export const effectAction = (verb, names, { id, effect, reason }) => action(verb
 	};
 });
 
+/** A command and a query for built-in modules. They also serve users who may not read the list of methods. */
 const EXAMPLES = {
 	counter: ['{"add": 1}', '"get"'],
 	register: ['{"set": "here"}', '"get"'],
 	budget: ['{"take": {"tokens": 1}}', '"usage"'],
+	topic: ['{"publish": "hello"}', '"count"'],
+	list: ['{"append": {"value": "hello"}}', '"count"'],
+	lease: ['{"acquire": {"owner": "ann", "ticks": 60}}', '"owner"'],
+	schedule: ['{"set": {"name": "tea", "after_ms": 5000, "note": "ready"}}', '"pending"'],
+	timer: ['{"after": {"ticks": 5, "note": "ready"}}', '"fired"'],
+	log: ['{"append": "hello"}', '{"from": 0}'],
 };
 
 /** A module's methods. A user who is limited to quotas may not read them. */
 const methodsOf = (type) =>
 	(!state.me?.quotas && told("v1/modules", true)?.modules.find(({ name }) => name === type)?.methods) || [];
+
+/** The command and the query with which a form begins. */
+const examples = (type) => ["command", "query"].map((kind, index) =>
+	EXAMPLES[type]?.[index] ?? oneLine(methodsOf(type).find((method) => method.kind === kind)?.body ?? [{}, null][index]));
 
 /** The inputs and answers of the form, by agent. */
 const trials = new Map();
@@ -178,7 +189,7 @@ let serial = 0;
 export function tryIt(agent) {
 	const id = path(...agent);
 	const kinds = may("write") ? ["command", "query"] : ["query"];
-	const [command, query] = EXAMPLES[agent[1]] ?? ["{}", "null"];
+	const [command, query] = examples(agent[1]);
 	const trial = trials.get(id) ?? { kind: kinds[0], command, query, picks: 0 };
 	const { kind } = trial;
 	const change = (other) => {
@@ -248,10 +259,11 @@ const numbersIn = (value, at) => ["number", "bigint"].includes(typeof value)
 /** The form that sends a query to all agents of a type. */
 export function queryAll(quota, type) {
 	const id = path(quota, type);
-	if (search.id !== id) search = { id, query: EXAMPLES[type]?.[1] ?? "null" };
+	if (search.id !== id) search = { id };
+	const [, example] = examples(type);
 	const onsubmit = async (event) => {
 		event.preventDefault();
-		const body = search.query;
+		const body = search.query ?? example;
 		search = { id, query: body, rows: [], fields: new Set(), status: "Asking …" };
 		const own = search;
 		try {
@@ -262,7 +274,7 @@ export function queryAll(quota, type) {
 				for (const { key, answer, message } of page.agents) {
 					const found = numbersIn(answer, "#").slice(0, MAX_COLUMNS);
 					for (const [field] of found) if (own.fields.size < MAX_COLUMNS) own.fields.add(field);
-					const shown = (message ?? pretty(answer).replace(/\n */g, " ")).slice(0, MAX_CHARS);
+					const shown = (message ?? oneLine(answer)).slice(0, MAX_CHARS);
 					own.rows.push({ key, shown, isFailed: !!message, ...Object.fromEntries(found) });
 				}
 				({ next } = page);
@@ -275,7 +287,7 @@ export function queryAll(quota, type) {
 		}
 		state.draw();
 	};
-	const { query, rows, fields = [], status } = search;
+	const { query = example, rows, fields = [], status } = search;
 	const columns = [
 		textColumn("key", ({ key }) => link(key, "agents", quota, type, key)),
 		...[...fields].map((at) => number(at.slice(2) || "number", (its) => its?.toLocaleString("en"), at)),

@@ -1,8 +1,10 @@
 /** The main loop: polls the node while the tab is visible, and draws the page. */
 
 import { fill, h } from "./dom.js";
+import { updateStream } from "./messages.js";
 import { clock, plural, remember } from "./numbers.js";
 import { button, note, sign, told } from "./parts.js";
+import { forgetPreviews, loadPreviews } from "./previews.js";
 import { Refusal, ask, list, send, setToken, state, token } from "./state.js";
 import { PLACES, find, problems, view } from "./views.js";
 
@@ -29,6 +31,8 @@ async function read(what) {
 		state.numbers = remember(state.numbers, await ask(next === null ? what : `${what}?after=${next}`));
 		return true;
 	}
+	const [route, body] = what.split(/ (.*)/s);
+	if (body) return ask(route, { method: "POST", body });
 	// A key's value need not be JSON.
 	if (/^v1\/kv\/.*\//.test(what)) return send(what);
 	// The user turns the pages of a collection or a history.
@@ -70,6 +74,9 @@ function go() {
 	} catch {
 		state.place = [];
 	}
+	// The answers about agents may be large, and a user may visit many agents.
+	for (const what of state.answers.keys()) if (/^v1\/agents\/.*\//.test(what)) state.answers.delete(what);
+	forgetPreviews();
 	state.look();
 	state.draw();
 }
@@ -144,6 +151,8 @@ function draw() {
 		!me?.quotas && [verdict(), count > 0 && problems(health)],
 		h("div.place", { key: place.join("/") }, name && h("h1", name), me && view()),
 	]);
+	updateStream();
+	loadPreviews();
 }
 
 let isDrawn = true;
@@ -169,7 +178,11 @@ state.say = (text) => {
 };
 
 addEventListener("hashchange", go);
-document.addEventListener("visibilitychange", () => wake());
+addEventListener("scroll", loadPreviews);
+document.addEventListener("visibilitychange", () => {
+	updateStream();
+	wake();
+});
 document.addEventListener("keydown", (event) => {
 	if (event.key !== "/" || /** @type {Element} */ (event.target).matches("input, textarea")) return;
 	event.preventDefault();

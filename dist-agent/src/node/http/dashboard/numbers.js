@@ -113,10 +113,18 @@ export const bytes = (value) => short(value, "B").replace(/([kMBT]?)B$/, (_, uni
 export const clock = (time) => (time ? new Date(time).toLocaleTimeString("en-GB") : "–");
 export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
 
+const UNITS = { d: 864e5, h: 36e5, min: 6e4, s: 1000 };
+
 /** Formats a duration, such as "3 min". */
 export function span(ms) {
-	const [unit, size] = Object.entries({ d: 864e5, h: 36e5, min: 6e4 }).find(([, size]) => ms >= size) ?? ["s", 1000];
+	const [unit, size] = Object.entries(UNITS).find(([, size]) => ms >= size) ?? ["s", 1000];
 	return `${Math.floor(ms / size)} ${unit}`;
+}
+
+/** Formats a duration without rounding it, such as "90 s". */
+export function exactSpan(ms) {
+	const [unit, size] = Object.entries({ ...UNITS, ms: 1 }).find(([, size]) => ms % size === 0);
+	return `${count(ms / size)} ${unit}`;
 }
 
 /** Words in capitals stand for the event's fields. */
@@ -174,7 +182,13 @@ export const word = (text) => (/^[\w./:=,@-]+$/.test(text) ? text : `'${text.rep
 
 /** Formats indented JSON, with each BigInt as a plain number. */
 export const pretty = (value) =>
-	JSON.stringify(value, (_, its) => (typeof its === "bigint" ? `\0${its}` : its), 2).replace(/"\\u0000(.*?)"/g, "$1");
+	JSON.stringify(value, (_, its) => (typeof its === "bigint" ? `\0${its}` : its), 2).replace(/"\\u0000(-?\d{16,})"/g, "$1");
+
+export const oneLine = (value) => pretty(value).replace(/\n */g, " ");
+
+/** Shortens a text. The result is a copy, because a slice would keep the whole text in memory. */
+export const cut = (text, most) =>
+	structuredClone(text.length > most ? `${text.slice(0, most)} … (${count(text.length)} characters)` : text);
 
 const WORDS = { true: "True", false: "False", null: "None" };
 

@@ -13,6 +13,9 @@ const MANY = 12;
 /** A shard gets a label if it fills more than this fraction of its bar. */
 const NAMED = 0.055;
 
+/** The number of a value's characters that are shown without a click. */
+const MAX_CHARS = 120;
+
 /** Each table's sort order and filter, by title. */
 const looks = new Map();
 
@@ -28,6 +31,11 @@ export const button = (text, onclick, props = {}) => h("button", { type: "button
 
 export const card = (title, aside, ...kids) =>
 	h("section.card", { key: title }, h("header", h("h2", title), h("div", aside)), kids);
+
+/** A value. A long one opens on a click. */
+export const expandable = (tag, text) => text !== undefined && h(`${tag}.value`, text.length > MAX_CHARS
+	? h("details", h("summary", `${text.slice(0, MAX_CHARS)} …`), h("div.long", { tabindex: 0 }, text))
+	: text);
 
 /** A shell command. A click selects it, because browsers allow the "Copy" button only on secure connections. */
 export const code = (text) => h("span", h("code", text), navigator.clipboard && button("Copy", () => copy(text)));

@@ -51,28 +51,37 @@ const now = () => Date.now() + state.ahead;
 /** The time since or until a date. */
 export const since = (time) => (time ? span(Math.abs(now() - Date.parse(time))) : "–");
 
+/** The time until a deadline, which is given in ms since 1970. */
+export const until = (ms) => span(Math.max(0, ms - now()));
+
 /** Whether the user has the rights of a role. */
 export const may = (role) => ["admin", role].includes(state.me?.role);
 
 /** Joins names into an escaped URL path. */
 export const path = (...names) => names.map(encodeURIComponent).join("/");
 
+/** The name under which the main loop polls a query: its path, a space, and its body. */
+export const queryPath = (names, query) => `v1/agents/${path(...names)}/query ${JSON.stringify(query)}`;
+
 const lost = () => {
 	throw new Refusal(0, "the node did not answer");
 };
 
-export async function send(what, how = {}) {
+/** Sends a request with the token, and returns the successful response before its body is read. */
+export async function request(what, how = {}) {
 	// Browsers remove `.` and `..` from paths.
-	if (/\/\.\.?(\/|$)/.test(what)) throw new Refusal(400, "browsers cannot request the keys . and ..");
+	if (/\/\.\.?(\/|$)/.test(what.split("?")[0])) throw new Refusal(400, "browsers cannot request the keys . and ..");
 	const headers = { ...how.headers, ...(token() && { Authorization: `Bearer ${token()}` }) };
-	const answer = await fetch(what, { ...how, headers, signal: AbortSignal.timeout(PATIENCE) }).catch(lost);
+	const answer = await fetch(what, { signal: AbortSignal.timeout(PATIENCE), ...how, headers }).catch(lost);
 	const date = Date.parse(answer.headers.get("Date"));
 	// `Date` has only whole seconds, so ignore small skews.
 	if (Math.abs(date - now()) > 2000) state.ahead = date - Date.now();
-	if (answer.ok) return answer.text().catch(lost);
+	if (answer.ok) return answer;
 	const told = await answer.json().catch(() => null);
 	throw new Refusal(answer.status, told?.message ?? `a proxy answered with status ${answer.status}`);
 }
+
+export const send = async (what, how) => (await request(what, how)).text().catch(lost);
 
 /** Parses an integer as BigInt if a Number would round it. */
 const exact = (_, value, context) =>

@@ -1,12 +1,12 @@
 /** An agent's history, as a timeline that shows what each change altered. */
 
 import { h } from "./dom.js";
-import { differences, plural, pretty, word } from "./numbers.js";
-import { button, card, code, known, note, sign } from "./parts.js";
+import { differences, oneLine, plural, word } from "./numbers.js";
+import { button, card, code, expandable, known, note, sign } from "./parts.js";
 import { ctl, may, path, since, state } from "./state.js";
 
-/** The limits: changes per page, fields per value, and characters that are shown without a click. */
-const [PAGE, MAX_FIELDS, MAX_CHARS] = [20, 20, 120];
+/** The limits: changes per page, and fields per value. */
+const [PAGE, MAX_FIELDS] = [20, 20];
 
 const CAUSES = { command: "Command", timer: "Timer", expiry: "Expired", end: "Deleted", restore: "Restored", rewind: "Rewound" };
 
@@ -14,19 +14,14 @@ const CAUSES = { command: "Command", timer: "Timer", expiry: "Expired", end: "De
 let paging = { at: "", cursors: [] };
 
 const date = (time) => (time ? time.replace("T", " ").replace("Z", " UTC") : undefined);
-const json = (value) => (value === undefined ? value : pretty(value).replace(/\n */g, " "));
-
-/** A value. A long one opens on a click. */
-const shown = (tag, text) => text !== undefined && h(`${tag}.value`, text.length > MAX_CHARS
-	? h("details", h("summary", `${text.slice(0, MAX_CHARS)} …`), h("div.long", { tabindex: 0 }, text))
-	: text);
+const json = (value) => (value === undefined ? value : oneLine(value));
 
 const line = (name, ...kids) => [h("dt", name), h("dd", kids)];
 
 function altered(name, old, now, verbs = ["removed ", "added "]) {
 	// Colour alone must not distinguish an added value from a removed one.
 	const verb = !old !== !now && verbs[old ? 0 : 1];
-	return h("div", h("span.note", name, " ", verb), shown("del", old), old && now && " → ", shown("ins", now));
+	return h("div", h("span.note", name, " ", verb), expandable("del", old), old && now && " → ", expandable("ins", now));
 }
 
 function fields(before, after, name = "") {
@@ -47,8 +42,8 @@ function entry(change) {
 	// If only one of two states is shown, all its fields would look changed.
 	const isComplete = existed === (before !== undefined) && exists === (after !== undefined);
 	const parts = {
-		command: [shown("span", json(change.command))],
-		reply: [shown("span", json(change.reply))],
+		command: [expandable("span", json(change.command))],
+		reply: [expandable("span", json(change.reply))],
 		state: isComplete ? fields(before, after) : [],
 		rows: [
 			...change.collections.map((its) => note(`${its.name}: ${its.before} → ${plural(its.after, "row")}`)),
@@ -56,7 +51,7 @@ function entry(change) {
 			change.more_rows > 0 && note(`and ${plural(change.more_rows, "more row")}`),
 		],
 		timers: change.timers.map((its) => altered(its.name || "timeout", date(its.before), date(its.after))),
-		effects: change.effects.map((its) => h("div", h("span.note", `to ${its.target} `), shown("span", json(its.content)))),
+		effects: change.effects.map((its) => h("div", h("span.note", `to ${its.target} `), expandable("span", json(its.content)))),
 	};
 	return h("li", { key: `${id}` }, [
 		h("div.row", [

@@ -1,9 +1,12 @@
 /** The views of the page. Each requests its data from the node. */
 
 import { effectAction, nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
+import { budget } from "./budget.js";
 import { h } from "./dom.js";
+import { messages } from "./messages.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
+import { previewColumns, reloadButton } from "./previews.js";
 import { ctl, path, since, state } from "./state.js";
 import { timeline } from "./timeline.js";
 
@@ -166,12 +169,14 @@ function ofQuota(quota, type) {
 	const columns = [
 		text("key", ({ module, key }) => link(key, "agents", quota, module, key)),
 		text("type", ({ module }) => link(module, "agents", quota, module), "module"),
+		...previewColumns(quota),
 	];
 	const name = ({ module, key }) => `${module}/${key}`;
+	const what = `v1/agents/${path(quota)}${type ? `?module=${path(type)}` : ""}`;
 	return [
 		card("Quota", "", known(`v1/quotas/${path(quota)}`, (its) => quotaTable([its]))),
 		type && card("Query all agents", "", queryAll(quota, type)),
-		card("Agents", "", list("Agents", `v1/agents/${path(quota)}${type ? `?module=${path(type)}` : ""}`, columns, name)),
+		card("Agents", reloadButton(), list("Agents", what, columns, name)),
 	];
 }
 
@@ -203,7 +208,7 @@ const turn = (label, other, props) => p.button(label, () => {
 function rowPage(name) {
 	const [{ cursors }, what] = [paging, rowsPath(paging)];
 	const next = p.told(what)?.next;
-	const cell = (value) => h("div.long", { tabindex: 0 }, n.pretty(value).replace(/\n */g, " "));
+	const cell = (value) => h("div.long", { tabindex: 0 }, n.oneLine(value));
 	const columns = ["key", "value"].map((field) => text(field, (row) => cell(row[field]), ""));
 	return [
 		h("p.row", [
@@ -223,12 +228,16 @@ const collections = (names) => p.told(`v1/agents/${path(...names)}`)?.collection
 	return card(`Collection ${name}`, ends, paging.at === at && rowPage(name));
 });
 
-const agent = (...names) => [agentState(names), collections(names), known(`v1/agents/${path(...names)}/effects`, (its) => [
+const outbox = (names) => known(`v1/agents/${path(...names)}/effects`, (its) => [
 	effects("Dead letters", its.dead_letters, names, ["Resend", "Drop"]),
 	effects("Waiting effects", its.waiting, names, ["Give up"]),
-]), timeline(names)];
+]);
 
-const agentState = (names) => h("div.pair", card("State", "", known(`v1/agents/${path(...names)}`, (its) => [
+const agent = (...names) => [budget, agentState, messages, collections, outbox, timeline].map((part) => part(names));
+
+const agentState = (names) => h("div.pair", { key: "state" }, stateCard(names), card("Try it", "", tryIt(names)));
+
+const stateCard = (names) => card("State", "", known(`v1/agents/${path(...names)}`, (its) => [
 	its.active
 		? "state" in its ? h("pre", { tabindex: 0 }, n.pretty(its.state)) : note(its.state_missing)
 		: note(`${its.dead_letters || its.effects_waiting ? "This agent has ended" : "No such agent"}. A command can create it.`),
@@ -241,7 +250,7 @@ const agentState = (names) => h("div.pair", card("State", "", known(`v1/agents/$
 		leader: p.nodeName(its.leader),
 		replicas: its.replicas?.join(", "),
 	}),
-])), card("Try it", "", tryIt(names)));
+]));
 
 const keyspace = (name) => known(SHARDS, ({ shards: all }) => {
 	const shards = all.filter((shard) => shard.keyspace === name);
