@@ -272,7 +272,11 @@ impl<'a> Console<'a> {
 
     /// Starts nodes, waits until they are ready, and prints how long that took.
     pub fn start(&mut self, which: &NodeSelection) -> Result<()> {
-        let start = Instant::now();
+        let (start, all) = (Instant::now(), self.nodes.statuses());
+        let running = all.iter().filter(|(.., status)| matches!(status, ProcessStatus::Running { .. })).count();
+        if matches!(which, NodeSelection::One(_)) && running < all.len() / 2 {
+            println!("a node gets ready only while most nodes run: if this hangs, press Ctrl-C and type `start all`");
+        }
         self.nodes.start(which, self.client)?;
         println!("{} ready after {:.1} s", describe(which), start.elapsed().as_secs_f64());
         Ok(())

@@ -1,10 +1,12 @@
 //! Files that are reloaded while the node runs: its certificates, its HTTP clients, and the options of its sinks.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -15,6 +17,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// A hash of each file's contents; `None` for a file that cannot be read. The contents are not kept, because a list of
 /// clients may have many megabytes.
 type Contents = Vec<Option<u64>>;
+
+/// The values whose files are invalid now. A process runs only one node.
+static NOT_RELOADED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+
+/// Returns the names of the values whose previous version is still in use.
+pub(crate) fn not_reloaded() -> BTreeSet<&'static str> {
+    NOT_RELOADED.lock().clone()
+}
 
 /// Loads a value from files, and loads it again whenever they change. The function `make` does the loading. Reloading
 /// stops when the returned receiver and all its clones are dropped. If the files become invalid or disappear, the last
@@ -68,6 +78,7 @@ async fn read_again<T, E>(
             Ok(found) => {
                 made.send_replace(found);
                 tracing::info!("reloaded {what}");
+                NOT_RELOADED.lock().remove(what);
                 logged_error = None;
             }
             Err(error) => {
@@ -75,6 +86,7 @@ async fn read_again<T, E>(
                 if logged_error.as_ref() != Some(&error) {
                     tracing::error!(error, "could not reload {what}; the previous version stays in use");
                 }
+                NOT_RELOADED.lock().insert(what);
                 logged_error = Some(error);
             }
         }

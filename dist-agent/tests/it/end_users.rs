@@ -250,8 +250,12 @@ fn a_subject_has_limited_streams_which_end_with_their_token_or_signer() {
     until(START, "the new signer is known", || (site.publish(&newer, &[]).status == 200).then_some(()));
     let mut older = streams.remove(0).1;
     assert!(older.by_ref().lines().any(|line| line.unwrap().contains(r#""index":1"#)), "a new signer ends no stream");
+    let is_reported = || site.send(ADMIN, "GET /v1/health", &[], "").json().to_string().contains("reload_failed");
+    std::fs::write(&site.file, clients_with(&["web-2"]) + "typo").unwrap();
+    until(START, "health reports that the revocation has failed", || is_reported().then_some(()));
     std::fs::write(&site.file, clients_with(&["web-2"])).unwrap();
     rest(older);
+    until(START, "the problem is gone", || (!is_reported()).then_some(()));
     site.publish(&token(json!({})), &[]).expect(401);
 }
 

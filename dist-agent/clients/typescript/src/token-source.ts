@@ -45,6 +45,7 @@ export class TokenSource {
   #ended = new AbortController();
 
   constructor(given: string | (() => string | Promise<string>) | undefined) {
+    if (given instanceof Promise) throw new TypeError("`token` is a promise: await it, or pass the function itself");
     if (typeof given === "function") [this.#get, this.#obstacle] = [given, "the function `token` has not returned"];
     else if (given !== undefined) this.#use(given);
   }

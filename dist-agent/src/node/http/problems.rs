@@ -27,6 +27,7 @@ use rafted_value::stats::TimeCounts;
 use super::state::Serving;
 use super::stream_limit::StreamLimit;
 use super::upgrade;
+use crate::node::followed_file::not_reloaded;
 use crate::node::measuring::Measurements;
 use crate::node::measuring::history::quantile_ms;
 use crate::node::measuring::machine::{CertificateExpiry, DiskSpace, Usage};
@@ -147,7 +148,8 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let streams = refused_streams(node, streams);
     let single =
         [disk, stalled_tables(fleet), memory, slow, timeouts, forms, replicas, streams, counts].into_iter().flatten();
-    let single = single.chain(overdue_purge(fleet));
+    let single =
+        single.chain(overdue_purge(fleet)).chain(not_reloaded().into_iter().map(|what| stale_file(node, what)));
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
@@ -157,6 +159,11 @@ pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
     stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
     let damaged = damaged.iter().map(|replica| damage::of_replica(fleet, replica));
     damaged.chain(stopped_replicas(fleet.name().as_str(), &stopped)).collect()
+}
+
+fn stale_file(node: &str, what: &str) -> Problem {
+    let message = format!("{node} cannot reload {what}, and still uses the previous version: its log has the cause");
+    Problem::new(Severity::Warning, "reload_failed", node, message)
 }
 
 fn overdue_purge(fleet: &Fleet) -> Option<Problem> {

@@ -167,6 +167,8 @@ class Cluster(Generic[H]):
             raise ValueError("no nodes given: pass at least one, such as http://127.0.0.1:8101")
         # Shuffle the nodes, so that the clients of a failed node do not all fail over to the same node.
         self._nodes = [_address(node) for node in random.sample(given, len(given))]
+        if callable(token):
+            raise TypeError("`token` is a function, but must be a string: only the TypeScript client renews tokens")
         if token is not None and not (token.isascii() and token.isprintable()):
             raise ValueError("the token is not a valid header value: check it for a line break")
         self._headers = {"Accept-Encoding": "identity"}

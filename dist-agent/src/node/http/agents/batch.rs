@@ -33,8 +33,8 @@ use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
 /// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
 /// a leader cannot hold up the commands for other shards.
 const MAX_RUNNING_PER_SHARD: usize = 128;
-/// The same for an end user, so that all open requests of one user leave room at a shard.
-const MAX_RUNNING_FOR_USER: usize = 4;
+/// The same for an end user, so that one user's batches cannot crowd out the quota's other users.
+const MAX_RUNNING_FOR_USER: usize = 16;
 
 /// A command's reply is always included in the HTTP answer if it has at most this size.
 const MAX_SMALL_REPLY_BYTES: usize = 4 << 10;
