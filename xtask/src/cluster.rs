@@ -106,6 +106,13 @@ pub struct ChaosOptions {
     /// detect them, and exit with code 1
     #[arg(long, value_name = "ERROR")]
     plant: Option<command::Plant>,
+    /// Instead of random faults, take a chat service through a year: growth, deploys, a rewind, erasures, a burst, a
+    /// lost disk, new nodes and restores. The year lasts at least --minutes
+    #[arg(long, conflicts_with_all = ["nodes", "shards", "upgrade_from"])]
+    year: bool,
+    /// The number of users at the end of --year; a tenth of them is online
+    #[arg(long, requires = "year", default_value_t = chaos::year::MAX_USERS, value_parser = clap::value_parser!(u64).range(chaos::year::MIN_USERS..=chaos::year::MAX_USERS))]
+    users: u64,
 }
 
 /// The options of `cargo xtask upgrade`.
@@ -155,7 +162,7 @@ fn demo_session<'a>(options: &Options, experiment: &'a dyn Fn(&mut Console<'_>) 
 
 /// Injects faults into a new cluster, and checks the answers that its clients get.
 pub fn run_chaos(options: &ChaosOptions) -> ExitCode {
-    exit_code(chaos(options))
+    exit_code(if options.year { year(options) } else { chaos(options) })
 }
 
 /// Upgrades a new cluster and rolls it back, and checks the answers that its clients get.
@@ -230,6 +237,27 @@ fn environment(machines: Option<Machines>, sink: String, max_memory: Vec<String>
     })
 }
 
+fn year(options: &ChaosOptions) -> Result<()> {
+    signals::install().context("cannot install signal handlers")?;
+    let program = program(options.program.as_deref(), YEAR_NODE, !options.debug)?;
+    signals::check()?;
+    let temporary = tempfile::Builder::new().prefix("xtask-year-").tempdir()?;
+    let plan = chaos::year::Plan {
+        program,
+        directory: temporary.path().to_owned(),
+        addresses: ports::addresses(chaos::year::NODES, None, None)?,
+        max_memory: options.max_memory.clone(),
+        users: options.users as usize,
+        seed: options.seed.unwrap_or_else(random::number),
+        time: Duration::from_secs(options.seconds.unwrap_or(options.minutes * 60)),
+        plant: options.plant,
+    };
+    let mut nodes = plan.nodes(chaos::year::FOUNDERS);
+    let result = chaos::year::run(&plan, &mut nodes);
+    stop_after(&result, nodes, temporary, options.keep);
+    result.with_context(|| format!("the year failed with --seed {}", plan.seed))
+}
+
 fn upgrade(options: &UpgradeOptions) -> Result<()> {
     signals::install().context("cannot install signal handlers")?;
     let old = program(Some(&options.old), NODE, false)?;
@@ -283,6 +311,8 @@ const NODE: &[&str] = &["--bin", "dist-agent"];
 /// The cargo target of the node for `cargo xtask chaos`. It adds live workers (supervised async tasks) to the standard
 /// node. It also adds an agent type whose handlers draw random numbers.
 const CHAOS_NODE: &[&str] = &["--example", "chaos", "--features", "dist-agent/workers"];
+/// The cargo target of the chat service for `cargo xtask chaos --year`.
+const YEAR_NODE: &[&str] = &["--example", "year"];
 
 /// Builds the standard node in debug mode, and returns its path.
 pub fn debug_node() -> Result<PathBuf> {

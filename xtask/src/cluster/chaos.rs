@@ -16,6 +16,7 @@
 
 mod fault_injector;
 pub mod upgrade;
+pub mod year;
 
 mod replicas;
 mod workloads;

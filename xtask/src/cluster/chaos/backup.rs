@@ -1,6 +1,11 @@
 //! Takes a backup of the cluster under test, and restores it into an empty cluster.
 
-use std::{net::SocketAddr, path::PathBuf, process::Command, sync::Arc};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+};
 
 use anyhow::{Context, Result, ensure};
 
@@ -50,15 +55,22 @@ impl Backup {
     }
 
     fn ctl(&self, nodes: &[(String, SocketAddr)], arguments: &[&str]) -> Result<()> {
-        let http = Vec::from_iter(nodes.iter().map(|(_, address)| format!("http://{address}"))).join(",");
-        let mut ctl = Command::new(&self.program);
-        // The user's settings for `ctl` are meant for another cluster.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("DIST_AGENT_CTL_")) {
-            ctl.env_remove(name);
-        }
-        ctl.args(["ctl", "--http", &http]).args(arguments).arg(self.directory.join("backup"));
+        let mut ctl = ctl(&self.program, nodes);
+        ctl.args(arguments).arg(self.directory.join("backup"));
         let output = ctl.output().context("cannot run `ctl`")?;
         ensure!(output.status.success(), "`ctl {}` failed: {}", arguments[0], String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
+}
+
+/// Returns the command `ctl` for these nodes.
+pub fn ctl(program: &Path, nodes: &[(String, SocketAddr)]) -> Command {
+    let http = Vec::from_iter(nodes.iter().map(|(_, address)| format!("http://{address}"))).join(",");
+    let mut ctl = Command::new(program);
+    // The user's settings for `ctl` are meant for another cluster.
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("DIST_AGENT_CTL_")) {
+        ctl.env_remove(name);
+    }
+    ctl.args(["ctl", "--http", &http]);
+    ctl
 }

@@ -1,0 +1,126 @@
+//! The next version of `examples/saas/user.rs`. It adds subscriptions, and renames a field.
+
+#[dist_agent::agent("user", tells = News)]
+pub mod agent {
+    use super::super::{Conversation, Email};
+    use dist_agent::{Context, List, LogTime, Map};
+    use std::time::Duration;
+
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
+
+    #[derive(Default)]
+    pub struct User {
+        email: String,
+        #[was("name")]
+        display_name: String,
+        balance: i64,
+        bookings: List<Booking>,
+        chats: List<Chat>,
+        chat_numbers: Map<String, u64>,
+        #[since(2)]
+        months: u64,
+    }
+
+    pub struct Booking {
+        pub at: LogTime,
+        pub amount: i64,
+        pub reason: String,
+    }
+
+    pub struct Chat {
+        pub key: String,
+        pub title: String,
+        pub at: LogTime,
+    }
+
+    pub enum News {
+        Balance(i64),
+        Chat(String),
+    }
+
+    impl User {
+        #[internal]
+        pub fn create(cx: &mut Context<Self>, email: String, name: String) -> Self {
+            cx.timer("trial").after(2 * WEEK).mail("trial".into());
+            cx.timer("digest").every(WEEK).mail("digest".into());
+            Self { email, display_name: name, ..Self::default() }
+        }
+
+        /// Pays for one more month, and returns the number of paid months. A timer then books a bonus.
+        #[since(2)]
+        pub fn subscribe(&mut self, cx: &mut Context<Self>) -> Result<u64, String> {
+            self.months += 1;
+            if *crate::RELEASE == "bad" {
+                self.book(cx, -self.balance, "subscription".into())?;
+            } else {
+                self.book(cx, -10, "subscription".into())?;
+                let name = format!("bonus {}", self.months);
+                cx.timer(name.as_str()).after(Duration::from_secs(1)).book(3, "bonus".into());
+            }
+            Ok(self.months)
+        }
+
+        /// Returns the name, and the number of paid months.
+        #[since(2)]
+        pub fn profile(&self) -> (String, u64) {
+            (self.display_name.clone(), self.months)
+        }
+
+        pub fn book(&mut self, cx: &mut Context<Self>, amount: i64, reason: String) -> Result<i64, String> {
+            self.balance = self.balance.checked_add(amount).filter(|left| *left >= 0).ok_or("too few credits")?;
+            self.bookings.push(Booking { at: cx.now(), amount, reason });
+            cx.tell(News::Balance(self.balance));
+            Ok(self.balance)
+        }
+
+        pub fn transfer(&mut self, cx: &mut Context<Self>, to: String, amount: u32) -> Result<i64, String> {
+            let credit = cx.to::<User>(&to).book(amount.into(), format!("from {}", cx.id().key()));
+            credit.or_else(|me| me.book(amount.into(), format!("refund from {to}")));
+            // An `Err` also discards the call above.
+            self.book(cx, -i64::from(amount), format!("to {to}"))
+        }
+
+        pub fn new_chat(&mut self, cx: &mut Context<Self>, title: String) -> String {
+            let key = format!("{}-{}", cx.id().key(), self.chats.next_number());
+            cx.to::<Conversation>(&key).open(cx.id().key().into());
+            self.chat_numbers.put(key.clone(), self.chats.push(Chat { key: key.clone(), title, at: cx.now() }));
+            key
+        }
+
+        pub fn delete(&mut self, cx: &mut Context<Self>) {
+            for chat in std::iter::from_fn(|| self.chats.pop_first()).take(500) {
+                cx.to::<Conversation>(&chat.key).delete();
+            }
+            cx.timer("delete").after(Duration::from_secs(1)).delete();
+            if self.chats.is_empty() {
+                cx.to::<Email>(&self.email).release();
+                cx.end();
+            }
+        }
+
+        pub fn balance(&self) -> i64 {
+            self.balance
+        }
+
+        pub fn statement(&self, before: Option<u64>) -> Vec<(u64, Booking)> {
+            self.bookings.newest(before, 20)
+        }
+
+        pub fn chats(&self, before: Option<u64>) -> Vec<(u64, Chat)> {
+            self.chats.newest(before, 20)
+        }
+
+        #[internal]
+        pub fn answered_in(&mut self, cx: &mut Context<Self>, key: String) {
+            let _ = self.book(cx, -1, format!("answer in {key}"));
+            let Some(chat) = self.chat_numbers.get(&key).and_then(|number| self.chats.remove(number)) else { return };
+            self.chat_numbers.put(key.clone(), self.chats.push(Chat { at: cx.now(), ..chat }));
+            cx.tell(News::Chat(key));
+        }
+
+        #[internal]
+        pub fn mail(&mut self, cx: &mut Context<Self>, template: String) {
+            cx.deliver("mail", template);
+        }
+    }
+}
