@@ -35,7 +35,7 @@ enum Command {
     Chaos(cluster::ChaosOptions),
     /// Upgrade a local cluster from an earlier release and roll it back, while clients check their answers
     Upgrade(cluster::UpgradeOptions),
-    /// Build the release archive with the node's executable, or the packages for crates.io
+    /// Build the release archive and the packages for pip and npm, or the packages for crates.io
     Dist(dist::Options),
     /// Run the benchmarks of one crate or of all crates, and compare the results with other systems
     Bench(bench::Options),

@@ -181,6 +181,12 @@ pub(super) const RUNNING_STEPS: &[Step] = &[
         work: Work::Script { words: &["python3", "dist-agent/clients/check"] },
     },
     Step {
+        name: "packages for pip and npm",
+        tier: Tier::Full,
+        needs: PYTHON_AND_NODE,
+        work: Work::Script { words: &["python3", "dist-agent/clients/node/check.py"] },
+    },
+    Step {
         name: "the web page in a browser",
         tier: Tier::Full,
         needs: BROWSER,

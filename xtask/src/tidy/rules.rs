@@ -81,6 +81,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/client/",
     "dist-agent/core/src/node_support",
     "dist-agent/core/src/methods",
+    "dist-agent/core/src/budget/description",
     "dist-agent/core/Cargo.toml",
     "dist-agent/ctl/",
     "dist-agent/dev/",
