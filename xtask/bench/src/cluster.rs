@@ -1,5 +1,5 @@
 //! Runs a cluster of node processes, usually three, and a client process for a benchmark. The nodes run either our code
-//! or an unmodified etcd. For PostgreSQL and Redis, the cluster has a single node.
+//! or an unmodified etcd. For PostgreSQL and Redis, the cluster has a single node, and perhaps a standby.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -50,6 +50,8 @@ pub enum Side {
     HttpBudgets,
     /// The `dist-agent` program, with its log on disk: writes over HTTP at a constant rate.
     HttpPaced,
+    /// The `dist-agent` program, with its log on disk: chat histories over HTTP.
+    HttpChats,
     /// etcd.
     Etcd,
     /// The `dist-agent` program, with its log on disk: commands to agents over HTTP, sent to chosen nodes.
@@ -58,6 +60,8 @@ pub enum Side {
     EtcdZones,
     /// Budgets in PostgreSQL, whose client has this number of connections.
     Postgres { connections: usize },
+    /// Chat histories in PostgreSQL with a synchronous standby. The client has this number of connections.
+    PostgresChats { connections: usize },
     /// Budgets in Redis, whose client has this number of connections.
     Redis { connections: usize },
 }
@@ -133,6 +137,7 @@ impl Cluster {
             Side::HttpKeys => http(Protocol::HttpKeys, tls, Some(data.path()), layout)?,
             Side::HttpBudgets => http(Protocol::HttpBudgets, tls, Some(data.path()), layout)?,
             Side::HttpPaced => http(Protocol::HttpPaced, tls, Some(data.path()), layout)?,
+            Side::HttpChats => http(Protocol::HttpChats, tls, Some(data.path()), layout)?,
             Side::HttpZones => http(Protocol::HttpZones, tls, Some(data.path()), layout)?,
             Side::Etcd => etcd(Protocol::Etcd, data.path(), layout)?,
             Side::EtcdZones => etcd(Protocol::EtcdZones, data.path(), layout)?,
@@ -141,6 +146,7 @@ impl Cluster {
                 let server = databases::postgres(data.path(), address, connections)?;
                 database(Protocol::Postgres, &server, address, connections)?
             }
+            Side::PostgresChats { connections } => replicated_postgres(data.path(), connections)?,
             Side::Redis { connections } => {
                 let address = free_tcp_address()?;
                 database(Protocol::Redis, &databases::redis(data.path(), address), address, connections)?
@@ -412,6 +418,16 @@ fn database(
     let node = watch(program, arguments, address, "TERM")?;
     let client = [format!("--address={address}"), format!("--connections={connections}")].map(OsString::from);
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, vec![node]))
+}
+
+/// Starts PostgreSQL, its synchronous standby, and the client for chat histories.
+fn replicated_postgres(data: &Path, connections: usize) -> Result<(Peer, Vec<Node>)> {
+    let addresses = distinct(2, free_tcp_address)?;
+    let [primary, standby] = databases::postgres_with_standby(data, [addresses[0], addresses[1]], connections)?;
+    let standby = watch(&standby[0], &standby[1..], addresses[1], "TERM")?;
+    let (client, mut nodes) = database(Protocol::PostgresChats, &primary, addresses[0], connections)?;
+    nodes.push(standby);
+    Ok((client, nodes))
 }
 
 /// Starts etcd with its default settings and without TLS. Each etcd member is a separate process.

@@ -19,6 +19,8 @@ const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--cl
 const NOBODY: &str = "65534:65534";
 /// The number of connections that PostgreSQL allows in addition to those of the client, for instance for health checks.
 const SPARE_CONNECTIONS: usize = 16;
+/// The chat histories fit into the memory of our nodes, so they must fit into PostgreSQL's cache, too.
+const SHARED_BUFFERS: &str = "--shared_buffers=1GB";
 const REDIS: &str = "redis-server";
 
 /// Returns whether PostgreSQL can be started. Prints its version, or the reason why it cannot be started. The system
@@ -55,12 +57,38 @@ pub fn has_redis() -> Result<bool> {
 /// default settings for durability: `fsync` and `synchronous_commit` are on.
 pub fn postgres(data: &Path, address: SocketAddr, connections: usize) -> Result<CommandLine> {
     let programs = postgres_folder().context("PostgreSQL is not installed")?;
-    if is_root() {
-        run(&["chown".into(), NOBODY.into(), data.into()])?;
-    }
+    give_to_postgres(data)?;
     let mut initdb: CommandLine = vec![programs.join("initdb").into(), "-D".into(), data.into()];
     initdb.extend(["--auth=trust", "--username=postgres", "--no-locale"].map(OsString::from));
     run(&unprivileged(initdb))?;
+    postgres_server(data, address, connections)
+}
+
+/// Like [`postgres`], but returns the command lines of a primary and its standby. The primary acknowledges a write only
+/// after both have synced it.
+pub fn postgres_with_standby(data: &Path, addresses: [SocketAddr; 2], connections: usize) -> Result<[CommandLine; 2]> {
+    let (original, copy) = (data.join("primary"), data.join("standby"));
+    std::fs::create_dir(&original)?;
+    give_to_postgres(data)?;
+    let mut primary = postgres(&original, addresses[0], connections)?;
+    primary.extend(["--synchronous_standby_names=*", "--wal_keep_size=1GB", SHARED_BUFFERS].map(OsString::from));
+    // The primary has not started yet, so a plain copy is consistent.
+    run(&unprivileged(vec!["cp".into(), "-Rp".into(), original.into(), copy.clone().into()]))?;
+    run(&unprivileged(vec!["touch".into(), copy.join("standby.signal").into()]))?;
+    let mut standby = postgres_server(&copy, addresses[1], connections)?;
+    let (host, port) = (addresses[0].ip(), addresses[0].port());
+    standby.push(format!("--primary_conninfo=host={host} port={port} user=postgres").into());
+    standby.push(SHARED_BUFFERS.into());
+    Ok([primary, standby])
+}
+
+/// Makes the user that runs PostgreSQL the owner of a folder.
+fn give_to_postgres(folder: &Path) -> Result<()> {
+    if is_root() { run(&["chown".into(), NOBODY.into(), folder.into()]).map(drop) } else { Ok(()) }
+}
+
+fn postgres_server(data: &Path, address: SocketAddr, connections: usize) -> Result<CommandLine> {
+    let programs = postgres_folder().context("PostgreSQL is not installed")?;
     let mut server: CommandLine = vec![programs.join("postgres").into(), "-D".into(), data.into()];
     let settings = [
         format!("--listen_addresses={}", address.ip()),
@@ -81,14 +109,15 @@ pub fn redis(data: &Path, address: SocketAddr) -> CommandLine {
     server
 }
 
-/// Returns the folder with PostgreSQL's programs. Searches Debian's folders first, beginning with the newest version,
-/// and then the folders on the `PATH`.
+/// Returns the folder with PostgreSQL's programs. Searches the `PATH` first, and then Debian's folders, beginning with
+/// the newest version.
 fn postgres_folder() -> Option<PathBuf> {
     let entries = std::fs::read_dir(DEBIAN_POSTGRES).into_iter().flatten().flatten();
     let mut versions: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     versions.sort_unstable();
     let debian = versions.into_iter().rev().map(|version| PathBuf::from(format!("{DEBIAN_POSTGRES}/{version}/bin")));
-    debian.chain(path_folders()).find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file())
+    let mut folders = path_folders().into_iter().chain(debian);
+    folders.find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file())
 }
 
 fn path_folders() -> Vec<PathBuf> {

@@ -34,6 +34,7 @@ const STEPS: &[(&str, &[Phase], Work)] = &[
     ("restart-tenth", &[Phase::Restart], operations::restart_with_a_tenth),
     ("load", &[], |run, servers| load(run, servers, "load-rest", TENTHS)),
     ("restart", &[Phase::Restart], operations::restart),
+    ("failover", &[Phase::Failover], operations::failover),
     ("timers", &[Phase::Timers], idle::timers),
     ("idle", &[Phase::Idle], idle::cpu),
     ("counters", &[Phase::Counters], rates::counters),

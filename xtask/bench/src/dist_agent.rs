@@ -2,8 +2,9 @@
 //! compared with calls through the library and with etcd. Further rows of the result table measure activations (the
 //! creation of agents), the memory of an idle agent, and the cost of running many timeouts at once. Agents can set
 //! timeouts, and the nodes run the due timeouts at a fixed interval. Each such run is a *tick*. A *round* is one timed
-//! run of a workload. The submodules measure budgets, idempotency keys, and the delay that readers cause.
+//! run of a workload. The submodules measure budgets, chats, idempotency keys, and the delay that readers cause.
 
+mod chats;
 mod budgets;
 mod orders;
 mod readers;
@@ -72,7 +73,7 @@ type Group = fn(&Options, &Path) -> Result<Vec<Row>>;
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     let tls = tempfile::tempdir().context("cannot create a folder for certificates")?;
     protocols::make_certificates(tls.path(), &NODES)?;
-    let groups: [(&[&str], Group); 16] = [
+    let groups: [(&[&str], Group); 17] = [
         (&COMMAND, command),
         (&ACTIVATE, activate),
         (&AGENT, agent),
@@ -84,6 +85,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
         (budgets::HOT.as_flattened(), budgets::hot),
         (budgets::MANY.as_flattened(), budgets::many),
         (budgets::LARGE.as_flattened(), budgets::large),
+        (chats::NAMES.as_flattened(), chats::measure),
         (&orders::NAMES, orders::measure),
         (&readers::QUERY_ALL, readers::query_all),
         (&readers::WATCHES, readers::watches),

@@ -140,6 +140,7 @@ pub struct Disk {
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Phase {
     Restart,
+    Failover,
     Timers,
     Idle,
     Counters,

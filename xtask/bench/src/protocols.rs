@@ -19,6 +19,7 @@ mod redis;
 mod pool;
 mod zones;
 mod listeners;
+mod chat_load;
 mod budget_load;
 mod fleet;
 mod workers;
@@ -155,6 +156,10 @@ pub enum Protocol {
     HttpPaced,
     /// An HTTP client that listens to topics, and publishes to them
     HttpListeners,
+    /// An HTTP client that keeps chat histories in lists
+    HttpChats,
+    /// A client that keeps chat histories in PostgreSQL
+    PostgresChats,
     /// A client that keeps budgets in PostgreSQL
     Postgres,
     /// A client that keeps budgets in Redis
@@ -220,6 +225,8 @@ pub fn run(options: PeerOptions) -> Result<()> {
                 | Protocol::HttpBudgets
                 | Protocol::HttpPaced
                 | Protocol::HttpListeners
+                | Protocol::HttpChats
+                | Protocol::PostgresChats
                 | Protocol::Postgres
                 | Protocol::Redis,
             ) => bail!("this protocol has no server of its own"),
@@ -241,6 +248,8 @@ pub fn run(options: PeerOptions) -> Result<()> {
             (Role::Client, Protocol::HttpBudgets) => budget_load::run(http::connect_to_budgets(&options).await?).await,
             (Role::Client, Protocol::HttpPaced) => http::paced::run(&options).await,
             (Role::Client, Protocol::HttpListeners) => listeners::run(http::topics::connect(&options).await?).await,
+            (Role::Client, Protocol::HttpChats) => chat_load::run(http::chats::connect(&options).await?).await,
+            (Role::Client, Protocol::PostgresChats) => chat_load::run(postgres::chats::connect(&options).await?).await,
             (Role::Client, Protocol::Postgres) => budget_load::run(postgres::connect(&options).await?).await,
             (Role::Client, Protocol::Redis) => budget_load::run(redis::connect(&options).await?).await,
         }
@@ -256,7 +265,7 @@ fn runtime(options: &PeerOptions) -> io::Result<Runtime> {
         Protocol::Raft | Protocol::Shard | Protocol::RaftInMemory => options.groups == 1,
         Protocol::Etcd | Protocol::EtcdZones | Protocol::Http | Protocol::HttpZones | Protocol::HttpKeys => true,
         Protocol::HttpBudgets | Protocol::HttpPaced | Protocol::Postgres | Protocol::Redis => true,
-        Protocol::HttpListeners => true,
+        Protocol::HttpListeners | Protocol::HttpChats | Protocol::PostgresChats => true,
         Protocol::Agents | Protocol::AgentsInMemory if agents::has_one_thread() => {
             // Use the same runtime settings as a node of the `dist-agent` program.
             return Builder::new_multi_thread().worker_threads(1).enable_all().build();

@@ -1,4 +1,4 @@
-//! Times an operator's tasks: a restart, a split, the replacement of a node, a backup and a restore.
+//! Times an operator's tasks: a restart, a failover, a split, the replacement of a node, a backup and a restore.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use dist_agent_dev::client::Request;
 use dist_agent_dev::command::NodeSelection;
-use dist_agent_dev::placement::wait;
+use dist_agent_dev::placement::{settle, wait};
 use dist_agent_dev::processes::{Launch, Process, ProcessStatus};
 use serde_json::Value;
 
@@ -20,6 +20,10 @@ use crate::row::{Rounds, Row, Target};
 
 const RESTARTS: usize = 3;
 const RESTART_POLL: Duration = Duration::from_millis(10);
+const FAILOVERS: usize = 5;
+/// How long the writes run before and after a leader is killed.
+const AROUND_KILL: Duration = Duration::from_secs(2);
+const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 const AGENTS: &str = "/v1/keyspaces/agents";
 /// The number of lines that are shown of the output of `ctl`.
 const CTL_LINES: usize = 5;
@@ -56,6 +60,31 @@ fn restarts(servers: &mut Servers) -> Result<Rounds> {
         println!("  the first answer after {took:.2?}; all nodes are ready after {:.2?}", start.elapsed());
     }
     Ok(times)
+}
+
+/// Kills the leader of the large list's shard during appends to that list, and measures the longest wait of an append.
+pub fn failover(run: &mut Run<'_>, servers: &mut Servers) -> Result<()> {
+    let (api, mut waits) = (servers.api.clone(), Rounds::default());
+    let path = format!("/v1/agents/{}/list/{LARGE}", quota(0));
+    for _ in 0..FAILOVERS {
+        servers.wait_safe()?;
+        settle(&api.client, &NAMES.map(str::to_owned), 1, SETTLE_LIMIT)?;
+        let leader = api.get(&path)?["leader"].as_str().context("the large list has no leader")?.to_owned();
+        let first = run.data.large_ids.last().context("no data was loaded")? + 1;
+        let write = |number| api.batch(quota(0), std::iter::once(append(LARGE, first + number)));
+        let (killed, writes) = writes::during(write, || {
+            wait(AROUND_KILL)?;
+            servers.nodes.kill(&NodeSelection::One(leader.clone()), &api.client)?;
+            wait(AROUND_KILL)
+        });
+        run.data.large_ids.extend(writes.acknowledged.iter().map(|(number, _)| first + number));
+        writes.errors.into_iter().next().map_or(killed, Err)?;
+        let longest = writes.acknowledged.iter().map(|(_, latency)| *latency).max().context("nothing was written")?;
+        println!("  {leader} is killed: the slowest append took {longest:.0?}");
+        waits.add(longest.as_secs_f64() * 1e3, None);
+    }
+    run.add(Row::alone("failover", "ms", &waits, Some(Target::AtMost(700.0))));
+    servers.wait_safe()
 }
 
 pub fn split(run: &mut Run<'_>, servers: &mut Servers) -> Result<()> {

@@ -21,18 +21,19 @@ use crate::side::{Measured, describe, undisturbed};
 const MANY_BUDGETS: u64 = 10_000;
 /// The number of connections to PostgreSQL in the benchmark that imitates a connection pooler. In that benchmark,
 /// callers share these connections, and wait for their turn.
-const POOLED_CONNECTIONS: usize = 16;
+pub const POOLED_CONNECTIONS: usize = 16;
 const REPLICATED: &str = "three copies on three logs";
 const SINGLE: &str = "one copy on one disk";
 
 /// The names of the rows for throughput, p99 latency and CPU time.
-type Names = [&'static str; 3];
+pub type Names = [&'static str; 3];
 
 macro_rules! names {
     ($($name:literal),*) => {
         [$([$name, concat!($name, "-p99"), concat!($name, "-cpu")]),*]
     };
 }
+pub(super) use names;
 
 pub static HOT: [Names; 5] =
     names!["budget-hot", "budget-hot-http", "budget-hot-postgres", "budget-hot-postgres-16", "budget-hot-redis"];
@@ -155,7 +156,7 @@ fn start_library(tls: &Path, budgets: Range<u64>) -> Result<AgentNodes> {
 }
 
 /// Runs one round, and adds the result to `measured`.
-fn add_round(
+pub fn add_round(
     options: &Options,
     label: &str,
     measured: &mut Measured,
@@ -181,7 +182,7 @@ fn check(label: &str, stored: &[Value], acknowledged: &[Value]) -> Result<()> {
     Ok(())
 }
 
-fn rows(names: Names, ours: &Measured, peer: &str, theirs: &Measured) -> Vec<Row> {
+pub fn rows(names: Names, ours: &Measured, peer: &str, theirs: &Measured) -> Vec<Row> {
     vec![
         Row::against(names[0], "1/s", &ours.per_second, (peer, &theirs.per_second), None),
         Row::against(names[1], "us", &ours.p99_us, (peer, &theirs.p99_us), None),

@@ -2,6 +2,7 @@
 //! put and get keys. They implement a minimal subset of HTTP, so that the benchmark measures the nodes and not the
 //! client.
 
+pub mod chats;
 pub mod paced;
 pub mod topics;
 pub mod requests;

@@ -1,6 +1,8 @@
 //! A client that keeps budgets in PostgreSQL. It implements a minimal subset of the wire protocol, version 3.0. A
 //! message has one byte for its type, four bytes for its length, and a body.
 
+pub mod chats;
+
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,10 +13,9 @@ use super::pool::{Connection, Pool};
 
 /// The body of the first message: the protocol's version, and the session's parameters.
 const STARTUP: &[u8] = b"\0\x03\0\0user\0postgres\0\0";
-const CREATE_TABLE: &str =
-    "CREATE TABLE IF NOT EXISTS budgets (id bigint PRIMARY KEY, units bigint NOT NULL, used bigint NOT NULL)";
-/// The body of a `Parse` message: the statement's name, its text, and 0 declared parameter types.
-const PREPARE: &[u8] = b"take\0UPDATE budgets SET used = used + 1 WHERE id = $1 AND used + 1 <= units\0\0\0";
+const SETUP: &str = "
+    CREATE TABLE IF NOT EXISTS budgets (id bigint PRIMARY KEY, units bigint NOT NULL, used bigint NOT NULL);
+    PREPARE take (bigint) AS UPDATE budgets SET used = used + 1 WHERE id = $1 AND used + 1 <= units";
 /// The start of a `Bind` message's body. This message creates a *portal*: a prepared statement with values for its
 /// parameters. The body begins with the portal's name, which is empty, and the statement's name. It then declares one
 /// parameter format (binary), and one parameter of 8 bytes.
@@ -36,16 +37,15 @@ pub struct Postgres(Pool);
 /// Waits until PostgreSQL accepts connections. Then creates the table, and prepares the `UPDATE` statement on each
 /// connection.
 pub async fn connect(options: &PeerOptions) -> Result<Postgres> {
-    Ok(Postgres(Pool::open(options, open).await?))
+    Ok(Postgres(Pool::open(options, |address| open(address, SETUP)).await?))
 }
 
-async fn open(address: SocketAddr) -> Result<Connection> {
+/// Opens a connection, and runs the statements in `setup` on it.
+async fn open(address: SocketAddr, setup: &str) -> Result<Connection> {
     let mut connection = Connection::open(address).await?;
     // The startup message has no type byte, so leave out the first byte.
     exchange(&mut connection, &message(0, STARTUP)[1..], READY_FOR_QUERY).await?;
-    exchange(&mut connection, &query(CREATE_TABLE), COMMAND_COMPLETE).await?;
-    let prepare = [message(b'P', PREPARE).as_slice(), SYNC].concat();
-    exchange(&mut connection, &prepare, READY_FOR_QUERY).await?;
+    exchange(&mut connection, &query(setup), COMMAND_COMPLETE).await?;
     Ok(connection)
 }
 
@@ -68,13 +68,17 @@ impl Budgets for Postgres {
     }
 
     async fn used(&self, budget: u64) -> Result<u64> {
-        let select = query(&format!("SELECT used FROM budgets WHERE id = {budget}"));
-        let mut connection = self.0.connection(budget).await;
-        let row = exchange(&mut connection, &select, DATA_ROW).await?;
-        // The number of columns takes 2 bytes, and the length of the first column takes 4.
-        let digits = row.get(6..).context("the row is truncated")?;
-        Ok(std::str::from_utf8(digits)?.parse()?)
+        select_number(&self.0, budget, &format!("SELECT used FROM budgets WHERE id = {budget}")).await
     }
+}
+
+/// Runs a query whose result is one number.
+async fn select_number(pool: &Pool, caller: u64, select: &str) -> Result<u64> {
+    let mut connection = pool.connection(caller).await;
+    let row = exchange(&mut connection, &query(select), DATA_ROW).await?;
+    // The number of columns takes 2 bytes, and the length of the first column takes 4.
+    let digits = row.get(6..).context("the row is truncated")?;
+    Ok(std::str::from_utf8(digits)?.parse()?)
 }
 
 /// Sends a request, and reads the whole response. PostgreSQL ends the response only after it has committed the
