@@ -60,7 +60,7 @@ pub(crate) enum Command {
     /// Runs a node until it gets a signal to stop
     Node(Box<NodeArgs>),
     /// Starts a development cluster on this machine, and opens a console
-    Dev(dist_agent_dev::Options),
+    Dev(Box<dist_agent_dev::Options>),
     /// Creates certificates for nodes and clients
     #[command(subcommand)]
     Tls(TlsCommand),
