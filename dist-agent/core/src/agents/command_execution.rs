@@ -226,7 +226,10 @@ impl<'a> CommandExecution<'a> {
             self.timeout = self.left();
         }
         self.convert_to_newest();
-        self.convert_for_all_nodes(&published)?;
+        if let Err(error) = self.convert_for_all_nodes(&published) {
+            Box::pin(self.convert_after_upgrade(error)).await?;
+            self.timeout = self.left();
+        }
         drop(published);
         let mut given = None;
         // The error to return if the deadline passes.
@@ -389,6 +392,15 @@ impl<'a> CommandExecution<'a> {
         {
             (self.module, self.version, self.command) = (module, module.version(), command);
         }
+    }
+
+    /// Repeats a failed conversion with the nodes' latest versions, because an upgrade or its hold may just have ended.
+    async fn convert_after_upgrade(&mut self, error: AgentError) -> Result<(), AgentError> {
+        if Cause::of(&error) != Some(Cause::UpgradePending) {
+            return Err(error);
+        }
+        let published = self.agents.nodes.latest(self.left()).await;
+        self.convert_for_all_nodes(&published)
     }
 
     /// Converts the command to a version that every node can read.

@@ -350,3 +350,21 @@ async fn a_hold_refuses_rows_that_the_older_program_cannot_read() {
     eventually("the row is written", Ok(0), async || ticket.say().await).await;
     stop_all(nodes).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_node_accepts_a_new_method_as_soon_as_the_hold_has_ended() {
+    let site = Site::new(3, 1).on_disk();
+    let mut nodes = site.start_all(|_| registry::<first::Ticket>()).await;
+    nodes[0].agents.hold_upgrade(true, TIMEOUT).await.unwrap();
+    restart_each(&site, &mut nodes, registry::<voting::Ticket>).await;
+    let tickets = Vec::from_iter(nodes.iter().map(|node| node.agents.get::<voting::Ticket>("default", "t").unwrap()));
+    for ticket in &tickets {
+        ticket.say().await.unwrap();
+        assert_eq!(ticket.vote().await.unwrap_err().code(), ErrorCode::UpgradePending);
+    }
+    nodes[0].agents.hold_upgrade(false, TIMEOUT).await.unwrap();
+    for ticket in &tickets {
+        assert_eq!(ticket.vote().await, Ok(()));
+    }
+    stop_all(nodes).await;
+}
