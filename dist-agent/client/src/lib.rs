@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod call;
+mod resolver;
 mod events;
 mod proof;
 mod response;
@@ -27,11 +28,13 @@ use ureq::{
     config::ConfigBuilder,
     http::{self, Method, request::Builder},
     typestate::AgentScope,
+    unversioned::{resolver::DefaultResolver, transport::DefaultConnector},
 };
 
 use self::{
     call::{Attempt, Call, FIRST_ATTEMPT_TIMEOUT, Outcome, Rules, Step, defect, node_timeout},
     proof::Proof,
+    resolver::Cached,
 };
 pub use self::{
     call::{Kind, Problem, Waits},
@@ -304,7 +307,7 @@ impl Client {
             .build();
         let (targets, has_short_deadline) = (RwLock::new(targets), AtomicBool::new(false));
         Client {
-            agent: config.into(),
+            agent: ureq::Agent::with_parts(config, DefaultConnector::new(), Cached::<DefaultResolver>::default()),
             targets,
             first,
             token: None,
