@@ -8,6 +8,7 @@
 //! *hibernating*, that is, from stopping its heartbeats. A watched query pauses between its reruns, so one rerun covers
 //! all writes during the pause. The pause grows with the number of watched queries.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +44,10 @@ pub(crate) const MAX_WAITING_LONG_QUERIES: usize = 256;
 
 /// The maximum number of watches at one replica. Further watches are refused.
 const MAX_WATCHES: usize = 4_096;
+
+/// The maximum number of threads for a replica's watches and stale reads. While a slow command locks the value, each of
+/// these queries blocks a thread. Without a limit, they would take the threads of all other groups.
+const MAX_QUERY_THREADS: usize = 8;
 /// How often a watch checks whether its replica still leads. The watch must poll, because there is no notification when
 /// a leader loses contact with the majority.
 const LEADERSHIP_CHECK: Duration = Duration::from_secs(1);
@@ -61,6 +66,8 @@ pub(super) struct Queries {
     long: Arc<Semaphore>,
     /// Limits the number of long queries that wait for a permit of `long`.
     waiting: Semaphore,
+    /// Enforces [`MAX_QUERY_THREADS`].
+    threads: Arc<Semaphore>,
     pub(super) freshness: Arc<Freshness>,
 }
 
@@ -79,8 +86,9 @@ impl Queries {
         runtime::spawn_on(tasks, proving);
         runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, threads, queue));
         let (bytes, watches) = (Semaphore::new(MAX_BYTES_IN_FLIGHT), Semaphore::new(MAX_WATCHES));
+        let threads = Arc::new(Semaphore::new(MAX_QUERY_THREADS));
         let (long, waiting) = (Arc::new(Semaphore::new(MAX_LONG_QUERIES)), Semaphore::new(MAX_WAITING_LONG_QUERIES));
-        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, waiting, freshness }
+        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, waiting, threads, freshness }
     }
 }
 
@@ -141,7 +149,7 @@ impl UntypedReplica {
             // Subscribe before the query runs, so that every entry that is applied later counts as a change.
             let (mut applied, began) = (self.inner.shared.applied_count(), tokio::time::Instant::now());
             let (shared, watched) = (self.inner.shared.clone(), query.clone());
-            let started = self.inner.store.threads().run(move || shared.query_for_change_check(&watched)).await;
+            let started = self.run_query(move || shared.query_for_change_check(&watched)).await;
             let Ok(Ok(answer)) = started else { return };
             if !self.finish(answer).await.is_ok_and(|answer| answer_fingerprint(&answer) == known) {
                 return;
@@ -172,8 +180,15 @@ impl UntypedReplica {
     /// Answers a query from the local value. The caller must hold a permit from [`Self::reserve_query_bytes`].
     async fn answer_any(&self, query: Bytes, age: Duration) -> Result<Bytes, QueryError> {
         let shared = self.inner.shared.clone();
-        let answer = self.inner.store.threads().run(move || shared.query_aged(&query, age)).await;
+        let answer = self.run_query(move || shared.query_aged(&query, age)).await;
         self.finish(answer.map_err(|error| NotHappened::stopped(&self.inner.spec.group, error))??).await
+    }
+
+    /// Runs a query that belongs to no round of linearizable reads.
+    async fn run_query<T: Send + 'static>(&self, query: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        let permit = self.inner.queries.threads.clone().acquire_owned().await;
+        // The thread holds the permit, because the thread continues even if the caller stops waiting.
+        self.inner.store.threads().run_short(self.inner.shared.replica, move || (query(), drop(permit)).0).await
     }
 
     /// Returns the bytes of an answer. If the query is long, first runs the rest of it in the background.

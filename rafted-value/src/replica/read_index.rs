@@ -115,8 +115,13 @@ pub(crate) async fn run(
             // The task always ends. It is cancelled only if the runtime shuts down.
             let _ = before.await;
         }
-        let (reads, shared) = (std::mem::take(&mut round), shared.clone());
-        answering = Some(threads.spawn(move || shared.count_processor_time(|| answer_queries(&shared, reads))));
+        let (reads, shared, threads) = (std::mem::take(&mut round), shared.clone(), threads.clone());
+        answering = Some(crate::runtime::spawn(async move {
+            let replica = shared.replica;
+            let answer = move || shared.count_processor_time(|| answer_queries(&shared, reads));
+            // After an error, the reads are dropped, which their callers notice.
+            let _ = threads.run_short(replica, answer).await;
+        }));
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) async fn run(raft: Raft, shared: Arc<Shared>, table: Arc<ReplicaTable
             break error;
         }
         let (waits, tidied) = (table.must_flush() || table.has_failed_flush(), shared.clone());
-        let has_more = waits || threads.run(move || tidied.tidy()).await.unwrap_or(false);
+        let has_more = waits || threads.run_short(shared.replica, move || tidied.tidy()).await.unwrap_or(false);
         if table.is_flush_due() {
             shared.build_requests().wake();
         }

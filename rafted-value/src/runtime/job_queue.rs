@@ -58,6 +58,8 @@ struct State {
     standby: BTreeMap<u64, Thread>,
     /// How often a thread was woken.
     wakes: u64,
+    /// Each thread that was requested from the pool holds a clone of this, until it begins to run.
+    requested: Arc<()>,
 }
 
 /// A guard that wakes threads for the queued jobs when it is dropped. So the jobs run even if the task that holds the
@@ -124,18 +126,28 @@ impl JobQueue {
     }
 
     /// Wakes a thread on standby. If there is none, requests a thread from the pool, and returns that request.
+    ///
+    /// On a saturated machine, a thread may need many times [`MAX_WAIT`] to get a core. Further requests would only fill
+    /// the pool, and the allocator keeps memory for each thread. So at most one request per job is pending.
     fn wake_thread(&self) -> Option<JoinHandle<()>> {
-        let (number, on_standby) = {
+        let (number, on_standby, requested) = {
             let mut state = self.state.lock();
+            if state.standby.is_empty() && Arc::strong_count(&state.requested) > state.jobs.len() {
+                return None;
+            }
             state.wakes += 1;
-            (state.wakes, state.standby.pop_first())
+            (state.wakes, state.standby.pop_first(), state.requested.clone())
         };
         if let Some((_, thread)) = on_standby {
+            drop(requested);
             thread.unpark();
             return None;
         }
         let (state, standby_time) = (self.state.clone(), self.standby_time);
-        Some(self.runtime.spawn_blocking(move || run_jobs(&state, number, standby_time)))
+        Some(self.runtime.spawn_blocking(move || {
+            drop(requested);
+            run_jobs(&state, number, standby_time);
+        }))
     }
 }
 
@@ -283,6 +295,21 @@ mod tests {
             ran.recv_timeout(TIMEOUT).unwrap();
         }
         until_on_standby(&queue, 0).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_requests_no_further_thread_while_the_first_one_has_not_started() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let (release, blocked) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || blocked.recv());
+        let queue = JobQueue::new(runtime.handle().clone(), Duration::ZERO);
+        let mut job = pin!(queue.run(1, || ()));
+        assert!(tokio::time::timeout(100 * MAX_WAIT, &mut job).await.is_err());
+        let wakes = queue.state.lock().wakes;
+        drop(release);
+        job.await.unwrap();
+        runtime.shutdown_background();
+        assert_eq!(wakes, 1);
     }
 
     #[tokio::test]

@@ -243,12 +243,19 @@ async fn a_long_command_delays_neither_other_groups_nor_the_heartbeats_of_its_ow
     let started = Instant::now();
     let long = send(&cluster, Command::Block(1_500));
     let others = async {
-        let mut done = 0;
+        let (mut done, mut waiting) = (0, tokio::task::JoinSet::new());
         while started.elapsed() < blocked {
+            // More stale reads wait for the long command than the node has threads.
+            for _ in 0..if done < 20 { 50 } else { 0 } {
+                let (replica, query) =
+                    (cluster.nodes[&leader].replica.clone(), encode_query::<Misbehaving>(&Query::Count));
+                waiting.spawn(async move { replica.read_any(query.unwrap()).await.unwrap() });
+            }
             let command = encode_command::<Misbehaving>(&Command::Add, None, 0).unwrap();
             other.propose(command, TIMEOUT).await.unwrap();
             done += 1;
         }
+        waiting.join_all().await;
         done
     };
     let (outcome, done) = tokio::join!(long, others);

@@ -11,10 +11,14 @@ pub(super) struct ApplyThreads {
 /// thread, so a slow command of one group does not delay another group. Threads are started when they are needed, and
 /// end when they are idle.
 const MAX_APPLY_THREADS: usize = 128;
+/// An idle thread ends after this time, and its allocator's cache is freed. The pool uses its threads in turn, so with a
+/// longer time, even a light load would keep all threads of a burst alive.
+const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);
 
 impl ApplyThreads {
     pub(super) fn start() -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.thread_keep_alive(IDLE_TIMEOUT);
         let built = builder.worker_threads(1).max_blocking_threads(MAX_APPLY_THREADS).thread_name("apply").build();
         match built {
             Ok(runtime) => Self { handle: runtime.handle().clone(), runtime: Some(runtime) },
