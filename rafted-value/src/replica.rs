@@ -50,6 +50,7 @@ use openraft::ChangeMembers;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use self::peers::Peers;
 use self::queries::Queries;
 pub use self::queries::answer_fingerprint;
 pub(crate) use self::queries::check_length;
@@ -68,7 +69,7 @@ use crate::replica::hibernation::Sleeper;
 use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::snapshot_receiver::SnapshotReceiver;
 use crate::rpc::sender_identity::SenderIdentity;
-use crate::rpc::{Answer, ClusterTag};
+use crate::rpc::{Answer, ClusterTag, RequestBody};
 use crate::runtime::watch;
 use crate::status::{LogPosition, Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
@@ -125,6 +126,7 @@ struct RunningReplica {
     proposals: mpsc::UnboundedSender<Proposal>,
     limits: Limits,
     queries: Queries,
+    peers: Peers,
     /// Set after the first warning about entries that this program cannot read, so that the warning is logged once.
     warned_unreadable: AtomicBool,
     participation: Participation,
@@ -299,6 +301,20 @@ impl UntypedReplica {
         plan::is_close_in_commands(status, id, self.inner.shared.commands_per_entry())
     }
 
+    /// Whether the member `id` reports that it is far behind in applying its log, as it may be after a large snapshot
+    /// or a restart. As the leader, it could answer nothing until it has caught up. An older program reports nothing.
+    #[doc(hidden)]
+    pub fn has_apply_backlog(&self, id: ReplicaId) -> impl Future<Output = bool> + Send {
+        async move {
+            let Some(member) = self.status().members.replicas.remove(&id) else { return false };
+            // The member may need a heartbeat to learn which entries are committed.
+            self.inner.sleeper.wake_for_event();
+            let request = RequestBody::HasApplied { entries: *self.applied().borrow() };
+            self.inner.peers.ask(id, &member, request, BACKLOG_ANSWER_TIMEOUT).await == Some(Answer::NotYet)
+        }
+        .boxed()
+    }
+
     /// Starts a transfer of the leadership to `to`. This replica must be the leader.
     pub fn transfer_leader(&self, to: ReplicaId) -> impl Future<Output = Result<(), MembersError>> + Send {
         async move {
@@ -431,6 +447,9 @@ impl UntypedReplica {
 
 /// The timeout for handling a request from another node. The sender's own timeout is much shorter.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A member has a backlog if it needs longer than this to apply the entries that its leader has applied.
+const MAX_APPLY_DELAY: Duration = Duration::from_millis(500);
+const BACKLOG_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handler for UntypedReplica {
     fn handle(&self, request: Bytes) -> BoxFuture<Bytes> {

@@ -155,6 +155,11 @@ pub(crate) enum RequestBody {
     /// Reports the sender's addresses, in case the receiver knows only outdated ones. A leader sends this request to a
     /// member that has stopped answering. While there is no leader, a replica sends it to all members.
     Introduce(Member),
+    /// Asks whether the receiver has applied the first `entries` entries of the log. It answers `Done` as soon as it
+    /// has, or `NotYet` after a short wait.
+    HasApplied {
+        entries: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -377,6 +382,7 @@ coded!(enum RequestBody {
     30 => IsMember { replica },
     31 => Restarted { node, start, after, asker },
     32 => Introduce(member),
+    33 => HasApplied { entries },
 });
 
 coded!(enum Answer {

@@ -27,5 +27,6 @@ mod redundancy;
 mod rejoining;
 mod removal;
 mod seeds;
+mod slow_replicas;
 mod storage;
 mod upgrades;

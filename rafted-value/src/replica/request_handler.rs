@@ -9,7 +9,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
 
-use super::{SERVE_TIMEOUT, UntypedReplica};
+use super::{MAX_APPLY_DELAY, SERVE_TIMEOUT, UntypedReplica};
 use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
 use crate::raft_types::{LogId, Types, Vote, commit_known_to, decode_payload, entry};
@@ -112,6 +112,7 @@ impl UntypedReplica {
             }
             RequestBody::VersionAndTime if exact => self.version_and_time(),
             RequestBody::ReadIndex if exact => self.answer_read_index(timeout).await,
+            RequestBody::HasApplied { entries } if exact => self.has_applied(entries).await,
             RequestBody::Hello { founder } => self.hello(envelope.from.filter(|_| founder)).await,
             RequestBody::Change { change, within } if self.inner.spec.is_alone => {
                 self.change(change, within.min(timeout)).await.into()
@@ -140,6 +141,12 @@ impl UntypedReplica {
             }
             Err(error) => from_read(Err(error)),
         }
+    }
+
+    async fn has_applied(&self, entries: u64) -> Answer {
+        let mut applied = self.applied();
+        let waiting = async { applied.wait_for(|&count| count >= entries).await.is_ok() };
+        if tokio::time::timeout(MAX_APPLY_DELAY, waiting).await == Ok(true) { Answer::Done } else { Answer::NotYet }
     }
 
     fn version_and_time(&self) -> Answer {

@@ -99,7 +99,7 @@ impl UntypedReplica {
         let decisions = Decisions::new(&shared, store.threads(), limits.bytes());
         let lease = core_config.election().1;
         let proposals = start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, decisions, round_trips);
-        let queries = Queries::start(&mut tasks, peers, &shared, sleeper.clone(), store.threads().clone());
+        let queries = Queries::start(&mut tasks, peers.clone(), &shared, sleeper.clone(), store.threads().clone());
         let installer = SnapshotReceiver {
             group: spec.group.clone(),
             raft: raft.clone(),
@@ -120,6 +120,7 @@ impl UntypedReplica {
             proposals,
             limits,
             queries,
+            peers,
             warned_unreadable: AtomicBool::new(false),
             participation: Participation::new(rejoin_state),
             standalone: Standalone::new(store.was_admitted(replica), clock.monotonic()),

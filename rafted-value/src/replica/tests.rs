@@ -234,6 +234,7 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::Change { .. }
         | RequestBody::IsMember { .. }
         | RequestBody::Restarted { .. }
+        | RequestBody::HasApplied { .. }
         | RequestBody::Introduce(_) => false,
     }
 }

@@ -96,8 +96,17 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
     let Some(desired) = desired(node, &hosted, &view) else { return StepOutcome::Idle };
     let mut observed = observe(node, &hosted, &status, &view);
     observed.lose(&lost_replicas(node, &status, &observed).await);
-    let step = next_step(&desired, &observed);
+    let (mut step, mut has_backlog) = (next_step(&desired, &observed), false);
+    while let Step::TransferLeader { to } = step
+        && may_transfer
+        && hosted.replica.has_apply_backlog(to).await
+    {
+        tracing::info!(group = hosted.group(), replica = %to, "replica must apply its log before it leads");
+        observed.replicas.entry(to).and_modify(|replica| replica.caught_up = false);
+        (step, has_backlog) = (next_step(&desired, &observed), true);
+    }
     match step {
+        Step::Nothing | Step::Wait if has_backlog => StepOutcome::Failed,
         // Wake the leader, because the group may be about to lose its majority, and a sleeping leader would not notice
         // that.
         Step::Nothing if !observed.has_majority() => {
