@@ -68,6 +68,10 @@ pub(crate) fn demands(policy: &Policy, shards: &[HashRange], nodes: usize, repli
     // Equally wide shards keep their order.
     widest.sort_by_key(|&at| Reverse(width(shards[at])));
     let missing = needed.saturating_sub(shards.len());
+    // Shards of half the greatest width wait. A split that ends could otherwise shift the choice among them, while one
+    // of them is already being split. The keyspace would then get a shard too many, and merge it again.
+    let greatest = shards.iter().copied().map(width).max().unwrap_or(0);
+    widest.retain(|&at| width(shards[at]) > greatest / 2);
     widest.into_iter().take(missing).for_each(|at| demands[at] = NodeDemand::Split);
     let mut narrowest: Vec<usize> = (1..shards.len()).collect();
     narrowest.sort_by_key(|&right| width(shards[right - 1]) + width(shards[right]));
@@ -109,6 +113,7 @@ mod tests {
             (&[HashRange::ALL][..], 2, "o"),
             (&[HashRange::ALL][..], 3, "S"),
             (&uneven[..], 4, "Soo"),
+            (&uneven[..], 5, "Soo"),
             (&uneven[..], 2, "o--"),
             (&[HashRange::ALL][..], 0, "o"),
         ] {
