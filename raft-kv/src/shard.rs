@@ -272,7 +272,10 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
-        self.get_later(context, query)
+        match query {
+            ShardQuery::AtCheckpoint(query) => Ok(self.read_checkpoint_later(context, *query)),
+            query => self.get_later(context, query),
+        }
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
@@ -340,7 +343,11 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn may_be_large(command: &Self::Command) -> bool {
-        matches!(command, ShardCommand::Run(run) if K::may_be_large(&run.command))
+        match command {
+            ShardCommand::Run(run) => K::may_be_large(&run.command),
+            ShardCommand::Install(chunk) => matches!(chunk.from, Cursor::Rows(_)),
+            _ => false,
+        }
     }
 
     fn shares_entries(version: u32) -> bool {

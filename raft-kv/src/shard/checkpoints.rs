@@ -19,13 +19,14 @@
 
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, Table};
+use rafted_value::{Context, LogTime, LongQuery, Table};
 
 use super::cells::Cells;
 use super::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
 use super::message::{CheckpointQuery, CheckpointRead, Once, Refused, Remembered, ShardAnswer, ShardQuery, ShardReply};
 use super::named_requests::Rules;
 use super::ownership::Owner;
+use super::queries::ScanPage;
 use super::receipt_rows::ReceiptRows;
 use super::{SWEPT_AT_ONCE, Shard};
 use crate::hash::{HashRange, KeyHash};
@@ -36,6 +37,9 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The maximum number of checkpoints per shard. A further checkpoint replaces the oldest one.
 const MAX_CHECKPOINTS: usize = 4;
+
+/// The size of a page of a scan. A backup reads one page per round trip, which takes long on busy nodes.
+const PAGE_BYTES: usize = 2 << 20;
 
 rafted_value::messages! {
     /// The replicated part of a checkpoint.
@@ -137,31 +141,52 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     pub(super) fn read_checkpoint(&self, context: &Context<'_>, query: CheckpointQuery) -> ShardAnswer<K::Answer> {
+        self.read_checkpoint_later(context, query)(context)
+    }
+
+    /// Returns a function that reads a checkpoint without blocking commands.
+    pub(super) fn read_checkpoint_later(
+        &self,
+        context: &Context<'_>,
+        query: CheckpointQuery,
+    ) -> LongQuery<ShardAnswer<K::Answer>> {
         if let Owner::Moved { wait } = self.ownership.owner(query.from) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(query.from).filter(|_| !wait) };
+            let to = self.redirects.find(query.from).filter(|_| !wait);
+            return Box::new(move |_| ShardAnswer::Moved { wait, to });
         }
         let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
-        let Some((_, Some(Copied { cells, table, receipts, range, at }))) = found else { return ShardAnswer::NotFound };
         // This shard's range may have grown since the checkpoint. A neighbouring shard can move its keys here once its
         // own part of the checkpoint has expired. This shard's copy does not have those keys.
-        if *range != self.ownership.served() {
-            return ShardAnswer::NotFound;
-        }
+        let found = found.and_then(|(_, copy)| copy.as_ref()).filter(|copy| copy.range == self.ownership.served());
+        let Some(Copied { cells, table, receipts, at, .. }) = found else { return Box::new(|_| ShardAnswer::NotFound) };
         let (cells, table, receipts) = (cells.clone(), table.clone(), receipts.clone());
         let copy = Self { ownership: self.ownership.clone(), cells, table, receipts, ..Self::default() };
-        match query.read {
+        let (at, now) = (*at, K::query_time(context));
+        Box::new(move |context| copy.read_copy(&context.with_table(&copy.table, 0), query.read, at, now))
+    }
+
+    /// Reads this shard, which is the copy that a checkpoint has taken at the time `at`.
+    fn read_copy(
+        &self,
+        context: &Context<'_>,
+        read: CheckpointRead,
+        at: LogTime,
+        now: LogTime,
+    ) -> ShardAnswer<K::Answer> {
+        match read {
             CheckpointRead::Scan { range, after, limit, query } => {
-                copy.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query })
+                let page = ScanPage { range, after, limit, query, max_bytes: PAGE_BYTES, now };
+                self.scan(context, &page).unwrap_or_else(ShardAnswer::Unreadable)
             }
             CheckpointRead::Get { key, query } => match rafted_value::decode(&query) {
-                Ok(query) => copy.answer(context, ShardQuery::Get { key, query }),
+                Ok(query) => self.answer(context, ShardQuery::Get { key, query }),
                 Err(error) => ShardAnswer::Unreadable(error.to_string()),
             },
-            CheckpointRead::SavedRequests(from) => copy.save_requests(&from, *at),
+            CheckpointRead::SavedRequests(from) => self.save_requests(&from, at),
             CheckpointRead::Requests(requests) => {
                 let is_here = |(key, _): &&(String, Once)| self.ownership.owner(KeyHash::of(key)) == Owner::Here;
                 let here = requests.iter().take_while(is_here);
-                ShardAnswer::Remembered(here.map(|(key, once)| copy.remembered(key, once, *at)).collect())
+                ShardAnswer::Remembered(here.map(|(key, once)| self.remembered(key, once, at)).collect())
             }
         }
     }

@@ -21,8 +21,9 @@ use crate::rows::OVERHEAD_BYTES_PER_ROW;
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{HISTORY_RULES, Space};
 
-/// Rows are added to a chunk until it has this size.
-const CHUNK_BYTES: usize = 256 << 10;
+/// The maximum memory of a chunk's rows, unless it has only one. A move copies one chunk per round trip, which takes long
+/// on busy nodes. So this is close to the limit on commands.
+const CHUNK_BYTES: usize = 1_792 << 10;
 
 /// A range is frozen only if at most this many bytes of rows are left to copy.
 const MAX_BACKLOG_BYTES: u64 = 2 << 20;
@@ -99,9 +100,10 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns the rows of one chunk, and the key at which the next chunk begins.
     pub(super) fn export_rows(&self, range: HashRange, round: u32, from: &[u8]) -> (RowBatch, Option<Vec<u8>>) {
-        let mut batch = RowBatch::default();
+        let (mut batch, mut bytes) = (RowBatch::default(), 0);
         for (key, value) in self.rows_to_copy(range, round, from) {
-            if batch.0.len() >= CHUNK_BYTES {
+            bytes += key.len() + value.as_deref().map_or(0, <[u8]>::len) + OVERHEAD_BYTES_PER_ROW as usize;
+            if bytes > CHUNK_BYTES && !batch.is_empty() {
                 return (batch, Some(key.to_vec()));
             }
             batch.push(&key, value.as_deref());

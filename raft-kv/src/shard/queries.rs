@@ -15,9 +15,24 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::rows::Rows;
 
-/// The size limit of a list or scan answer. Keys are added until the answer reaches this size, so the last key may make
-/// the answer larger than the limit.
+/// The approximate size limit of a list or scan answer. Commands wait while the answer is read.
 const ANSWER_BYTES: usize = 256 << 10;
+
+/// A page of a scan ends after a key with more rows than this. A backup reads such rows separately, and then continues
+/// directly after their key. So it would read the rest of the page again.
+const MANY_ROWS_BYTES: u64 = 256 << 10;
+
+/// The arguments for one page of a scan.
+pub(super) struct ScanPage {
+    pub(super) range: HashRange,
+    pub(super) after: Option<String>,
+    pub(super) limit: u32,
+    pub(super) query: Option<Vec<u8>>,
+    /// Only a page with a single key may be larger.
+    pub(super) max_bytes: usize,
+    /// Keys that have expired at this time are left out.
+    pub(super) now: LogTime,
+}
 
 impl<K: KeyedValue> Shard<K> {
     pub(super) fn answer(&self, context: &Context<'_>, query: ShardQuery<K::Query>) -> ShardAnswer<K::Answer> {
@@ -34,8 +49,9 @@ impl<K: KeyedValue> Shard<K> {
                 }
             }
             ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
-                let scanned = self.scan(context, range, after.as_deref(), clamp_limit(limit.max(1)), query.as_deref());
-                scanned.unwrap_or_else(ShardAnswer::Unreadable)
+                let page =
+                    ScanPage { range, after, limit, query, max_bytes: ANSWER_BYTES, now: K::query_time(context) };
+                self.scan(context, &page).unwrap_or_else(ShardAnswer::Unreadable)
             }
             ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint(context, *query),
@@ -133,14 +149,9 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns one page of the keys whose hashes are in `range`. If this shard serves only the first part of `range`,
     /// the page stops at the end of that part. Each key comes with its *deadline*, at which its timeout is due.
-    fn scan(
-        &self,
-        context: &Context<'_>,
-        range: HashRange,
-        after: Option<&str>,
-        limit: usize,
-        query: Option<&[u8]>,
-    ) -> Result<ShardAnswer<K::Answer>, String> {
+    pub(super) fn scan(&self, context: &Context<'_>, page: &ScanPage) -> Result<ShardAnswer<K::Answer>, String> {
+        let &ScanPage { range, max_bytes, now, .. } = page;
+        let (after, limit, query) = (page.after.as_deref(), clamp_limit(page.limit.max(1)), page.query.as_deref());
         let from = after.map_or(range.lower(), KeyHash::of);
         if let Owner::Moved { wait } = self.ownership.owner(from) {
             return Ok(ShardAnswer::Moved { wait, to: self.redirects.find(from).filter(|_| !wait) });
@@ -151,23 +162,29 @@ impl<K: KeyedValue> Shard<K> {
             let empty = Scanned { keys: Vec::new(), upper, next: None };
             return Ok(ShardAnswer::ScannedWithDeadlines(Box::new((empty, Vec::new()))));
         };
-        let (walked, now) = (self.walk(part, after, limit), K::query_time(context));
+        let walked = self.walk(part, after, limit);
         let (mut keys, mut deadlines, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
-            let key = key.as_str();
+            let (key, mut has_many_rows) = (key.as_str(), false);
             // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
             // (`idempotency.rs`).
             if let Some(record) = self.record(key).filter(|record| !record.has_expired(|| now)) {
                 let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
-                let answer = query.map(|query| record.value.query_in(context, key, query));
+                let answer = query.map(|query| record.value.query_at(context, now, key, query));
                 // `KeyedValue::size` says nothing about the size of a query's answer, so encode the answer to measure
                 // it.
                 let answer_bytes = answer.as_ref().map_or(Ok(0), |answer| encode(answer).map(|bytes| bytes.len()));
                 bytes += key.len() + answer_bytes.map_err(|error| error.to_string())?;
+                if bytes > max_bytes && !keys.is_empty() {
+                    next = Some(walked[at - 1].as_str().to_owned());
+                    break;
+                }
+                has_many_rows =
+                    answer.is_some() && record.value.rows().is_some_and(|rows| rows.memory_bytes() > MANY_ROWS_BYTES);
                 keys.push((key.to_owned(), answer));
                 deadlines.push(record.value.deadline().map(LogTime::as_millis));
             }
-            if at + 1 == limit || bytes >= ANSWER_BYTES {
+            if at + 1 == limit || bytes >= max_bytes || has_many_rows {
                 next = Some(key.to_owned());
                 break;
             }

@@ -13,11 +13,11 @@ use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
 use crate::shard::{
-    CheckpointQuery, CheckpointRead, Once, Remembered, RequestCursor, RequestPage, Scanned, Shard, ShardAnswer,
-    ShardCommand, ShardQuery, ShardReply, StagedRows,
+    CheckpointQuery, CheckpointRead, MAX_KEYS_PER_REQUEST, Once, Remembered, RequestCursor, RequestPage, Scanned,
+    Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, StagedRows,
 };
 
-/// The maximum number of keys or requests in one query.
+/// The maximum number of requests in one query.
 const ITEMS_PER_QUERY: usize = 256;
 
 /// A page of keys, each with its answer and its deadline.
@@ -37,7 +37,7 @@ impl<K: KeyedValue> Keyspace<K> {
             };
             let from = after.as_deref().map_or(lower, KeyHash::of);
             let range = HashRange::new(lower, HashRange::ALL.upper()).unwrap_or(HashRange::ALL);
-            let read = CheckpointRead::Scan { range, after, limit: ITEMS_PER_QUERY as u32, query };
+            let read = CheckpointRead::Scan { range, after, limit: MAX_KEYS_PER_REQUEST, query };
             let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from, read }));
             let target = Target { id: Some(keyspace_id), hash: from, ..keyspace.target("") };
             let read = |answer| match answer {

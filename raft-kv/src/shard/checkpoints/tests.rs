@@ -136,3 +136,25 @@ fn a_further_checkpoint_replaces_the_oldest() {
     }
     assert_eq!((saved_count(&shard, 9), saved_count(&shard, 10)), (None, Some(1)));
 }
+
+#[test]
+fn pages_of_any_size_contain_each_key_once() {
+    let (mut shard, context) = (paused(), Context::new(LogTime::default(), 0, None));
+    at(&mut shard, 1_000, ShardCommand::Resume { id: 9, keep_ms: 0 });
+    for key in 'b'..='z' {
+        let run = Run { key: key.into(), precondition: Precondition::None, once: None, command: () };
+        at(&mut shard, 1_000, ShardCommand::Run(run));
+    }
+    // A key and its answer have nine bytes.
+    for (max_bytes, pages) in [(1, 26), (17, 26), (18, 13), (100, 3)] {
+        let (query, now, mut found) = (encode_to_vec(&()).ok(), LogTime::default(), Vec::new());
+        let mut page = ScanPage { range: HashRange::ALL, after: None, limit: 99, query, max_bytes, now };
+        for _ in 0..pages {
+            let Ok(ShardAnswer::ScannedWithDeadlines(scanned)) = shard.scan(&context, &page) else { panic!() };
+            found.extend(scanned.0.keys.into_iter().map(|(key, _)| key));
+            page.after = scanned.0.next;
+        }
+        found.sort();
+        assert_eq!(found.concat(), String::from_iter('a'..='z'), "{max_bytes}");
+    }
+}

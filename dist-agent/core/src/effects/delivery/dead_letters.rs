@@ -18,7 +18,7 @@ use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
 
 /// The number of agents that a search for dead letters reads at the same time.
-const READS_AT_ONCE: usize = 32;
+const READS_AT_ONCE: usize = 128;
 
 /// A dead letter: an effect that has failed permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
