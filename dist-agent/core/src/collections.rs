@@ -58,9 +58,20 @@ impl Untyped {
     }
 
     fn put<T, F: RowFormat<T>>(&mut self, key: &[u8], value: &T) {
+        let row = self.encode::<T, F>(value);
+        self.rows.put(key, &row).unwrap_or_else(|error| abort(HandlerError::Malformed(error.to_string())));
+    }
+
+    /// Adds a row that does not exist.
+    fn put_new<T, F: RowFormat<T>>(&mut self, key: &[u8], value: &T) {
+        let row = self.encode::<T, F>(value);
+        self.rows.put_new(key, &row).unwrap_or_else(|error| abort(HandlerError::Malformed(error.to_string())));
+    }
+
+    fn encode<T, F: RowFormat<T>>(&mut self, value: &T) -> Vec<u8> {
         let (version, row) = F::write(value).unwrap_or_else(|error| abort(error));
         self.version = self.version.max(version);
-        self.rows.put(key, &row).unwrap_or_else(|error| abort(HandlerError::Malformed(error.to_string())));
+        row
     }
 
     fn update<T, F: RowFormat<T>, R>(&mut self, key: &[u8], change: impl FnOnce(&mut T) -> R) -> Option<R> {

@@ -1,6 +1,6 @@
 //! The HTTP server of a node: its routes, and the middleware that all routes share.
 
-pub(crate) mod command_route;
+pub(crate) mod call_routes;
 pub(crate) mod own_routes;
 pub(crate) mod readiness;
 pub(crate) mod plain_page;

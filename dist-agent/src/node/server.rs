@@ -20,7 +20,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::certificates::{self, CertificateError};
 use super::host_names::{UnknownHost, address_of};
 use super::http::auth::follow;
-use super::http::command_route::CommandRoute;
+use super::http::call_routes::CallRoutes;
 use super::http::connections::{self, Routes};
 use super::http::own_routes::OwnRoutes;
 use super::http::readiness::Readiness;
@@ -115,7 +115,7 @@ impl Server {
         let own_routes = OwnRoutes::new(shared.clone(), admission.clone());
         let router = router(shared.clone(), admission.clone());
         let router = if parts.own.has_routes() { own_routes.beside(router) } else { router };
-        let routes = Routes { router, shortcut: Some(Arc::new(CommandRoute { shared: shared.clone(), admission })) };
+        let routes = Routes { router, shortcut: Some(Arc::new(CallRoutes { shared: shared.clone(), admission })) };
         let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));
         let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
         let builder = with_attributes(builder, args, http_address);

@@ -139,6 +139,21 @@ impl Collection {
 
     /// Adds or replaces a row.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        self.check(key, value)?;
+        self.write(key, self.get(key).as_deref(), Some(value));
+        Ok(())
+    }
+
+    /// Like [`Collection::put`], but never reads the disk. The row must not exist, or the totals become wrong.
+    #[doc(hidden)]
+    pub fn put_new(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        self.check(key, value)?;
+        debug_assert!(self.get(key).is_none(), "the row exists");
+        self.write(key, None, Some(value));
+        Ok(())
+    }
+
+    fn check(&self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         if key.len() > MAX_ROW_KEY_BYTES {
             return Err(RowError::KeyTooLarge(key.len()));
         }
@@ -148,13 +163,12 @@ impl Collection {
         if *key < *self.head.floor {
             return Err(RowError::Trimmed);
         }
-        self.write(key, Some(value));
         Ok(())
     }
 
     /// Deletes a row, and returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Option<Arc<[u8]>> {
-        self.write(key, None)
+        self.get(key).inspect(|old| self.write(key, Some(old), None))
     }
 
     /// Deletes all rows below `key`. Such rows cannot be added again. The shard frees their memory gradually.
@@ -172,16 +186,14 @@ impl Collection {
         self.writes.0.len()
     }
 
-    fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Arc<[u8]>> {
-        let old = self.get(key);
-        if old.as_deref() != value {
+    fn write(&mut self, key: &[u8], old: Option<&[u8]>, value: Option<&[u8]>) {
+        if old != value {
             let size = |value: Option<&[u8]>| value.map_or(0, |value| (key.len() + value.len()) as u64);
             self.head.len = self.head.len + u64::from(value.is_some()) - u64::from(old.is_some());
-            self.head.bytes = self.head.bytes + size(value) - size(old.as_deref());
+            self.head.bytes = self.head.bytes + size(value) - size(old);
             self.table.write(&[self.prefix(), key].concat(), value);
             self.writes.push(key, value);
         }
-        old
     }
 
     fn prefix(&self) -> &[u8] {

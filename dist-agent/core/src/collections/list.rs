@@ -25,7 +25,7 @@ impl<T, F: RowFormat<T>> List<T, F> {
     /// Appends an item, and returns its number.
     pub fn push(&mut self, item: T) -> u64 {
         let number = self.next_number();
-        self.rows.put::<T, F>(&number.to_be_bytes(), &item);
+        self.rows.put_new::<T, F>(&number.to_be_bytes(), &item);
         self.rows.rows.set_counter(number + 1);
         number
     }

@@ -37,9 +37,6 @@ use super::{dashboard, sse};
 use crate::node::http::auth::{ApiClient, Clients, Role};
 use crate::node::http::connections::{CertifiedNames, Delayed};
 
-pub(super) const COMMAND: &str = routes::COMMAND.route.path;
-const ROLE_FOR_COMMANDS: Role = routes::COMMAND.route.role.expect("commands need a role");
-
 /// Returns the request's row in the table of routes, or `None` if its path or method is unknown.
 fn route_of(request: &Request) -> Option<&'static Route> {
     let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
@@ -146,13 +143,15 @@ impl Admission {
         Ok((self.permit(request)?, Some(client.clone())))
     }
 
-    /// Checks a request to the route [`COMMAND`] that has bypassed the router.
-    pub(super) fn check_command(
+    /// Checks a command or query that has bypassed the router.
+    pub(super) fn check_call(
         &self,
         request: &Request,
+        route: &Route,
         quota: &str,
     ) -> Result<(OwnedSemaphorePermit, Caller), ApiError> {
-        let (permit, client) = self.check(request, Needs::Role { role: ROLE_FOR_COMMANDS, quota: Some(quota) })?;
+        let role = route.role.unwrap_or(Role::Admin);
+        let (permit, client) = self.check(request, Needs::Role { role, quota: Some(quota) })?;
         Ok((permit, caller(client.as_deref())))
     }
 

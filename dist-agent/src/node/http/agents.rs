@@ -82,19 +82,29 @@ pub(super) async fn query(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     options: Options,
-    MaxAge(max_age): MaxAge,
+    max_age: MaxAge,
     body: Body,
 ) -> Result<Answer<QueryAnswer>, ApiError> {
     let serving = shared.serving()?;
-    let id = id?;
-    options.check_user(&id, Action::Address)?;
-    let codec = codec(&shared, id.module())?;
+    run_query(&shared, &serving, &id?, max_age, options, body).await
+}
+
+pub(super) async fn run_query(
+    shared: &Shared,
+    serving: &Serving,
+    id: &AgentId,
+    MaxAge(max_age): MaxAge,
+    options: Options,
+    body: Body,
+) -> Result<Answer<QueryAnswer>, ApiError> {
+    options.check_user(id, Action::Address)?;
+    let codec = codec(shared, id.module())?;
     let json = options.json(body).await?;
-    options.check_user(&id, Action::Query(&json))?;
+    options.check_user(id, Action::Query(&json))?;
     let query = codec.query(&json, options.integers);
-    let query = query.map_err(|error| malformed("query", &id, &error))?;
+    let query = query.map_err(|error| malformed("query", id, &error))?;
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
-    let found = serving.agents.query_with(&id, query, options).await?;
+    let found = serving.agents.query_with(id, query, options).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
     Answer::json(&QueryAnswer { answer: found })
 }

@@ -103,8 +103,14 @@ impl<S: Send + Sync> FromRequestParts<S> for MaxAge {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Self::read(&parts.headers)
+    }
+}
+
+impl MaxAge {
+    pub(super) fn read(headers: &HeaderMap) -> Result<Self, ApiError> {
         const NAME: HeaderName = HeaderName::from_static(Header::MaxAge.name());
-        let Some(given) = text(&parts.headers, &NAME)? else { return Ok(Self(Duration::ZERO)) };
+        let Some(given) = text(headers, &NAME)? else { return Ok(Self(Duration::ZERO)) };
         let max_age = given.parse().ok().map(Duration::from_millis).filter(|max_age| *max_age <= HIGHEST_MAX_AGE);
         max_age.map(Self).ok_or_else(|| {
             let most = HIGHEST_MAX_AGE.as_millis();

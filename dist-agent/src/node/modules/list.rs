@@ -13,7 +13,7 @@ mod json_list {
 
     const DEFAULT_PAGE_ITEMS: usize = 100;
     const MAX_PAGE_ITEMS: usize = 1_000;
-    /// A page ends once the JSON of its values has this size.
+    /// A page ends once its values have about this size.
     const PAGE_BYTES: usize = 512 << 10;
 
     #[derive(Default)]
@@ -78,9 +78,19 @@ mod json_list {
             if items.len() >= limit.unwrap_or(DEFAULT_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS) || bytes >= PAGE_BYTES {
                 return Page { next: items.last().map(|last| last.number), items };
             }
-            bytes += value.to_string().len();
+            bytes += size(&value);
             items.push(Item { number, value });
         }
         Page { items, next: None }
+    }
+
+    /// Estimates the size of a value's JSON, without reading its strings.
+    fn size(value: &Value) -> usize {
+        2 + match value {
+            Value::String(text) => text.len(),
+            Value::Array(items) => items.iter().map(size).sum(),
+            Value::Object(fields) => fields.iter().map(|(name, field)| name.len() + size(field)).sum(),
+            Value::Null | Value::Bool(_) | Value::Number(_) => size_of::<f64>(),
+        }
     }
 }

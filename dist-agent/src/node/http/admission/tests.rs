@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::node::http::auth::follow;
-use crate::node::http::command_route::CommandRoute;
+use crate::node::http::call_routes::CallRoutes;
 use crate::node::http::connections::{self, Routes, Shortcut as _};
 use crate::node::http::{Shared, SharedState, router};
 use crate::node::json::codec::Codecs;
@@ -45,18 +45,15 @@ certificate = "n1"
 role = "write"
 "#;
 
-/// The two ways in which a node answers requests. The `shortcut` answers commands to agents without the `router`.
+/// The two ways in which a node answers requests. The `shortcut` answers commands and queries without the `router`.
 struct Ways {
     router: Router,
-    shortcut: Arc<CommandRoute>,
+    shortcut: Arc<CallRoutes>,
 }
 
 impl Ways {
     fn new(shared: Shared, admission: Admission) -> Self {
-        Self {
-            router: router(shared.clone(), admission.clone()),
-            shortcut: Arc::new(CommandRoute { shared, admission }),
-        }
+        Self { router: router(shared.clone(), admission.clone()), shortcut: Arc::new(CallRoutes { shared, admission }) }
     }
 }
 
@@ -86,7 +83,7 @@ async fn routes(clients: Option<&str>) -> (Fleet, Ways) {
     (fleet, Ways::new(shared, Admission::new(clients, 10)))
 }
 
-/// Sends a request without a body to the router. Also offers the request to the shortcut for commands. If the shortcut
+/// Sends a request without a body to the router. Also offers the request to the shortcut. If the shortcut
 /// takes it, checks that both answers are the same.
 async fn send(ways: &Ways, request: Request) -> StatusCode {
     let (head, _) = request.into_parts();
@@ -98,10 +95,11 @@ async fn send(ways: &Ways, request: Request) -> StatusCode {
         (head.status, head.headers, axum::body::to_bytes(body, usize::MAX).await.unwrap())
     };
     let routed = content(TowerToHyperService::new(ways.router.clone()).call(request()).await.unwrap()).await;
-    let is_command = head.method == Method::POST && head.uri.path().ends_with("/counter/a/command");
+    let has_path = |end| head.uri.path().ends_with(end);
+    let is_call = head.method == Method::POST && (has_path("/counter/a/command") || has_path("/counter/a/query"));
     match ways.shortcut.clone().answer(request()) {
         Ok(answer) => assert_eq!(content(answer.await).await, routed, "{head:?}"),
-        Err(_) => assert!(!is_command || head.uri.path().contains('%'), "the shortcut must take {head:?}"),
+        Err(_) => assert!(!is_call || head.uri.path().contains('%'), "the shortcut must take {head:?}"),
     }
     routed.0
 }
