@@ -413,9 +413,9 @@ fn database(
     connections: usize,
 ) -> Result<(Peer, Vec<Node>)> {
     let (program, arguments) = server.split_first().context("the command line is empty")?;
-    // Use SIGTERM, so that the database shuts down cleanly. After SIGKILL, its children and its shared memory would
-    // remain.
-    let node = watch(program, arguments, address, "TERM")?;
+    // Use SIGINT, so that the database shuts down cleanly. After SIGKILL, its children and its shared memory would
+    // remain. After SIGTERM, PostgreSQL would wait forever for a write whose standby has ended.
+    let node = watch(program, arguments, address, "INT")?;
     let client = [format!("--address={address}"), format!("--connections={connections}")].map(OsString::from);
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, vec![node]))
 }
@@ -424,7 +424,7 @@ fn database(
 fn replicated_postgres(data: &Path, connections: usize) -> Result<(Peer, Vec<Node>)> {
     let addresses = distinct(2, free_tcp_address)?;
     let [primary, standby] = databases::postgres_with_standby(data, [addresses[0], addresses[1]], connections)?;
-    let standby = watch(&standby[0], &standby[1..], addresses[1], "TERM")?;
+    let standby = watch(&standby[0], &standby[1..], addresses[1], "INT")?;
     let (client, mut nodes) = database(Protocol::PostgresChats, &primary, addresses[0], connections)?;
     nodes.push(standby);
     Ok((client, nodes))

@@ -78,7 +78,8 @@ pub fn postgres_with_standby(data: &Path, addresses: [SocketAddr; 2], connection
     let mut standby = postgres_server(&copy, addresses[1], connections)?;
     let (host, port) = (addresses[0].ip(), addresses[0].port());
     standby.push(format!("--primary_conninfo=host={host} port={port} user=postgres").into());
-    standby.push(SHARED_BUFFERS.into());
+    // A standby that answers queries must allow as many connections as `initdb` did.
+    standby.extend([SHARED_BUFFERS, "--hot_standby=off"].map(OsString::from));
     Ok([primary, standby])
 }
 

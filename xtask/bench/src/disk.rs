@@ -42,7 +42,7 @@ const STEPS: &[(&str, &[Phase], Work)] = &[
     ("split", &[Phase::Split], operations::split),
     ("replace", &[Phase::Replace], operations::replace),
     ("backup", &[Phase::Backup, Phase::Restore], operations::back_up),
-    ("check", &[Phase::Check], operations::check),
+    ("check", &[Phase::Check, Phase::Failover], operations::check),
     ("delete", &[Phase::Delete], idle::delete),
 ];
 

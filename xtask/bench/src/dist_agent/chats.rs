@@ -15,8 +15,9 @@ use crate::row::Row;
 use crate::side::Measured;
 
 /// For each operation, the rows against each number of connections.
-pub static NAMES: [Names; 4] = names!["chat-append", "chat-append-16", "chat-page", "chat-page-16"];
-const OPERATIONS: [&str; 2] = ["append", "page"];
+pub static NAMES: [Names; 4] = names!["chat-page", "chat-page-16", "chat-append", "chat-append-16"];
+/// Pages come first, so that all sides have the same data then.
+const OPERATIONS: [&str; 2] = ["page", "append"];
 const CONNECTIONS: [usize; 2] = [CLIENTS, POOLED_CONNECTIONS];
 
 struct Running {

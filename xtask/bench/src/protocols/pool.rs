@@ -28,7 +28,8 @@ impl Pool {
     {
         let (start, mut connections) = (Instant::now(), Vec::new());
         while connections.len() < options.connections.get() {
-            match open(options.address).await {
+            let opened = tokio::time::timeout(WAIT_LIMIT, open(options.address)).await;
+            match opened.unwrap_or_else(|late| Err(late.into())) {
                 Ok(connection) => connections.push(Mutex::new(connection)),
                 Err(_) if start.elapsed() < WAIT_LIMIT => tokio::time::sleep(POLL_INTERVAL).await,
                 Err(error) => {
