@@ -319,6 +319,11 @@ pub fn debug_node() -> Result<PathBuf> {
     program(None, NODE, false)
 }
 
+/// Builds the chat service in debug mode, and returns its path.
+pub fn debug_year_node() -> Result<PathBuf> {
+    program(None, YEAR_NODE, false)
+}
+
 /// Returns the path of the nodes' executable: `given` if it is set, and otherwise a fresh build of `target`.
 fn program(given: Option<&Path>, target: &[&str], release: bool) -> Result<PathBuf> {
     if let Some(program) = given {

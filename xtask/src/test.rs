@@ -92,9 +92,9 @@ pub fn run(options: &Options) -> ExitCode {
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
     let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
     if tier >= Tier::Full {
-        // Look up the executable now, because cargo would later wait while `COMPILER_STEPS` lock the build folder.
+        // Look up the executables now, because cargo would later wait while `COMPILER_STEPS` lock the build folder.
         // Ignore an error here: each step that needs the executable reports it.
-        let _ = node();
+        let _ = (node(), year_node());
     }
     // Clients and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
     std::thread::scope(|scope| {
@@ -130,6 +130,7 @@ fn print_summary(ended: &[StepResult]) {
 }
 
 fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathBuf>) -> Result<bool> {
+    let xtask = || xtask.as_ref().map_err(|error| anyhow!("cannot find the path of xtask: {error}"));
     match &step.work {
         Work::QuickTests => {
             let packages = options.packages.iter().flat_map(|package| ["--package", package]);
@@ -148,10 +149,8 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
         }
         Work::Versions => dist::resolve().map(|()| true),
         Work::Script { words } => run_script(words),
-        Work::Cluster { arguments, code } => {
-            let xtask = xtask.as_ref().map_err(|error| anyhow!("cannot find the path of xtask: {error}"))?;
-            run_cluster(xtask, arguments).map(|ended| ended == i32::from(*code))
-        }
+        Work::Cluster { arguments, code } => run_cluster(xtask()?, arguments).map(|ended| ended == i32::from(*code)),
+        Work::Year { arguments } => run_year(xtask()?, arguments),
     }
 }
 
@@ -159,6 +158,12 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
 fn node() -> Result<&'static Path> {
     static NODE: OnceLock<Result<PathBuf>> = OnceLock::new();
     NODE.get_or_init(cluster::debug_node).as_deref().map_err(|error| anyhow!("{error:#}"))
+}
+
+/// Returns the chat service's executable, which `cargo test` has built.
+fn year_node() -> Result<&'static Path> {
+    static NODE: OnceLock<Result<PathBuf>> = OnceLock::new();
+    NODE.get_or_init(cluster::debug_year_node).as_deref().map_err(|error| anyhow!("{error:#}"))
 }
 
 fn run_cargo(arguments: &[&str], environment: &[(&str, &str)]) -> Result<bool> {
@@ -197,6 +202,13 @@ fn run_cluster(xtask: &Path, arguments: &[&str]) -> Result<i32> {
     cluster.arg("cluster").args(arguments).arg("--program").arg(node).current_dir(workspace::root());
     let status = cluster.env(variable, size).stdin(Stdio::null()).status().context("cannot run xtask")?;
     status.code().with_context(|| format!("the cluster ended with {status}"))
+}
+
+fn run_year(xtask: &Path, arguments: &[&str]) -> Result<bool> {
+    println!("cargo xtask chaos --year {}", arguments.join(" "));
+    let mut year = Command::new(xtask);
+    year.args(["chaos", "--year", "--program"]).arg(year_node()?).args(arguments).current_dir(workspace::root());
+    Ok(year.stdin(Stdio::null()).status().context("cannot run xtask")?.success())
 }
 
 fn is_installed(tool: &Tool) -> bool {

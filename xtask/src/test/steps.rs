@@ -48,6 +48,10 @@ pub(super) enum Work {
         arguments: &'static [&'static str],
         code: u8,
     },
+    /// Runs `cargo xtask chaos --year` with these arguments.
+    Year {
+        arguments: &'static [&'static str],
+    },
 }
 
 const RUSTFMT: Option<Tool> = Some(Tool {
@@ -218,5 +222,11 @@ pub(super) const RUNNING_STEPS: &[Step] = &[
             arguments: &["--nodes", "5", "--demo", "--keys", "100", "--plant-loss"],
             code: EXIT_LOSS,
         },
+    },
+    Step {
+        name: "a small year of the chat service",
+        tier: Tier::Full,
+        needs: None,
+        work: Work::Year { arguments: &["--users", "100", "--seconds", "40"] },
     },
 ];

@@ -17,6 +17,10 @@ use serde_json::Value;
 /// With a longer timeout, a new leader would wait before it repeats a call.
 const SINK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The allocator that the manual recommends.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 static RELEASE: LazyLock<String> = LazyLock::new(|| match env::var_os("YEAR_RELEASE_FILE") {
     Some(file) => fs::read_to_string(file).expect("YEAR_RELEASE_FILE must name a readable file"),
     None => "3".to_owned(),

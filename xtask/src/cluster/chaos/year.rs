@@ -81,8 +81,10 @@ fn live(operator: &mut Operator<'_>) -> Result<()> {
 fn close_the_books(operator: &mut Operator<'_>) -> Result<()> {
     let (service, users) = (operator.visits.service, &operator.visits.users);
     operator.log("the final audit");
-    operator.wait_for_effects()?;
     let totals = audit::users(service, users.iter())?;
+    operator.wait_for_effects()?;
+    let failed = service.agents("dead_letters=true")?;
+    ensure!(failed.is_empty(), "{} agents have dead letters, such as {}", failed.len(), failed[0]);
     let agents = service.agents("")?.len();
     ensure!(agents == totals.agents, "the cluster has {agents} agents instead of {}", totals.agents);
     operator.nodes.check_alive(&[])?;

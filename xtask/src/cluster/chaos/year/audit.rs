@@ -73,6 +73,10 @@ fn money(service: &Service, user: &User) -> Result<()> {
 fn profile(service: &Service, user: &User) -> Result<()> {
     let listed = sorted(rows(service, user, "chats")?.iter().map(|chat| text(&chat["key"])));
     same("chats", &listed, &sorted(user.chats.iter().map(|chat| chat.key.clone())))?;
+    let owner = service.query(&user.email_agent(), json!({"user": {}}))?;
+    ensure!(owner == user.key, "the email address belongs to {owner}");
+    let stored = service.describe(&user.agent())?;
+    ensure!(stored["next_timeout"].is_string(), "the timers for mails are lost: {stored}");
     if service.release.load(Ordering::SeqCst) >= 2 {
         let found = service.query(&user.agent(), json!({"profile": {}}))?;
         let expected = json!([user.name, user.paid_months]);

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    process::Command,
+    process::{Command, Output},
     sync::atomic::Ordering,
     time::{Duration, Instant},
 };
@@ -82,8 +82,8 @@ pub fn erase(operator: &mut Operator<'_>) -> Result<()> {
     let service = operator.visits.service;
     let users = reserve(operator, affected(operator), |user| user.listener.is_none())?;
     let words = Vec::from_iter(users.iter().flat_map(|user| [user.name.clone(), user.chats[0].turns[0].word()]));
-    let before = files_with(operator, &words)?.lines().count();
-    ensure!(before > 0, "the search finds nothing before the erasure, so it would prove nothing afterwards");
+    let is_found = grep(operator, &words, "-q")?.status.success();
+    ensure!(is_found, "the search finds nothing before the erasure, so it would prove nothing afterwards");
     for mut user in users {
         service.command(&user.agent(), json!({"delete": {}}))?;
         user.is_erased = true;
@@ -93,18 +93,18 @@ pub fn erase(operator: &mut Operator<'_>) -> Result<()> {
         }
     }
     operator.ctl(&["purge"])?;
-    let files = files_with(operator, &words)?;
+    // The exit code is ignored, because the nodes delete files during the search.
+    let files = String::from_utf8(grep(operator, &words, "-l")?.stdout)?;
     ensure!(files.is_empty(), "after the purge, some of the erased words {words:?} are still in:\n{files}");
-    operator.log(&format!("  {} users were in {before} files, and are now in none", affected(operator)));
+    operator.log(&format!("  no file contains any of the {} erased users", affected(operator)));
     Ok(())
 }
 
-/// Returns a line for each file of the nodes that contains any of the words.
-fn files_with(operator: &Operator<'_>, words: &[String]) -> Result<String> {
+/// Searches the nodes' files for any of the words.
+fn grep(operator: &Operator<'_>, words: &[String], flag: &str) -> Result<Output> {
     let mut grep = Command::new("grep");
-    grep.args(["-rlF", &words.join("\n")]).args(&operator.members).current_dir(&operator.plan.directory);
-    // The exit code is ignored, because the nodes delete files during the search.
-    Ok(String::from_utf8(grep.env("LC_ALL", "C").output().context("cannot run grep")?.stdout)?)
+    grep.args(["-rF", flag, &words.join("\n")]).args(&operator.members).current_dir(&operator.plan.directory);
+    grep.env("LC_ALL", "C").output().context("cannot run grep")
 }
 
 /// A release destroys the credits and a chat of some users. The operator rolls it back, and rewinds the agents that ran
@@ -170,7 +170,7 @@ pub fn burst(operator: &mut Operator<'_>) -> Result<()> {
 pub fn lose_disk(operator: &mut Operator<'_>) -> Result<()> {
     let service = operator.visits.service;
     let node = service.eventually(|| {
-        let agent = service.send(Request::get(format!("/v1/agents/{QUOTA}/user/nobody")))?;
+        let agent = service.describe("user/nobody")?;
         Ok(agent["leader"].as_str().context("the shard has no leader")?.to_owned())
     })?;
     operator.nodes.kill(&NodeSelection::One(node.clone()), &service.client)?;

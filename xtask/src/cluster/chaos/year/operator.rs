@@ -17,8 +17,9 @@ use crate::cluster::{
     table::grouped,
 };
 
-/// The timeout of a step is this time, plus a sixth of the year.
+/// The timeout of a step is this time, plus a month, plus `TIMEOUT_PER_USER` for each user.
 const MIN_STEP_TIMEOUT: Duration = Duration::from_secs(240);
+const TIMEOUT_PER_USER: Duration = Duration::from_millis(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// A command of `ctl` is logged if it takes this long.
@@ -64,7 +65,7 @@ impl<'a> Operator<'a> {
     }
 
     pub fn step_timeout(&self) -> Duration {
-        MIN_STEP_TIMEOUT + self.plan.time / 6
+        MIN_STEP_TIMEOUT + self.plan.time / 12 + TIMEOUT_PER_USER * self.plan.users as u32
     }
 
     pub fn wait_until(&mut self, what: &str, mut is_true: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
@@ -86,13 +87,10 @@ impl<'a> Operator<'a> {
         self.wait_until("the time has come", |_| Ok(Instant::now() >= time))
     }
 
-    /// Waits until all effects are delivered, and checks that none has failed. The visits must be paused or over.
+    /// Waits until all effects are delivered. The visits must be paused or over.
     pub fn wait_for_effects(&mut self) -> Result<()> {
         let service = self.visits.service;
-        self.wait_until("no effect is pending", |_| Ok(service.agents("effects_waiting=true")?.is_empty()))?;
-        let failed = service.agents("dead_letters=true")?;
-        ensure!(failed.is_empty(), "{} agents have dead letters, such as {}", failed.len(), failed[0]);
-        Ok(())
+        self.wait_until("no effect is pending", |_| Ok(service.agents("effects_waiting=true")?.is_empty()))
     }
 
     /// Runs `ctl`, which must succeed, and returns its output.

@@ -92,10 +92,15 @@ impl Service {
         Ok(self.send(Request::query(path, body.as_bytes())).with_context(|| body.clone())?["answer"].take())
     }
 
+    /// Returns the cluster's description of an agent, which need not exist.
+    pub fn describe(&self, agent: &str) -> Result<Value> {
+        self.send(Request::get(format!("/v1/agents/{QUOTA}/{agent}")))
+    }
+
     /// Waits until an effect has created or ended an agent.
     pub fn wait_for_agent(&self, agent: &str, exists: bool) -> Result<()> {
         self.eventually(|| {
-            let found = self.send(Request::get(format!("/v1/agents/{QUOTA}/{agent}")))?;
+            let found = self.describe(agent)?;
             ensure!(found["active"] == exists, "{agent} should have \"active\": {exists}, but is {found}");
             Ok(())
         })
