@@ -26,6 +26,7 @@ mod changed_cells;
 mod journal;
 mod pieces;
 mod checkpoints;
+mod scanning;
 mod prefix_scan;
 mod splitting;
 mod moving;

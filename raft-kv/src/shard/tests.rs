@@ -437,9 +437,10 @@ fn scans_and_listings_stop_at_the_answer_size_limit() {
         write(&mut shard, 0, &format!("k{number}"), &"x".repeat(100 << 10));
     }
     let first = scan(&shard, HashRange::ALL, None, 1_000, true);
-    assert_eq!(first.keys.len(), 3, "each value has 100 KiB");
-    let rest = scan(&shard, HashRange::ALL, first.next.as_deref(), 1_000, true);
-    assert_eq!((rest.keys.len(), rest.next), (2, None));
+    assert_eq!(first.keys.len(), 2, "each value has 100 KiB");
+    let second = scan(&shard, HashRange::ALL, first.next.as_deref(), 1_000, true);
+    let rest = scan(&shard, HashRange::ALL, second.next.as_deref(), 1_000, true);
+    assert_eq!((second.keys.len(), rest.keys.len(), rest.next), (2, 1, None));
     assert_eq!(scan(&shard, HashRange::ALL, None, 1_000, false).keys.len(), 5, "the keys alone are small");
 
     let mut shard = serving(HashRange::ALL);
