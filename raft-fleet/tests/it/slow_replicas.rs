@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use raft_fleet::NodeState;
 use rafted_value::{Context, Value, messages};
 
-use crate::harness::{DEADLINE, eventually, leader, members, real, shutdown_all};
+use crate::harness::{DEADLINE, eventually, leader, members, real, shutdown_all, state_of};
 
 /// Without a backlog, the leadership moves well within this time.
 const OBSERVED_FOR: Duration = Duration::from_secs(3);
@@ -42,6 +43,7 @@ async fn a_new_replica_gets_the_leadership_only_once_it_has_applied_its_log() {
     let group = first.group::<Gated>("g");
     group.command(()).await.unwrap();
     let second = world.start(1).await;
+    eventually("the second node is active", || state_of(&first, &world.name(1)) == Some(NodeState::Active)).await;
     first.begin_drain(&world.name(0)).await.unwrap();
     eventually("the second node has a replica", || members(&first, "g").len() == 2).await;
     let start = Instant::now();
