@@ -331,6 +331,31 @@ impl LogTime {
     }
 }
 
+/// The same as [`LogTime::saturating_add`].
+impl std::ops::Add<std::time::Duration> for LogTime {
+    type Output = Self;
+
+    fn add(self, duration: std::time::Duration) -> Self {
+        self.saturating_add(duration)
+    }
+}
+
+/// The time between two moments. It is zero if the second moment is the later one.
+///
+/// ```
+/// # use std::time::Duration;
+/// let (now, minute) = (rafted_value::LogTime::from_millis(5), Duration::from_secs(60));
+/// let deadline = now + minute;
+/// assert_eq!((deadline - now, now - deadline), (minute, Duration::ZERO));
+/// ```
+impl std::ops::Sub for LogTime {
+    type Output = std::time::Duration;
+
+    fn sub(self, earlier: Self) -> Self::Output {
+        std::time::Duration::from_millis(self.0.saturating_sub(earlier.0))
+    }
+}
+
 impl fmt::Display for LogTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ms", self.0)

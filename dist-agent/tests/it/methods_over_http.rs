@@ -227,3 +227,17 @@ fn a_state_near_its_limit_is_a_problem_until_the_agent_ends() {
     client.delete("/v1/agents/q/log/large").expect(204);
     until(START, "the problem ends", || problem().is_none().then_some(()));
 }
+
+#[test]
+fn a_body_for_the_other_route_is_answered_with_that_route() {
+    let cluster = start(&[]);
+    let client = cluster.client(0);
+    for (answer, advice) in [
+        (client.command("list/l", r#""count""#), "post it to …/query"),
+        (client.query("list/l", r#"{"append": {"value": 1}}"#), "post it to …/command"),
+    ] {
+        let error = answer.json();
+        assert!(error.to_string().contains(advice), "{error}");
+        answer.expect_error(400, "invalid_request");
+    }
+}

@@ -64,9 +64,11 @@ pub(super) async fn run_command(
     let command = {
         let json = options.json(body).await?;
         options.check_user(id, Action::Command(&json))?;
-        codec.command(&json, options.integers)
+        codec.command(&json, options.integers).map_err(|error| match codec.query(&json, options.integers) {
+            Ok(_) => malformed("command", id, &"it is a query, so post it to …/query"),
+            Err(_) => malformed("command", id, &error),
+        })?
     };
-    let command = command.map_err(|error| malformed("command", id, &error))?;
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
@@ -101,8 +103,10 @@ pub(super) async fn run_query(
     let codec = codec(shared, id.module())?;
     let json = options.json(body).await?;
     options.check_user(id, Action::Query(&json))?;
-    let query = codec.query(&json, options.integers);
-    let query = query.map_err(|error| malformed("query", id, &error))?;
+    let query = codec.query(&json, options.integers).map_err(|error| match codec.command(&json, options.integers) {
+        Ok(_) => malformed("query", id, &"it is a command, so post it to …/command"),
+        Err(_) => malformed("query", id, &error),
+    })?;
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
     let found = serving.agents.query_with(id, query, options).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
