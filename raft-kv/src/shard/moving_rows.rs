@@ -21,8 +21,8 @@ use crate::rows::OVERHEAD_BYTES_PER_ROW;
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{HISTORY_RULES, Space};
 
-/// The maximum memory of a chunk's rows, unless it has only one. A move copies one chunk per round trip, which takes long
-/// on busy nodes. So this is close to the limit on commands.
+/// The maximum memory of a chunk's rows, unless it has only one. A move copies one chunk per round trip, which takes
+/// long on busy nodes. So this is close to the limit on commands.
 const CHUNK_BYTES: usize = 1_792 << 10;
 
 /// A range is frozen only if at most this many bytes of rows are left to copy.

@@ -154,10 +154,11 @@ fn order(shard: &mut Shard<List>, key: &str, number: u32, forms: u32) -> bool {
 #[ignore = "long"]
 fn the_names_of_requests_survive_a_move_and_snapshots_and_are_copied_once() {
     // The receipts are in pages, and then in rows.
-    [3, 4].into_iter().for_each(move_orders);
+    move_orders(3, 300_000);
+    move_orders(4, 1_792 << 10);
 }
 
-fn move_orders(forms: u32) {
+fn move_orders(forms: u32, max_chunk_bytes: usize) {
     const ORDERS: u32 = 12_000;
     let restored =
         |shard: &Shard<List>| rafted_value::decode::<Shard<List>>(&rafted_value::encode(shard).unwrap()).unwrap();
@@ -175,12 +176,13 @@ fn move_orders(forms: u32) {
     while cursor != Cursor::End {
         let query = ShardQuery::Export { workflow: 3, round: 0, chunk, from: cursor };
         let ShardAnswer::Exported(exported) = source.query_in(&at(20), query) else { panic!("the export failed") };
-        assert!(exported.keys.len() < 300_000);
+        assert!(exported.keys.len() < max_chunk_bytes);
         (chunk, cursor) = (chunk + 1, exported.to.clone());
         assert!(matches!(target.command_in(&at(20), ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
         (next..next + 150).for_each(|number| assert!(order(&mut source, &key_of(number), number, forms)));
         next += 150;
     }
+    assert!(chunk > 1, "orders must arrive between chunks");
     let forget = ShardCommand::ForgetClient { key: "hot".into(), client: "order-1".into(), after: 0 };
     assert_eq!(source.command_in(&at(20), forget), ShardReply::Forgot(true));
     let noted = source.stats().noted;
