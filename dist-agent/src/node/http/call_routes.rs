@@ -37,8 +37,8 @@ enum Call {
 impl Call {
     fn route(self) -> &'static Route {
         match self {
-            Self::Command => &routes::COMMAND.route,
-            Self::Query => &routes::QUERY.route,
+            Self::Command => routes::COMMAND.route,
+            Self::Query => routes::QUERY.route,
         }
     }
 }
