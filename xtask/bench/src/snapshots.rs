@@ -64,9 +64,11 @@ pub fn measure(options: &Options, tls: &Path) -> Result<Vec<Row>> {
 fn fill(cluster: &mut Cluster) -> Result<()> {
     let filled = cluster.command_client(&format!("fill {SHARD_KEYS} {SHARD_VALUE_BYTES}"))?;
     println!("  {SHARD_KEYS} keys of {SHARD_VALUE_BYTES} bytes were written in {:.1} s", number(&filled, "seconds")?);
+    // Commands share log entries, so there are fewer entries than keys.
+    let applied = numbers(&cluster.command_nodes("count")?, "applied")?.into_iter().fold(0.0, f64::max);
     cluster.command_nodes("snapshots on")?;
     let start = Instant::now();
-    while numbers(&cluster.command_nodes("count")?, "snapshot")?.iter().any(|entries| *entries < SHARD_KEYS as f64) {
+    while numbers(&cluster.command_nodes("count")?, "snapshot")?.iter().any(|entries| *entries < applied) {
         ensure!(start.elapsed() < WAIT_LIMIT, "timed out waiting for a snapshot of the filled shard");
         std::thread::sleep(POLL_INTERVAL);
     }
