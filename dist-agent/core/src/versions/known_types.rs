@@ -78,10 +78,11 @@ impl KnownTypes {
         for (key, now) in &self.0 {
             let Some(then) = before.0.get(key).filter(|then| !then.is_same(now)) else { continue };
             let (module, version, part) = key;
-            let of_module = before.0.keys().filter(|(other, _, of)| other == module && of == part);
-            let next = of_module.map(|(_, version, _)| *version).max().unwrap_or(*version).saturating_add(1);
+            let of_part = before.0.iter().filter(|((other, _, of), _)| other == module && of == part);
+            let recorded = Vec::from_iter(of_part.map(|((_, version, _), description)| (*version, description)));
+            let next = recorded.last().map_or(*version, |(newest, _)| *newest).saturating_add(1);
             let raised = if ["query", "answer"].contains(&part.as_str()) { "QUERY_VERSION" } else { "VERSION" };
-            let change = change(then, now, (next, raised));
+            let change = change(then, now, &recorded, (next, raised));
             let change = if self.has_methods(module, *version) {
                 change.replace(&other_advice(next), &advice_for_methods(next))
             } else {
@@ -160,8 +161,13 @@ impl KnownTypes {
 
 /// Explains what has changed, and how the developer can correct it. `next` is the first unused version number. `raised`
 /// is the name of a version constant, such as `VERSION`. If the agent does not use `versions!()`, the developer must
-/// set that constant to `next`.
-fn change(then: &Description, now: &Description, (next, raised): (u32, &str)) -> String {
+/// set that constant to `next`. `recorded` has all earlier descriptions of this part, in the order of their versions.
+fn change(
+    then: &Description,
+    now: &Description,
+    recorded: &[(u32, &Description)],
+    (next, raised): (u32, &str),
+) -> String {
     if then.root.is_empty() || now.root.is_empty() {
         return format!(
             "it took {} bytes, and takes {}. Raise {raised} to {next}; then read earlier states in \
@@ -178,7 +184,16 @@ fn change(then: &Description, now: &Description, (next, raised): (u32, &str)) ->
         return format!("it took {} bytes, and takes {}. {}", then.size, now.size, other_advice(next));
     };
     let advice = match added(&then.with_names(old), &now.with_names(new)) {
-        Some(names) => format!("Write `#[since({next})]` before {}", names.join(" and ")),
+        Some(names) => {
+            // If a recorded version already has these names, their attribute was deleted.
+            let has_names = |other: &Description| {
+                let same_type = other.types.iter().find(|ty| ty.name == old.name);
+                let additions = same_type.and_then(|ty| added(&then.with_names(old), &other.with_names(ty)));
+                additions.is_some_and(|additions| names.iter().all(|name| additions.contains(name)))
+            };
+            let since = recorded.iter().find(|(_, other)| has_names(other)).map_or(next, |(version, _)| *version);
+            format!("Write `#[since({since})]` before {}", names.join(" and "))
+        }
         None => match renamed(old, new) {
             Some((old, new)) => format!("If this is a rename, write `#[was({old:?})]` before `{new}`"),
             None => other_advice(next),

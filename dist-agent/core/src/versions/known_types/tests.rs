@@ -83,6 +83,28 @@ forgotten! {
 }
 
 #[test]
+fn a_deleted_attribute_is_advised_with_its_former_version() {
+    mod first {
+        crate::messages! { pub struct Top { title: String } }
+    }
+    mod second {
+        crate::messages! { pub struct Top { title: String, #[since(2)] priority: u8, #[since(2)] team: u32 } }
+    }
+    mod deleted {
+        crate::messages! { pub struct Top { title: String, priority: u8 } }
+    }
+    mod unmarked {
+        crate::messages! { pub struct Top { title: String, stars: u8 } }
+    }
+    let mut recorded = known::<first::Top>("state");
+    recorded.insert("ticket", 2, "state", Description::new::<second::Top>(second::Top::describe));
+    let message = known::<deleted::Top>("state").conflict_with(&recorded).unwrap();
+    assert!(message.ends_with("Write `#[since(2)]` before `priority`"), "{message}");
+    let message = known::<unmarked::Top>("state").conflict_with(&recorded).unwrap();
+    assert!(message.ends_with("Write `#[since(3)]` before `stars`"), "{message}");
+}
+
+#[test]
 fn another_name_of_a_type_changes_nothing() {
     mod before {
         crate::messages! { pub struct Ticket { next: Option<Box<Line>> } pub struct Line { text: String } }
