@@ -39,6 +39,7 @@ async fn a_new_replica_gets_the_leadership_only_once_it_has_applied_its_log() {
     let world = real(1, 2).with(move |node, one| one.register_with::<Gated>("gated", gates[node].clone()).unwrap());
     let world = world.with_timing(Duration::from_millis(100), DEADLINE / 6, DEADLINE / 3);
     let first = world.start(0).await;
+    first.ready().await.unwrap();
     first.add_group::<Gated>("g", 1).await.unwrap();
     let group = first.group::<Gated>("g");
     group.command(()).await.unwrap();
