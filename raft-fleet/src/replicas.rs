@@ -40,6 +40,9 @@ messages! {
 pub(crate) struct Hosted {
     pub(crate) replica: UntypedReplica,
     pub(crate) type_name: Arc<str>,
+    /// If this replica must give up its leadership, the term and the time in which it first found a successor that had
+    /// not applied its log.
+    pub(crate) successor_wait: Arc<Mutex<Option<(u64, Instant)>>>,
 }
 
 impl Hosted {
@@ -340,7 +343,7 @@ impl Replicas {
             StartError::Damaged { reason, .. } if !is_cluster => ReplicaError::Damaged(reason),
             error => failed(error),
         })?;
-        Ok(Hosted { replica, type_name: detail.type_name.into() })
+        Ok(Hosted { replica, type_name: detail.type_name.into(), successor_wait: Arc::default() })
     }
 
     /// Adds a running replica. Returns `false` if the node is shutting down: the caller must then stop the replica.

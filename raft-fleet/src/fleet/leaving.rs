@@ -1,10 +1,11 @@
 //! The shutdown of a node: runs the work registered with `Fleet::on_leave`, and transfers the node's leaderships.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use rafted_value::{ReplicaId, Role, Status};
+use rafted_value::{ReplicaId, Role, Status, UntypedReplica};
 
 use super::Fleet;
 use crate::error::NodeFailure;
@@ -12,6 +13,8 @@ use crate::leave_work::MAX_WORK_BEFORE_SHUTDOWN;
 
 /// How long the shutdown waits for other nodes to take over the groups that this node leads.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the shutdown searches for a successor that has applied its log.
+const SUCCESSOR_SEARCH_TIMEOUT: Duration = Duration::from_millis(1_500);
 const HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Fleet {
@@ -54,19 +57,19 @@ impl Fleet {
         .boxed()
     }
 
-    /// For each group that this node leads, transfers the leadership to the voter with the most log entries, so that
-    /// the group needs no election. If a transfer does not finish in time, the group's members elect a leader as usual.
+    /// Transfers the leadership of each group that this node leads, so that the group needs no election. If a transfer
+    /// does not finish in time, the group's members elect a leader as usual.
     async fn hand_over(&self) {
         let all = self.node().replicas.all();
-        let successors = all.iter().filter_map(|hosted| Some((hosted, successor(&hosted.replica.status())?)));
-        let asked = successors.map(|(hosted, successor)| async move {
+        let asked = all.iter().map(|hosted| async move {
+            let Some(successor) = choose_successor(&hosted.replica).await else { return };
             if let Err(error) = hosted.replica.transfer_leader(successor).await {
                 tracing::debug!(group = hosted.group(), %error, "leadership transfer failed");
             }
         });
         futures_util::future::join_all(asked).await;
         let taken_over = async {
-            while all.iter().any(|hosted| successor(&hosted.replica.status()).is_some()) {
+            while all.iter().any(|hosted| !successors(&hosted.replica.status()).is_empty()) {
                 tokio::time::sleep(HAND_OVER_POLL_INTERVAL).await;
             }
         };
@@ -74,10 +77,28 @@ impl Fleet {
     }
 }
 
-/// Returns the replica that should lead a group instead of this node. Returns `None` if this node does not lead the
-/// group, or is its only voter.
-fn successor(status: &Status) -> Option<ReplicaId> {
-    let voters = status.members.voter_ids().into_iter().filter(|&id| id != status.replica);
-    let successor = voters.max_by_key(|id| status.matched.get(id).copied().flatten());
-    successor.filter(|_| status.role == Role::Leader)
+/// Returns the first of the [`successors`] that can answer requests immediately. A node that has just restarted may
+/// have stored its log without having applied it. If the search finds no such replica, returns the first successor.
+async fn choose_successor(replica: &UntypedReplica) -> Option<ReplicaId> {
+    let status = replica.status();
+    let successors = successors(&status);
+    let search = async {
+        for &id in &successors {
+            if replica.is_caught_up(&status, id) && !replica.has_apply_backlog(id).await {
+                return Some(id);
+            }
+        }
+        None
+    };
+    let found = tokio::time::timeout(SUCCESSOR_SEARCH_TIMEOUT, search).await;
+    found.ok().flatten().or(successors.first().copied())
+}
+
+/// Returns the replicas that could lead a group instead of this node, beginning with the one that has the most log
+/// entries. Returns none if this node does not lead the group, or is its only voter.
+fn successors(status: &Status) -> Vec<ReplicaId> {
+    let voters = status.members.voter_ids().into_iter();
+    let mut successors = Vec::from_iter(voters.filter(|&id| status.role == Role::Leader && id != status.replica));
+    successors.sort_by_key(|id| Reverse((status.matched.get(id).copied().flatten(), *id)));
+    successors
 }

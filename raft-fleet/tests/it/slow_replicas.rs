@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_fleet::NodeState;
+use raft_fleet::{Fleet, NodeState};
 use rafted_value::{Context, Value, messages};
 
-use crate::harness::{DEADLINE, eventually, leader, members, real, shutdown_all, state_of};
+use crate::harness::{DEADLINE, World, eventually, leader, members, real, shutdown_all, state_of};
 
 /// Without a backlog, the leadership moves well within this time.
 const OBSERVED_FOR: Duration = Duration::from_secs(3);
@@ -32,28 +32,77 @@ impl Value for Gated {
     fn query(&self, (): ()) {}
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_replica_gets_the_leadership_only_once_it_has_applied_its_log() {
-    let gates = [false, true].map(|is_closed| Arc::new(AtomicBool::new(is_closed)));
-    let is_closed = gates[1].clone();
-    let world = real(1, 2).with(move |node, one| one.register_with::<Gated>("gated", gates[node].clone()).unwrap());
-    let world = world.with_timing(Duration::from_millis(100), DEADLINE / 6, DEADLINE / 3);
+/// Returns nodes with a gate each. No election happens unless a leader hands its group over.
+fn gated(expect: u32, count: usize) -> (World, Vec<Arc<AtomicBool>>) {
+    let is_closed = Vec::from_iter((0..count).map(|_| Arc::new(AtomicBool::new(false))));
+    let gates = is_closed.clone();
+    let world = real(expect, count);
+    let world = world.with(move |node, one| one.register_with::<Gated>("gated", gates[node].clone()).unwrap());
+    (world.with_timing(Duration::from_millis(100), DEADLINE / 6, DEADLINE / 3), is_closed)
+}
+
+/// Starts two nodes, and drains the first one, which has the only replica of the group `g`.
+async fn drain_the_only_replica(world: &World) -> (Fleet, Fleet) {
     let first = world.start(0).await;
     first.ready().await.unwrap();
     first.add_group::<Gated>("g", 1).await.unwrap();
-    let group = first.group::<Gated>("g");
-    group.command(()).await.unwrap();
+    first.group::<Gated>("g").command(()).await.unwrap();
     let second = world.start(1).await;
     eventually("the second node is active", || state_of(&first, &world.name(1)) == Some(NodeState::Active)).await;
     first.begin_drain(&world.name(0)).await.unwrap();
     eventually("the second node has a replica", || members(&first, "g").len() == 2).await;
+    (first, second)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_replica_gets_the_leadership_only_once_it_has_applied_its_log() {
+    let (world, is_closed) = gated(1, 2);
+    is_closed[1].store(true, Ordering::SeqCst);
+    let (first, second) = drain_the_only_replica(&world).await;
     let start = Instant::now();
     while start.elapsed() < OBSERVED_FOR {
-        group.command(()).await.unwrap();
+        first.group::<Gated>("g").command(()).await.unwrap();
         tokio::time::sleep(OBSERVED_FOR / 30).await;
     }
     assert_eq!(leader(&first, "g"), Some(world.name(0)));
-    is_closed.store(false, Ordering::SeqCst);
+    is_closed[1].store(false, Ordering::SeqCst);
     eventually("the second node leads", || leader(&second, "g") == Some(world.name(1))).await;
     shutdown_all(vec![first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_does_not_wait_forever_for_a_replica_that_stays_behind() {
+    let (world, is_closed) = gated(1, 2);
+    let world = world.with_config(|config| config.with_purge_after(OBSERVED_FOR));
+    is_closed[1].store(true, Ordering::SeqCst);
+    let start = Instant::now();
+    let (first, second) = drain_the_only_replica(&world).await;
+    eventually("the second node leads", || leader(&second, "g") == Some(world.name(1))).await;
+    assert!(start.elapsed() < DEADLINE, "the leadership has moved only because the gate has timed out");
+    is_closed[1].store(false, Ordering::SeqCst);
+    second.group::<Gated>("g").command(()).await.unwrap();
+    shutdown_all(vec![first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_hands_a_group_to_the_replica_that_has_applied_its_log() {
+    // Both followers store the whole log, so each of them must be the slow one once.
+    for turn in 1..=2 {
+        let (world, is_closed) = gated(3, 3);
+        let nodes = world.start_all(0..3).await;
+        eventually("all nodes are active", || nodes.iter().all(|node| node.places("g", 3).len() == 3)).await;
+        nodes[0].add_group::<Gated>("g", 3).await.unwrap();
+        let preferred = nodes[0].places("g", 3).remove(0);
+        eventually("the preferred node leads", || leader(&nodes[0], "g").as_ref() == Some(&preferred)).await;
+        let leading = (0..3).find(|node| world.name(*node) == preferred).unwrap();
+        let (slow, quick) = ((leading + turn) % 3, (leading + 3 - turn) % 3);
+        is_closed[slow].store(true, Ordering::SeqCst);
+        nodes[leading].group::<Gated>("g").command(()).await.unwrap();
+        nodes[leading].shutdown().await;
+        let successor = || leader(&nodes[quick], "g").filter(|name| *name != preferred);
+        eventually("another node leads", || successor().is_some()).await;
+        assert_eq!(successor(), Some(world.name(quick)));
+        is_closed[slow].store(false, Ordering::SeqCst);
+        shutdown_all(nodes).await;
+    }
 }

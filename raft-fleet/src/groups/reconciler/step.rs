@@ -46,6 +46,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may take to report whether it has a replica.
 const HELD_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a leader on an unassigned node waits for a successor to apply its log. Under constant load, a slow
+/// successor may never catch up as a follower. As the leader it does, because commands then wait for it.
+const MAX_SUCCESSOR_WAIT: Duration = Duration::from_secs(60);
 
 /// Takes steps for one group, as long as the next step is possible now or after a short wait.
 ///
@@ -97,9 +100,14 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
     let mut observed = observe(node, &hosted, &status, &view);
     observed.lose(&lost_replicas(node, &status, &observed).await);
     let (mut step, mut has_backlog) = (next_step(&desired, &observed), false);
+    let must_leave = desired.iter().all(|place| !node.is_here(&place.node));
+    if !must_leave {
+        *hosted.successor_wait.lock() = None;
+    }
     while let Step::TransferLeader { to } = step
         && may_transfer
         && hosted.replica.has_apply_backlog(to).await
+        && !(must_leave && has_waited_enough(node, &hosted, status.term))
     {
         tracing::info!(group = hosted.group(), replica = %to, "replica must apply its log before it leads");
         observed.replicas.entry(to).and_modify(|replica| replica.caught_up = false);
@@ -130,6 +138,15 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
             Err(_) => StepOutcome::Failed,
         },
     }
+}
+
+/// Whether the leader has waited too long for a successor to apply its log. The first call in a term begins the wait.
+/// A slow node gets no more time than an unreachable one.
+fn has_waited_enough(node: &Node, hosted: &Hosted, term: u64) -> bool {
+    let mut wait = hosted.successor_wait.lock();
+    wait.take_if(|(began_in, _)| *began_in != term);
+    let (_, since) = wait.get_or_insert((term, Instant::now()));
+    since.elapsed() >= MAX_SUCCESSOR_WAIT.min(node.config.purge_after())
 }
 
 /// Whether the group is urgent. A group is urgent while it is being created or recovered. The cluster group, which
