@@ -237,7 +237,8 @@ fn a_body_for_the_other_route_is_answered_with_that_route() {
         (client.query("list/l", r#"{"append": {"value": 1}}"#), "post it to …/command"),
     ] {
         let error = answer.json();
-        assert!(error.to_string().contains(advice), "{error}");
+        // A misspelled query may be a valid command, so the advice must not replace the reason.
+        assert!(error.to_string().contains("unknown name") && error.to_string().contains(advice), "{error}");
         answer.expect_error(400, "invalid_request");
     }
 }

@@ -65,7 +65,7 @@ pub(super) async fn run_command(
         let json = options.json(body).await?;
         options.check_user(id, Action::Command(&json))?;
         codec.command(&json, options.integers).map_err(|error| match codec.query(&json, options.integers) {
-            Ok(_) => malformed("command", id, &"it is a query, so post it to …/query"),
+            Ok(_) => malformed("command", id, &format_args!("{error}. If you mean a query, post it to …/query")),
             Err(_) => malformed("command", id, &error),
         })?
     };
@@ -104,7 +104,7 @@ pub(super) async fn run_query(
     let json = options.json(body).await?;
     options.check_user(id, Action::Query(&json))?;
     let query = codec.query(&json, options.integers).map_err(|error| match codec.command(&json, options.integers) {
-        Ok(_) => malformed("query", id, &"it is a command, so post it to …/command"),
+        Ok(_) => malformed("query", id, &format_args!("{error}. If you mean a command, post it to …/command")),
         Err(_) => malformed("query", id, &error),
     })?;
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
