@@ -2,9 +2,10 @@
 //! rollback possible. `ctl upgrade release` makes the upgrade final: the cluster switches to the new data formats, and
 //! can no longer be rolled back.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dist_agent_api::bodies::{Hold, Upgrade};
+use dist_agent_api::bodies::{Hold, NodeRow, Upgrade};
 use dist_agent_api::routes;
 
 use super::{Answer, Client, CtlError, stale_note};
@@ -18,7 +19,23 @@ pub(super) fn run(client: &Client, command: UpgradeCommand) -> Result<Answer, Ct
         UpgradeCommand::Release => client.ask(&routes::RELEASE_UPGRADE.at(&[]))?,
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(upgrade.shown(|upgrade| describe(&upgrade, now) + stale_note(upgrade.stale)))
+    // The list only adds detail, so its failure must not hide a hold or release that has succeeded.
+    let nodes = client.list(&routes::NODES.at(&[])).map(|list| list.body.nodes).unwrap_or_default();
+    Ok(upgrade.shown(|upgrade| describe(&upgrade, now) + &mixed_modules(&nodes) + stale_note(upgrade.stale)))
+}
+
+/// Returns a line for each module whose version differs between the nodes.
+fn mixed_modules(nodes: &[NodeRow]) -> String {
+    let line = |module: &String| {
+        let mut names = BTreeMap::<_, Vec<&str>>::new();
+        nodes.iter().for_each(|node| names.entry(node.modules.get(module)).or_default().push(&node.name));
+        let part = |(version, names): (&Option<&u32>, &Vec<&str>)| match version {
+            Some(version) => format!("version {version} on {}", names.join(", ")),
+            None => format!("missing on {}", names.join(", ")),
+        };
+        (names.len() > 1).then(|| format!("\nModule {module}: {}\n", Vec::from_iter(names.iter().map(part)).join("; ")))
+    };
+    BTreeSet::from_iter(nodes.iter().flat_map(|node| node.modules.keys())).into_iter().filter_map(line).collect()
 }
 
 fn describe(upgrade: &Upgrade, now: Duration) -> String {
@@ -52,7 +69,10 @@ fn state(upgrade: &Upgrade, now: Duration) -> String {
     if upgrade.held {
         let held = "can go back until `ctl upgrade hold --end`";
         return if is_released {
-            format!("Modules are held: they {held}. The version of dist-agent itself cannot, as the table shows.")
+            format!(
+                "Modules are held: they {held}. The version of dist-agent itself cannot, as the table shows.\n\
+                 The hold protects only upgrades of modules that had not reached all nodes when it began."
+            )
         } else {
             format!("The upgrade is held: all nodes {held}.")
         };

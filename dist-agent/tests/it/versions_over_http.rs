@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, example, until};
+use crate::support::{Client, Cluster, ctl, example, until};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -114,6 +114,9 @@ fn a_module_gets_two_new_versions_and_goes_back_while_it_serves() {
         }
         let (status, refused) = ask(&clients[0], "other", "command", &new);
         assert_eq!((status, &refused["error"]), (409, &json!("upgrade_pending")), "{refused}");
+        let (code, status) = ctl(&clients[0], "upgrade status");
+        let mixed = format!("Module ticket: version {former} on n3; version {version} on n1, n2");
+        assert!(code == 0 && status.contains(&mixed), "{status}");
         for at in [1, 0] {
             start_version(&mut cluster, at, former);
         }
@@ -131,4 +134,26 @@ fn a_module_gets_two_new_versions_and_goes_back_while_it_serves() {
         let expected: Vec<String> = (1..=lines).map(|line| format!("line {line}")).collect();
         assert_eq!(answer["answer"], json!({ "title": "", "lines": expected, "priority": 0, "team": "support" }));
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn health_names_a_program_that_was_rolled_back_too_late() {
+    let mut cluster = Cluster::with(&example("desk"), &[("DESK_VERSION", "2")], 1, false, &[]);
+    let client = cluster.client(0).clone();
+    let is_reported = || {
+        let health = client.get("/v1/health").expect(200).json();
+        let problem = health["problems"].as_array().unwrap().iter().find(|one| one["code"] == "program_too_old");
+        problem.is_some_and(|problem| problem["message"].as_str().unwrap().contains("agents of ticket"))
+    };
+    assert_eq!(ask(&client, "t", "command", &json!("escalate")).0, 200);
+    for (action, body) in [("query", json!(null)), ("command", json!({ "say": { "text": "hi" } }))] {
+        start_version(&mut cluster, 0, "1");
+        assert!(!is_reported());
+        assert_eq!(ask(&client, "t", action, &body).0, 503, "{action}");
+        assert!(is_reported(), "{action}");
+    }
+    start_version(&mut cluster, 0, "2");
+    assert_eq!(ask(&client, "t", "query", &json!(null)).1["answer"]["priority"], 1);
+    assert!(!is_reported());
 }

@@ -33,7 +33,8 @@ use rafted_value::Context;
 use super::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
 use super::module_registry::{HandlerOutcome, InUse, Inputs, Module, Registry, catch_panic};
 use super::results::{
-    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_other_format, run_decided,
+    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_newer_state, report_other_format,
+    run_decided,
 };
 use super::sender::Call;
 use super::timers::Schedule;
@@ -339,6 +340,9 @@ fn run_handler(
         Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),
         Err(HandlerError::Outdated(_)) if is_in_use_everywhere(context, id, module) => {}
         Err(HandlerError::Unable(reason) | HandlerError::Outdated(reason)) => {
+            if state.is_some_and(|state| state.version > module.version()) {
+                report_newer_state(context, id);
+            }
             return Err(leave_to_other_replica(deciding, format!("agent {id}: {reason}")));
         }
         _ => {}

@@ -70,6 +70,9 @@ pub struct Registry {
     pub on_replicas: Arc<ModuleEvents>,
     /// Records for each module when this node last found a stored state in an unexpected format.
     pub other_forms: Arc<ModuleEvents>,
+    /// Records for each module when this node last found a state that only a newer program can read.
+    #[doc(hidden)]
+    pub newer_states: Arc<ModuleEvents>,
     handler_limit: Arc<OnceLock<Duration>>,
     /// The node's clock, from which queries get their time.
     clock: Arc<OnceLock<Arc<dyn Clock>>>,

@@ -48,8 +48,8 @@ use super::message::{
 };
 use super::module_registry::{Inputs, Registry};
 use super::results::{
-    check_growth, find_module, find_refusal, moment, refuse, report_on_replica, report_other_format, run_decided,
-    run_handled, unknown_module,
+    check_growth, find_module, find_refusal, moment, refuse, report_newer_state, report_on_replica,
+    report_other_format, run_decided, run_handled, unknown_module,
 };
 use super::saved_cell::{CellWithoutRows, SavedCell};
 use super::sender::Call;
@@ -252,6 +252,7 @@ impl KeyedValue for AgentCell {
                     HandlerError::OtherFormat(_) => report_other_format(context, &id),
                     // A newer program has written the state, and this program cannot read it. So this replica stops.
                     HandlerError::Unable(reason) if self.version > module.version() => {
+                        report_newer_state(context, &id);
                         context.cannot_run(format!("agent {id}: {reason}"));
                     }
                     _ => {}

@@ -315,6 +315,14 @@ pub(crate) fn report_other_format(context: &Context<'_>, id: &AgentId) {
     }
 }
 
+/// Records that a newer program has written a state of the agent's module, so that this node's health report lists the
+/// module.
+pub(crate) fn report_newer_state(context: &Context<'_>, id: &AgentId) {
+    if let Some(registry) = context.environment::<Registry>() {
+        registry.newer_states.record(id.module(), context.log_time());
+    }
+}
+
 /// Whether every node runs the same version of the module as this node, or a newer version. In that case, a state that
 /// is too old for this replica is also too old for all other replicas.
 pub(crate) fn is_in_use_everywhere(context: &Context<'_>, id: &AgentId, module: &dyn Module) -> bool {

@@ -139,6 +139,7 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let effects = effects::of_this_node(serving, now);
     let timeouts = failed_timeouts(node, &serving.agents.failed_timeouts());
     let forms = changed_forms(node, &serving.agents.registry().other_forms.modules_since(LogTime::default()));
+    let newer = newer_states(node, &serving.agents.registry().newer_states.modules_since(LogTime::default()));
     let certificates = measurements.certificates();
     let certificates = certificates.iter().filter_map(|certificate| expiring_certificate(node, certificate, now));
     let fleet = serving.fleet();
@@ -146,8 +147,9 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
     let counts = serving.agents.failing_reports().map(|failing| stale_counts(node, &failing, now));
     let streams = refused_streams(node, streams);
-    let single =
-        [disk, stalled_tables(fleet), memory, slow, timeouts, forms, replicas, streams, counts].into_iter().flatten();
+    let single = [disk, stalled_tables(fleet), memory, slow, timeouts, forms, newer, replicas, streams, counts]
+        .into_iter()
+        .flatten();
     let single =
         single.chain(overdue_purge(fleet)).chain(not_reloaded().into_iter().map(|what| stale_file(node, what)));
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
@@ -422,6 +424,18 @@ fn changed_forms(node: &str, modules: &[String]) -> Option<Problem> {
         named(&names)
     );
     (!names.is_empty()).then(|| Problem::new(Severity::Critical, "state_form_changed", node, message))
+}
+
+/// Returns a problem unless `modules` is empty. `modules` lists the modules of the agents that this node could not serve,
+/// because a newer program has written their states.
+fn newer_states(node: &str, modules: &[String]) -> Option<Problem> {
+    let names: Vec<&str> = modules.iter().map(String::as_str).collect();
+    let message = format!(
+        "the program of {node} is too old: a newer version has written agents of {}. Their data is intact, but they \
+         answer only while a node with that version leads their shard. Start the newer program on {node}",
+        named(&names)
+    );
+    (!names.is_empty()).then(|| Problem::new(Severity::Warning, "program_too_old", node, message))
 }
 
 fn expiring_certificate(node: &str, certificate: &CertificateExpiry, now: SystemTime) -> Option<Problem> {
