@@ -43,6 +43,9 @@ pub(super) fn show(client: &Client, args: &ShowArgs, output: Output) -> Result<(
             (Some(next), _) if left == 0 => break format!("For older changes, add --cursor {next}"),
             (Some(next), _) => cursor = Some(next),
             (None, Some(_)) if output == Output::Json => return Ok(()),
+            (None, Some(earliest)) if args.cursor.is_none() && left == args.limit.unwrap_or(u64::MAX) => {
+                break format!("There is no change since {earliest} (UTC). If you expect one, check the key.");
+            }
             (None, Some(earliest)) => break format!("These are all changes since {earliest}. Times are in UTC."),
             (None, None) => break format!("The history is switched off: run `ctl history keep {module} 30d`."),
         }

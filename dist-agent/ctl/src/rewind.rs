@@ -266,6 +266,9 @@ fn plan_text(plan: &RewindPlan, effects: Option<String>) -> String {
     lines.extend(plan.undone.iter().map(|change| format!("undoes {}", changes::heading(change))));
     let more = plan.changes.saturating_sub(plan.undone.len() as u64);
     lines.extend((more > 0).then(|| format!("undoes {more} more, which `ctl history show` lists")));
+    if plan.undone.iter().any(|change| change.cause == "timer") {
+        lines.push("WARNING: a timer that has fired is not set again".to_owned());
+    }
     lines.extend(effects.map(|effects| format!("WARNING: {effects}")));
     changes::block(&format!("rewind {}", plan.key), &lines)
 }

@@ -51,6 +51,8 @@ pub struct Launch {
 pub struct Process {
     launch: Launch,
     state: State,
+    /// The length of the log before the latest start.
+    earlier_log_bytes: u64,
 }
 
 /// The state of a process. Only `Alive` holds the `Child`, because only then can the process be running.
@@ -83,7 +85,7 @@ pub enum ProcessStatus {
 
 impl Process {
     pub fn new(launch: Launch) -> Process {
-        Process { launch, state: State::NotStarted }
+        Process { launch, state: State::NotStarted, earlier_log_bytes: 0 }
     }
 
     pub fn log(&self) -> &Path {
@@ -95,6 +97,7 @@ impl Process {
         ensure!(self.pid().is_none(), "the process is already running");
         let log = OpenOptions::new().create(true).append(true).open(&self.launch.log);
         let log = log.with_context(|| format!("cannot write {}", self.launch.log.display()))?;
+        self.earlier_log_bytes = log.metadata()?.len();
         let mut command = Command::new(&self.launch.program);
         command.args(&self.launch.arguments).stdin(Stdio::null());
         for name in SETTINGS_OF_OTHER_NODES {
@@ -228,9 +231,9 @@ impl Process {
         }
     }
 
-    /// Returns the last lines of the log.
+    /// Returns the last lines that the process has logged since its latest start.
     pub fn log_tail(&self, lines: usize) -> String {
-        tail(&self.launch.log, lines).unwrap_or_else(|error| format!("(no log: {error})"))
+        tail(&self.launch.log, self.earlier_log_bytes, lines).unwrap_or_else(|error| format!("(no log: {error})"))
     }
 
     /// Returns the CPU time that the process has used, if the system reports it.
@@ -310,10 +313,10 @@ fn cpu_time(_: u32) -> Option<Duration> {
     None
 }
 
-fn tail(path: &Path, lines: usize) -> std::io::Result<String> {
+fn tail(path: &Path, skipped_bytes: u64, lines: usize) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES).max(skipped_bytes)))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
@@ -359,8 +362,8 @@ mod tests {
         assert_eq!(process.status(), ProcessStatus::Killed);
         let second = process.start().unwrap();
         assert_ne!(first, second);
-        wait_until("two lines in the log", || process.log_tail(5) == "up\nup");
-        assert_eq!(process.log_tail(1), "up");
+        wait_until("two lines in the log", || std::fs::read(process.log()).unwrap() == b"up\nup\n");
+        assert_eq!(process.log_tail(5), "up");
     }
 
     #[test]

@@ -285,6 +285,9 @@ const CASES: [(&str, &str); 7] = [
 
 /// Rewrites a serde error for people who write JSON and may not know Rust.
 fn plain(message: &str) -> String {
+    if message.contains("expected struct Duration") {
+        return message.replace("expected struct Duration", r#"expected a duration, such as {"secs": 30, "nanos": 0}"#);
+    }
     for (theirs, ours) in TYPES {
         let Some((before, after)) = message.split_once(theirs) else { continue };
         let (name, rest) = after.split_at(after.find(' ').unwrap_or(after.len()));
@@ -308,6 +311,12 @@ mod tests {
             assert!(read(&format!(r#"[{{ "{name}": "1"}}]"#)).unwrap_err().0.contains("is reserved"), "{name}");
             assert!(read(&format!(r#"{{"text": "{name}"}}"#)).is_ok(), "{name}");
         }
+    }
+
+    #[test]
+    fn the_error_for_a_duration_shows_its_form() {
+        let error = from_json::<std::time::Duration>(b"60", Integers::Exact).unwrap_err().0;
+        assert!(error.contains(r#"{"secs": 30, "nanos": 0}"#), "{error}");
     }
 
     #[test]
