@@ -10,6 +10,7 @@ use rafted_value::{ReplicaId, Role, Status, UntypedReplica};
 use super::Fleet;
 use crate::error::NodeFailure;
 use crate::leave_work::MAX_WORK_BEFORE_SHUTDOWN;
+use crate::node_context::Node;
 
 /// How long the shutdown waits for other nodes to take over the groups that this node leads.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,7 +63,7 @@ impl Fleet {
     async fn hand_over(&self) {
         let all = self.node().replicas.all();
         let asked = all.iter().map(|hosted| async move {
-            let Some(successor) = choose_successor(&hosted.replica).await else { return };
+            let Some(successor) = choose_successor(self.node(), &hosted.replica).await else { return };
             if let Err(error) = hosted.replica.transfer_leader(successor).await {
                 tracing::debug!(group = hosted.group(), %error, "leadership transfer failed");
             }
@@ -78,12 +79,14 @@ impl Fleet {
 }
 
 /// Returns the first of the [`successors`] that can answer requests immediately. A node that has just restarted may
-/// have stored its log without having applied it. If the search finds no such replica, returns the first successor.
-async fn choose_successor(replica: &UntypedReplica) -> Option<ReplicaId> {
+/// have stored its log without having applied it. If the search finds no such replica, returns the first successor
+/// whose node is not silent, or otherwise any successor.
+async fn choose_successor(node: &Node, replica: &UntypedReplica) -> Option<ReplicaId> {
     let status = replica.status();
-    let successors = successors(&status);
+    let is_silent = |id: &ReplicaId| status.members.replicas.get(id).is_none_or(|one| node.peers.is_silent(&one.name));
+    let (silent, answering): (Vec<_>, Vec<_>) = successors(&status).into_iter().partition(is_silent);
     let search = async {
-        for &id in &successors {
+        for &id in &answering {
             if replica.is_caught_up(&status, id) && !replica.has_apply_backlog(id).await {
                 return Some(id);
             }
@@ -91,7 +94,7 @@ async fn choose_successor(replica: &UntypedReplica) -> Option<ReplicaId> {
         None
     };
     let found = tokio::time::timeout(SUCCESSOR_SEARCH_TIMEOUT, search).await;
-    found.ok().flatten().or(successors.first().copied())
+    found.ok().flatten().or(answering.first().or(silent.first()).copied())
 }
 
 /// Returns the replicas that could lead a group instead of this node, beginning with the one that has the most log
