@@ -268,6 +268,8 @@ fn plan_text(plan: &RewindPlan, effects: Option<String>) -> String {
     lines.extend((more > 0).then(|| format!("undoes {more} more, which `ctl history show` lists")));
     if plan.undone.iter().any(|change| change.cause == "timer") {
         lines.push("WARNING: a timer that has fired is not set again".to_owned());
+    } else if more > 0 {
+        lines.push("if a timer has fired among these changes, it is not set again".to_owned());
     }
     lines.extend(effects.map(|effects| format!("WARNING: {effects}")));
     changes::block(&format!("rewind {}", plan.key), &lines)

@@ -426,8 +426,8 @@ fn changed_forms(node: &str, modules: &[String]) -> Option<Problem> {
     (!names.is_empty()).then(|| Problem::new(Severity::Critical, "state_form_changed", node, message))
 }
 
-/// Returns a problem unless `modules` is empty. `modules` lists the modules of the agents that this node could not serve,
-/// because a newer program has written their states.
+/// Returns a problem unless `modules` is empty. `modules` lists the modules of the agents that this node could not
+/// serve, because a newer program has written their states.
 fn newer_states(node: &str, modules: &[String]) -> Option<Problem> {
     let names: Vec<&str> = modules.iter().map(String::as_str).collect();
     let message = format!(

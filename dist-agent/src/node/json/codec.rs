@@ -285,8 +285,8 @@ const CASES: [(&str, &str); 7] = [
 
 /// Rewrites a serde error for people who write JSON and may not know Rust.
 fn plain(message: &str) -> String {
-    if message.contains("expected struct Duration") {
-        return message.replace("expected struct Duration", r#"expected a duration, such as {"secs": 30, "nanos": 0}"#);
+    if let Some((before, after)) = message.split_once("expected struct Duration ") {
+        return format!(r#"{before}expected a duration, such as {{"secs": 30, "nanos": 0}}, {after}"#);
     }
     for (theirs, ours) in TYPES {
         let Some((before, after)) = message.split_once(theirs) else { continue };

@@ -38,7 +38,7 @@ fn the_filter_finds_old_commands_but_not_undone_ones() {
     client.command("account/ann", r#""add_interest""#).expect(200);
     send_all(&client, "account", (0..260).map(|at| (["ann", "bob"][at % 2].into(), json!({"deposit": {"cents": 1}}))));
     expect_ctl(&client, &format!("{rewind}s"), 1, &["has no command", "add_interest, deposit"]);
-    expect_ctl(&client, &rewind, 0, &["undoes 121 more", "Rewound 1 agent "]);
+    expect_ctl(&client, &rewind, 0, &["undoes 121 more", "if a timer has fired", "Rewound 1 agent "]);
     deposit(&client, "ann", 7);
     expect_ctl(&client, &rewind, 0, &["Nothing was changed"]);
     assert_eq!(["ann", "bob"].map(|key| balance(&client, key)), [107, 130]);
