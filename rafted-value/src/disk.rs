@@ -227,16 +227,27 @@ mod system {
         Ok(())
     }
 
-    pub(super) fn lock(path: &Path) -> io::Result<File> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(file)
+    /// A file that is unlocked when this is dropped. Closing the file would not be enough: while another thread starts
+    /// a child process, that process has a copy of the descriptor, and the copy would keep the lock.
+    pub(super) struct LockedFile(pub(super) File);
+
+    impl Drop for LockedFile {
+        fn drop(&mut self) {
+            // If this fails, the lock ends when the last descriptor is closed.
+            let _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
+        }
     }
 
-    pub(super) fn lock_to_read(path: &Path) -> io::Result<File> {
+    pub(super) fn lock(path: &Path) -> io::Result<LockedFile> {
+        let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(LockedFile(file))
+    }
+
+    pub(super) fn lock_to_read(path: &Path) -> io::Result<LockedFile> {
         let file = File::open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared)?;
-        Ok(file)
+        Ok(LockedFile(file))
     }
 
     pub(super) fn available_bytes(dir: &Path) -> io::Result<u64> {
@@ -363,6 +374,20 @@ mod tests {
         assert_eq!((bytes.as_slice(), file.len().unwrap()), (&b"hello world"[..], 11));
         assert_eq!(file.read_at(&mut bytes, 1).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert_eq!(RealDisk.list(dir.path()).unwrap(), ["file"]);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_lock_ends_although_a_starting_child_process_has_its_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        for lock in [system::lock, system::lock_to_read] {
+            let held = lock(&path).unwrap();
+            let _inherited = held.0.try_clone().unwrap();
+            assert_eq!(RealDisk.lock(&path).err().map(|error| error.kind()), Some(io::ErrorKind::WouldBlock));
+            drop(held);
+            assert!(RealDisk.lock(&path).is_ok());
+        }
     }
 
     #[test]
