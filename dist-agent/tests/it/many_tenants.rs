@@ -34,7 +34,9 @@ async fn counted(agents: &Agents, quota: &str, expected: u64) {
 }
 
 async fn a_new_agent_logs_little_beside(count: usize) {
-    let nodes = Site::new(1, 1).on_disk().start_all(|_| registry::<Counter>()).await;
+    // Dropping the site deletes the node's directory.
+    let site = Site::new(1, 1).on_disk();
+    let nodes = site.start_all(|_| registry::<Counter>()).await;
     let agents = &nodes[0].agents;
     let names = tenants(agents, count).await;
     counted(agents, &names[count - 1], 1).await;
