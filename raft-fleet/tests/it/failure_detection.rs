@@ -1,4 +1,4 @@
-//! Tests how soon the cluster notices that a node has crashed, and that it does not mistake a pause for a crash.
+//! Tests that the cluster soon notices a crashed node and avoids it, and does not mistake a pause for a crash.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use raft_fleet::batched_comm::test_net::Link;
 use raft_fleet::{Fleet, FleetEvent, NodeState};
 use tokio::time::Instant;
 
-use crate::harness::{World, eventually, shutdown_all, simulated, state_of};
+use crate::harness::{Int, World, eventually, increment, leader, shutdown_all, simulated, state_of, value, voter};
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -52,6 +52,33 @@ async fn a_crash_is_known_to_all_nodes_in_about_a_second() {
     }
     for (is_leader, took) in all {
         assert!(took > ms(800) && took < ms(1_200), "{took:?}, led the cluster group: {is_leader}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_hands_no_group_to_a_crashed_node() {
+    // Both followers store the whole log, so each of them must be the crashed one once.
+    for turn in 1..=2 {
+        let world = simulated(3, 3).with_timing(ms(100), ms(3_000), ms(4_000));
+        let mut fleets = world.start_all(0..3).await;
+        cluster_leader(&fleets).await;
+        fleets[0].add_group::<Int>("g", 3).await.unwrap();
+        increment(&fleets[0], "g").await;
+        for fleet in &fleets {
+            voter(fleet, "g").await;
+            assert_eq!(value(fleet, "g").await, 1);
+        }
+        let preferred = fleets[0].places("g", 3).remove(0);
+        eventually("the preferred node leads", || leader(&fleets[0], "g").as_ref() == Some(&preferred)).await;
+        // Let both followers acknowledge the leader's last entry.
+        tokio::time::sleep(ms(1_000)).await;
+        let leading = (0..3).find(|node| world.name(*node) == preferred).unwrap();
+        fleets.rotate_left(leading);
+        known_after(&world, &mut fleets, turn).await;
+        fleets[0].shutdown().await;
+        // The shutdown is shorter than the election timeout, so only a hand-over can have changed the leader.
+        assert_eq!(leader(&fleets[1], "g"), Some(fleets[1].name().to_string()));
+        fleets[1].shutdown().await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Tests rows under the keys of a type that every replica runs. dist-agent has a model test for decided commands.
 
 use raft_kv::{
-    Cursor, HashRange, KeyedValue, Outcome, Rows, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply,
-    Step, StepRefused, Transfer,
+    Cursor, HashRange, KeyHash, KeyedValue, Outcome, Rows, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery,
+    ShardReply, Step, StepRefused, Transfer,
 };
 use rafted_value::{Context, Value, decode, encode};
 
@@ -83,6 +83,29 @@ fn rows_of_a_removed_value_vanish_at_once_and_are_freed_gradually_on_all_replica
         assert!(replicas[0].table() == replicas[1].table());
     }
     assert_eq!(replicas[0].table().range(&[], &[u8::MAX]).count(), 2);
+}
+
+#[test]
+fn a_scan_that_reads_values_ends_its_page_after_each_key_with_many_rows() {
+    let (mut shard, mut keys) = (serving(), ["a", "b", "c", "d", "e"]);
+    keys.sort_by_key(|key| KeyHash::of(key));
+    for (key, rows) in keys.into_iter().zip([1, 300, 200, 1, 300]) {
+        shard.command(run(key, (rows, 1_000)));
+    }
+    let pages = |query: Option<Vec<u8>>| {
+        let (mut pages, mut after) = (Vec::new(), None);
+        loop {
+            let scan = ShardQuery::Scan { range: HashRange::ALL, after, limit: 100, query: query.clone() };
+            let ShardAnswer::Scanned(page) = shard.query(scan) else { panic!("the shard serves all keys") };
+            pages.push(Vec::from_iter(page.keys.into_iter().map(|(key, _)| key)));
+            after = page.next;
+            if after.is_none() {
+                return pages;
+            }
+        }
+    };
+    assert_eq!(pages(Some(encode(&()).unwrap().to_vec())), [&keys[..2], &keys[2..], &[]]);
+    assert_eq!(pages(None), [keys]);
 }
 
 #[test]
