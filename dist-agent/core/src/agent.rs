@@ -74,7 +74,7 @@ pub trait Agent: Wire {
     /// By default, the oldest refused effects make room for new letters. If this is `true`, they stay until you send or
     /// drop them. Further effects then wait, and finally the agent's commands are refused.
     const KEEPS_REFUSED_EFFECTS: bool = false;
-    /// The maximum size of all collections of one agent, in bytes. A command that would exceed it fails.
+    /// The maximum size of all collections and timers of one agent, in bytes. A command that would exceed it fails.
     const MAX_COLLECTION_BYTES: u64 = 10_000_000_000;
 
     /// The methods and collections, for the HTTP interface.

@@ -71,7 +71,8 @@ pub struct Change {
     pub before: Option<Encoded>,
     /// The state after the change; `None` if the agent has ended.
     pub after: Option<Encoded>,
-    /// The named timers that the change has set, fired or cancelled, and the timeout of an agent on the trait.
+    /// The named timers that the change has set, fired or cancelled, and the timeout of an agent on the trait. If the
+    /// agent has ended, only its earliest 10,000 timers are listed.
     pub timers: Vec<TimerChange>,
     /// The collections whose number of rows has changed: the stored name, and the number before and after.
     #[doc(hidden)]

@@ -12,6 +12,8 @@ const MAX_SHOWN_CHARS: usize = 200;
 /// The maximum number of lines for the differences between two values.
 const MAX_DIFFERENCES: usize = 20;
 
+const MAX_SHOWN_TIMERS: usize = 20;
+
 /// Stands for a value or timer that does not exist.
 const NONE: &str = "(none)";
 
@@ -39,10 +41,12 @@ pub(super) fn details(change: &ChangeRow) -> Vec<String> {
         lines.extend(differences(&format!("{collection}[{}]", shortened(key)), before.as_ref(), after.as_ref()));
     }
     lines.extend((change.more_rows > 0).then(|| format!("changed rows that are not shown: {}", change.more_rows)));
-    for ChangedTimer { name, before, after } in &change.timers {
+    for ChangedTimer { name, before, after } in change.timers.iter().take(MAX_SHOWN_TIMERS) {
         let name = if name.is_empty() { "timeout".to_owned() } else { format!("timer {name}") };
         lines.push(transition(&name, before.as_ref(), after.as_ref()));
     }
+    lines
+        .extend((change.timers.len() > MAX_SHOWN_TIMERS).then(|| "more timers have changed: see --output json".into()));
     for SentEffectRow { target, content } in &change.effects {
         let content = content.as_ref().map(|content| format!(": {}", shortened(content)));
         lines.push(format!("effect for {target}{}", content.unwrap_or_default()));
@@ -105,6 +109,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_change_of_many_timers_shows_the_first_ones() {
+        let timers = Value::from_iter((0..100).map(|name| json!({"name": name.to_string()})));
+        let change = json!({
+            "id": 1, "time": "", "cause": "timer", "existed": false, "exists": false, "timers": timers, "effects": [],
+            "collections": [], "rows": [], "more_rows": 0, "missing": [],
+        });
+        let lines = details(&serde_json::from_value(change).unwrap());
+        assert_eq!(lines[MAX_SHOWN_TIMERS..], ["more timers have changed: see --output json"]);
+    }
 
     #[test]
     fn only_differences_are_listed_and_data_cannot_forge_a_line() {

@@ -9,7 +9,7 @@ use super::{Cause, Encoded, RowChange, SentEffect, TimerChange};
 use crate::agent::message::{AgentCell, AgentCommand, Sender};
 use crate::agent::timers::{Schedule, tick_begins};
 use crate::agent::{due_timeout, patch};
-use crate::methods::named_timers::{NamedTimers, TIMERS, read_timer};
+use crate::methods::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS, read_timer};
 
 /// An entry has only the size of a larger command or reply.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -140,7 +140,8 @@ impl Details {
             }
         }
         let Some(after) = after else {
-            for (name, due) in NamedTimers(old.open(context, key, TIMERS)).after(None) {
+            // A tick fires only the earliest timers, so the list includes all that have fired.
+            for (name, due) in NamedTimers(old.open(context, key, TIMERS)).after(None).take(MAX_READ_TIMERS) {
                 self.fired.extend((reason.cause == Cause::Timer && due <= now).then(|| name.clone()));
                 self.timers.push(TimerChange { name, before: Some(due), after: None });
             }

@@ -13,6 +13,7 @@ use self::first::{Book, BookCommand};
 use self::world::{Content, World};
 use super::{Cause, Rewound};
 use crate::agent::message::{AgentCommand, AgentReply, Refusal};
+use crate::methods::named_timers::MAX_READ_TIMERS;
 use crate::{List, Map};
 
 const DAY: u64 = 24 * 3_600_000;
@@ -54,6 +55,15 @@ mod first {
 
         pub fn bill(&mut self, cx: &mut Context<Self>) {
             cx.timer("bill").after(Duration::from_secs(10)).bill();
+        }
+
+        pub fn plan_end(&mut self, cx: &mut Context<Self>, later: usize) {
+            cx.timer("end").after(Duration::from_secs(10)).end();
+            (0..later).for_each(|name| cx.timer(name.to_string()).after(Duration::from_secs(60)).bill());
+        }
+
+        pub fn end(&mut self, cx: &mut Context<Self>) {
+            cx.end();
         }
 
         pub fn cancel(&mut self, cx: &mut Context<Self>) {
@@ -254,6 +264,19 @@ fn fired_timers_stay_fired_and_cancelled_ones_return() {
     assert_eq!(fired(&world), ["cancelled"]);
     world.pass(10_000);
     assert_eq!(fired(&world), ["bill", "repeated"]);
+}
+
+#[test]
+fn an_end_shows_only_the_earliest_timers_and_its_rewind_restores_all() {
+    let (mut world, later) = (World::new::<Book>(DAY), MAX_READ_TIMERS + 5);
+    world.call::<Book>(KEY, &BookCommand::PlanEnd { later }, None);
+    let planned = world.now();
+    world.pass(11_000);
+    let end = world.history(KEY, u64::MAX, 1).shown.remove(0).entry.details.unwrap();
+    assert_eq!((end.timers.len(), end.fired), (MAX_READ_TIMERS, vec!["end".to_owned()]));
+    while world.begin_rewind(KEY, planned) == Rewound::Running {}
+    let (.., collections) = world.content(KEY).unwrap();
+    assert_eq!(Vec::from_iter(collections.iter().map(|(.., rows)| rows.len())), [2 * later], "a timer has two rows");
 }
 
 #[test]

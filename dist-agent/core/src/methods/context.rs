@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rafted_value::LogTime;
 
-use super::named_timers::{NamedTimers, StoredTimer};
+use super::named_timers::{MAX_READ_TIMERS, NamedTimers, StoredTimer};
 use super::{Continuation, Methods, TakesCommands, TakesQueries, Unsent};
 use crate::agent::{Agent, Moment, Outcome};
 use crate::caller::Caller;
@@ -60,15 +60,24 @@ impl<'a, A: Agent> Context<'a, A> {
     }
 
     /// Selects a timer by its name: `cx.timer("trial").after(time).end_trial()`. Setting a timer replaces an earlier one
-    /// of the same name. An agent can have 1,000 timers.
+    /// of the same name.
     pub fn timer(&mut self, name: impl Into<String>) -> Timer<'a, A> {
         Timer { name: name.into(), now: self.now(), actions: self.actions, agent: PhantomData }
     }
 
-    /// Returns the name and the due time of each timer, the earliest first.
+    /// Returns the name and the due time of each timer, the earliest first. The method fails if it reads more than
+    /// 10,000 of them.
     pub fn timers(&self) -> impl Iterator<Item = (String, LogTime)> {
         let after = |last: Option<&(String, LogTime)>| self.actions.borrow().timers.after(last).next();
-        std::iter::successors(after(None), move |last| after(Some(last)))
+        std::iter::successors(after(None), move |last| after(Some(last))).enumerate().map(|(read, timer)| {
+            if read == MAX_READ_TIMERS {
+                abort(failed(format!(
+                    "the agent has more than {MAX_READ_TIMERS} timers, and one call may list only that many: use \
+                     `cx.timers().take(n)`, or keep their number in the state"
+                )));
+            }
+            timer
+        })
     }
 
     /// Calls an agent of the same tenant: `cx.to::<Account>("bob").credit(5)`. The call runs once, after this method is

@@ -11,15 +11,16 @@ use std::ops::Bound::{Excluded, Unbounded};
 use raft_kv::Collection;
 use rafted_value::{LogTime, decode, encode};
 
+use crate::collections::MAX_READ_ROWS;
 use crate::effects::VersionedCommand;
 use crate::versions::stored_state::{HandlerError, failed};
 
 /// The name of the collection. No field can have this name.
 pub(crate) const TIMERS: &str = "#timers";
 
-const MAX_TIMERS: u64 = 1_000;
+/// An agent can have any number of timers. A listing, a tick and the history of an agent's end read at most this many.
+pub(crate) const MAX_READ_TIMERS: usize = MAX_READ_ROWS;
 const MAX_NAME_BYTES: usize = 256;
-const ROWS_PER_TIMER: u64 = 2;
 
 rafted_value::messages! {
     pub(crate) struct StoredTimer {
@@ -56,11 +57,7 @@ impl NamedTimers {
                 name.len()
             )));
         }
-        if self.cancel(name).is_none() && self.0.len() >= MAX_TIMERS * ROWS_PER_TIMER {
-            return Err(HandlerError::Malformed(format!(
-                "the timer {name:?} would exceed the {MAX_TIMERS} timers of one agent: divide them among several agents"
-            )));
-        }
+        self.cancel(name);
         let stored = self.0.put(&by_name(name), &encode(timer).map_err(failed)?);
         let stored = stored.and_then(|()| self.0.put(&by_time(timer.due, name), &[]));
         stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))

@@ -17,6 +17,7 @@ mod timers {
     const KEPT_NOTES: u64 = 1_000;
     /// The number of notes in one answer, which must fit into a message between nodes.
     const PAGE_NOTES: usize = 32;
+    const MAX_LISTED_TIMERS: usize = 1_000;
 
     #[derive(Default)]
     pub struct Schedule {
@@ -77,9 +78,9 @@ mod timers {
             was_set
         }
 
-        /// Returns the timers, the earliest first.
+        /// Returns up to 1,000 timers, the earliest first.
         pub fn pending(&self, cx: &Context<Self>) -> Vec<Pending> {
-            cx.timers().map(|(name, at_ms)| Pending { name, at_ms }).collect()
+            cx.timers().take(MAX_LISTED_TIMERS).map(|(name, at_ms)| Pending { name, at_ms }).collect()
         }
 
         /// Returns up to 32 of the last 1,000 notes without a sink, each with its number, from the number `from` on.

@@ -245,3 +245,14 @@ fn descriptions_name_every_request() {
     check::<Topic>();
     check::<dist_agent_core::budget::WideBudget>();
 }
+
+#[test]
+fn a_schedule_with_many_timers_lists_the_earliest() {
+    let agents = crate::testing::TestAgents::new().with::<super::Schedule>();
+    let schedule = agents.get::<super::Schedule>("q", "s");
+    for number in (1..=1_001).rev() {
+        schedule.set(number.to_string(), Some(number), None, None, None, Value::Null).unwrap().unwrap();
+    }
+    let listed = json!(schedule.pending().unwrap());
+    assert_eq!(json!([listed[0]["name"], listed[999]["name"], listed[1_000]]), json!(["1", "1000", null]));
+}

@@ -1,10 +1,13 @@
 //! Tests named timers.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dist_agent::testing::TestAgents;
+use dist_agent::{Delivery, NotDelivered, Sink};
 
 use self::alarm::Alarm;
+use self::depot::Depot;
 use crate::in_process::{Site, cluster, eventually, registry, stop_all};
 
 #[dist_agent::agent("alarm")]
@@ -46,9 +49,50 @@ mod alarm {
             Ok(())
         }
 
+        pub fn overdue(&self, cx: &Context<Self>) -> usize {
+            cx.timers().take_while(|(_, due)| *due <= cx.now()).count()
+        }
+
         /// Returns the names of the fired timers, and after a bar those of the pending ones.
         pub fn show(&self, cx: &Context<Self>) -> String {
             Vec::from_iter(self.rung.iter().chain(["|".into()]).chain(cx.timers().map(|(name, _)| name))).join(" ")
+        }
+    }
+}
+
+#[dist_agent::agent("depot")]
+mod depot {
+    use std::time::Duration;
+
+    use dist_agent::Context;
+
+    #[derive(Default)]
+    pub struct Depot {
+        stored: u64,
+        expired: u64,
+    }
+
+    impl Depot {
+        pub fn store(&mut self, cx: &mut Context<Self>, parcels: u64, seconds: u64) {
+            for parcel in self.stored..self.stored + parcels {
+                cx.timer(format!("{parcel:06}")).after(Duration::from_secs(seconds)).expire(parcel);
+            }
+            self.stored += parcels;
+        }
+
+        /// Stops the count if a timer is skipped or repeated.
+        #[internal]
+        pub fn expire(&mut self, parcel: u64) {
+            assert_eq!(parcel, self.expired);
+            self.expired += 1;
+        }
+
+        pub fn expired(&self) -> u64 {
+            self.expired
+        }
+
+        pub fn list(&self, cx: &Context<Self>, limit: usize) -> usize {
+            cx.timers().take(limit).count()
         }
     }
 }
@@ -75,15 +119,78 @@ fn timers_fire_in_order_and_each_is_committed_alone() {
 }
 
 #[test]
-fn a_thousand_timers_fire_in_one_tick_and_one_more_is_refused() {
+fn a_thousand_timers_fire_in_one_tick() {
     let agents = TestAgents::new().with::<Alarm>();
     let (alarm, names) =
         (agents.get::<Alarm>("q", "a"), Vec::from_iter((0..1_000).map(|n| format!("{n:03}"))).join(" "));
     alarm.set(names.clone(), 1_000).unwrap();
     alarm.set("007".into(), 1_000).unwrap();
-    assert!(alarm.set("more".into(), 1).unwrap_err().to_string().contains("the 1000 timers of one agent"));
     agents.pass(SECOND);
     assert_eq!(alarm.show().unwrap(), format!("{names} |"));
+}
+
+#[test]
+fn an_agent_can_have_more_timers_than_one_call_may_list() {
+    let agents = TestAgents::new().with::<Depot>();
+    let depot = agents.get::<Depot>("q", "a");
+    depot.store(10_001, 60).unwrap();
+    assert_eq!(depot.list(10_000).unwrap(), 10_000);
+    assert!(depot.list(10_001).unwrap_err().to_string().contains("use `cx.timers().take(n)`"));
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn many_timers_of_one_agent_fire_once_and_in_order_across_a_crash() {
+    const PARCELS: u64 = 100_000;
+    let site = Site::new(1, 1).on_disk();
+    let node = site.start(0, registry::<Depot>()).await.unwrap();
+    let depot = node.agents.get::<Depot>("default", "a").unwrap();
+    for _ in 0..PARCELS / 1_000 {
+        depot.store(1_000, 100).await.unwrap();
+    }
+    tokio::time::sleep(90 * SECOND).await;
+    eventually("some timers fire", true, async || depot.expired().await.unwrap() > 0).await;
+    assert!(depot.expired().await.unwrap() < PARCELS / 2);
+    drop(depot);
+    node.crash().await;
+    let node = site.start(0, registry::<Depot>()).await.unwrap();
+    let depot = node.agents.get::<Depot>("default", "a").unwrap();
+    eventually("all timers fire", Ok(PARCELS), async || depot.expired().await).await;
+    assert_eq!((depot.list(1).await, node.agents.failed_timeouts().len()), (Ok(0), 0));
+    node.stop().await;
+}
+
+/// A sink that is down until it has a list for the deliveries.
+#[derive(Clone, Default)]
+struct Bell(Arc<Mutex<Option<Vec<Vec<u8>>>>>);
+
+impl Sink for Bell {
+    async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
+        let mut rung = self.0.lock().unwrap();
+        rung.as_mut().map(|rung| rung.push(delivery.payload)).ok_or_else(|| NotDelivered::Later("it is down".into()))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn a_backlog_of_timers_is_retried_in_small_steps_until_its_sink_is_back() {
+    let (site, bell, mut modules) = (Site::new(1, 1), Bell::default(), registry::<Alarm>());
+    modules.sink("bell", bell.clone()).unwrap();
+    let node = site.start(0, modules).await.unwrap();
+    let alarm = node.agents.get::<Alarm>("default", "a").unwrap();
+    let names = Vec::from_iter((0..3_000).map(|n| format!("{n:04}")));
+    alarm.set(names.join(" "), 1_000).await.unwrap();
+    eventually("health names the agent", 1, async || node.agents.failed_timeouts().len()).await;
+    // The first 1,024 timers have filled the outbox.
+    let overdue = alarm.overdue().await.unwrap();
+    assert!(overdue > 1_500, "only {overdue} timers were not postponed");
+    *bell.0.lock().unwrap() = Some(Vec::new());
+    let rung = || bell.0.lock().unwrap().clone().unwrap();
+    eventually("all notes arrive", names.len(), async || rung().len()).await;
+    let mut rung = Vec::from_iter(rung().into_iter().map(|note| String::from_utf8(note).unwrap()));
+    rung.sort();
+    assert_eq!(rung, names);
+    node.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -164,8 +164,8 @@ fn store_rows<A: Agent>(
     result.map_err(failed)?;
     if rows.bytes() > before.max(A::MAX_COLLECTION_BYTES) {
         return Err(failed(format!(
-            "the agent's collections would have {} bytes, and at most {} are allowed: remove old rows, or raise \
-             Agent::MAX_COLLECTION_BYTES",
+            "the agent's collections and timers would have {} bytes, and at most {} are allowed: remove old rows, or \
+             raise Agent::MAX_COLLECTION_BYTES",
             rows.bytes(),
             A::MAX_COLLECTION_BYTES
         )));

@@ -13,13 +13,17 @@ use crate::agent::{Agent, StateChange};
 use crate::caller::Caller;
 use crate::effects::EffectKind;
 use crate::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
-use crate::methods::named_timers::{NamedTimers, TIMERS};
+use crate::methods::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS};
 use crate::versions::conversions::read;
 use crate::versions::stored_state::{HandlerError, StoredState, failed};
 
 /// The due timers of an agent share one outcome, up to this size and this time. The others fire at the next tick.
 const MAX_SHARED_BYTES: usize = 512 << 10;
 const MAX_SHARED_TIME: Duration = Duration::from_millis(200);
+
+/// After this many failures, the other timers of the agent wait for the next tick. Postponing a timer writes rows, so
+/// a large backlog would otherwise fill the log while a sink is down.
+const MAX_FAILURES_PER_TICK: usize = 100;
 
 /// The maximum size of one timer's outcome. It leaves room in the log entry for other timers and agents.
 const MAX_TIMER_BYTES: usize = 7 << 20;
@@ -55,9 +59,11 @@ fn fire_timers(
     let (mut table, seed) = (inputs.context.table().cloned().unwrap_or_default(), inputs.context.table_seed());
     let (mut all, mut bytes, mut room) =
         (HandlerOutcome::unchanged(state), 0, outbox.map_or(MAX_EFFECT_BYTES, Outbox::room));
-    for (name, _) in inputs.timers().after(None).take_while(|(_, due)| *due <= now) {
+    let mut failure_count = 0;
+    for (name, _) in inputs.timers().after(None).take(MAX_READ_TIMERS).take_while(|(_, due)| *due <= now) {
         let current = Inputs { context: &inputs.context.with_table(&table, seed), ..inputs };
-        let mut one = fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), run)?;
+        let mut one =
+            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), run, &mut failure_count)?;
         let Some(changes) = one.rows.take() else { continue };
         let size = changes.bytes() + one.outgoing_bytes();
         if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
@@ -68,6 +74,7 @@ fn fire_timers(
         rows.write_to(&mut table, inputs.id.as_stored());
         all.append(one);
         if matches!(all.next, StateChange::Remove | StateChange::Erase)
+            || failure_count == MAX_FAILURES_PER_TICK
             || clock().saturating_sub(began) > MAX_SHARED_TIME
         {
             break;
@@ -78,12 +85,14 @@ fn fire_timers(
     Ok(HandlerOutcome { on_tick: inputs.timeout_at(timers.earliest()), rows, ..all })
 }
 
-/// Fires or postpones one timer. Changes nothing if an earlier timer has cancelled or moved it.
+/// Fires or postpones one timer. Changes nothing if an earlier timer has cancelled or moved it. Reports only the
+/// first failure of a tick, so that one agent cannot crowd the others out of the health report.
 fn fire(
     inputs: Inputs<'_>,
     (state, rows): (StoredState<'_>, &Rows),
     (name, room): (&str, usize),
     run: RunCommand,
+    failure_count: &mut usize,
 ) -> Result<HandlerOutcome, HandlerError> {
     let (inputs, now) = (Inputs { rows: Some(rows), ..inputs }, inputs.moment.log_time());
     let with_timers = |timers: NamedTimers| {
@@ -107,8 +116,10 @@ fn fire(
             | HandlerError::OutboxFull
             | HandlerError::Exists),
         ) => {
+            let is_first = *failure_count == 0;
+            *failure_count += 1;
             // A sink that is down may hold up many timers, and is logged already.
-            if error != HandlerError::OutboxFull {
+            if is_first && error != HandlerError::OutboxFull {
                 tracing::warn!(
                     id = inputs.id.as_stored(),
                     name,
@@ -116,7 +127,9 @@ fn fire(
                     "timer could not run; will retry"
                 );
             }
-            failures.inspect(|failures| failures.failed(&timer, now, format!("the timer {name:?}: {error}")));
+            if let Some(failures) = failures.filter(|_| is_first) {
+                failures.failed(&timer, now, format!("the timer {name:?}: {error}"));
+            }
             let postponed = with_timers(inputs.timers().postponed(name, now.saturating_add(TIMEOUT_RETRY_AFTER))?)?;
             Ok(with_rows((HandlerOutcome::unchanged(state), postponed)))
         }

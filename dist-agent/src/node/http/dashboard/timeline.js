@@ -5,8 +5,8 @@ import { differences, oneLine, plural, word } from "./numbers.js";
 import { button, card, code, expandable, known, note, sign } from "./parts.js";
 import { ctl, may, path, since, state } from "./state.js";
 
-/** The limits: changes per page, and fields per value. */
-const [PAGE, MAX_FIELDS] = [20, 20];
+/** The limits: changes per page, fields per value, and timers per change. */
+const [PAGE, MAX_FIELDS, MAX_TIMERS] = [20, 20, 20];
 
 const CAUSES = { command: "Command", timer: "Timer", expiry: "Expired", end: "Deleted", restore: "Restored", rewind: "Rewound" };
 
@@ -50,7 +50,10 @@ function entry(change) {
 			...change.rows.map((its) => row(its, change.missing.length > 0)),
 			change.more_rows > 0 && note(`and ${plural(change.more_rows, "more row")}`),
 		],
-		timers: change.timers.map((its) => altered(its.name || "timeout", date(its.before), date(its.after))),
+		timers: [
+			...change.timers.slice(0, MAX_TIMERS).map((its) => altered(its.name || "timeout", date(its.before), date(its.after))),
+			change.timers.length > MAX_TIMERS && note(`and ${plural(change.timers.length - MAX_TIMERS, "more timer")}`),
+		],
 		effects: change.effects.map((its) => h("div", h("span.note", `to ${its.target} `), expandable("span", json(its.content)))),
 	};
 	return h("li", { key: `${id}` }, [
