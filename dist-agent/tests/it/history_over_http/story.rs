@@ -1,11 +1,16 @@
 //! Tests repairs in a cluster of three processes.
 
 use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::{balance, changes, deposit, expect_ctl, mark, send_all, start};
-use crate::support::{Cluster, NodeProcess, START, until};
+use crate::support::{Cluster, NodeProcess, Process, START, program, until};
+
+/// A query of all agents has a low priority, so its total time depends on the other tests. But it must never stall.
+const MAX_QUERY_PAUSE: Duration = Duration::from_secs(20);
 
 /// Restarts one node after another with other code.
 fn deploy(cluster: &mut Cluster, code: &str) {
@@ -52,11 +57,13 @@ fn two_commands_repair_the_accounts_that_a_bad_deploy_has_damaged() {
             *expected.get_mut(&key).unwrap() += 1;
         }
     });
-    for line in expect_ctl(&client, "query-all q account balance --output json", 0, &[]).lines() {
-        let row: Value = serde_json::from_str(line).unwrap();
+    let line = format!("ctl --http {} query-all q account balance --output json", client.address);
+    let mut query = Process::spawn(program().args(line.split(' ')).stdout(Stdio::piped()));
+    for _ in 0..expected.len() {
+        let row: Value = serde_json::from_str(&query.next_line(MAX_QUERY_PAUSE)).unwrap();
         assert_eq!(expected.remove(row["key"].as_str().unwrap()), row["answer"].as_i64(), "{row}");
     }
-    assert_eq!(expected.len(), 0);
+    assert_eq!((query.wait(MAX_QUERY_PAUSE).code(), query.read_to_end().as_str(), expected.len()), (Some(0), "", 0));
     assert_eq!(expect_ctl(&client, "rows q account a0 bookings", 0, &[]), "0\t100\n");
 }
 
