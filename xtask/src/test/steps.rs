@@ -153,7 +153,7 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
             ],
         },
     },
-    // This step omits the check for known vulnerabilities, which runs before a release (`docs/reference/releasing.md`). That
+    // This step omits the check for known vulnerabilities, which runs before a release (`xtask/RELEASING.md`). That
     // check downloads a database that changes daily, so it needs the internet, and could fail on any commit.
     Step {
         name: "bans, licences and sources of dependencies",
