@@ -1,5 +1,5 @@
 //! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/metrics.md#transport
-//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#transport
+//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Security]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md
 #![doc = include_str!("../README.md")]
 

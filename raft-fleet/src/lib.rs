@@ -1,4 +1,4 @@
-//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#many-groups
+//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 //! [Formats]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
 #![doc = include_str!("../README.md")]

@@ -1,7 +1,7 @@
 //! [Shards]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#how-a-shard-splits
 //! [Policy]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#policy
 //! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md#keyspaces
-//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#keyspaces
+//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 #![doc = include_str!("../README.md")]
 

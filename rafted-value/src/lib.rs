@@ -1,6 +1,6 @@
 //! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/metrics.md#groups-and-the-log
-//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#one-raft-group
-//! [Snapshots]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md#snapshots
+//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
+//! [Stored data]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
 #![doc = include_str!("../README.md")]
 #![cfg_attr(
     not(feature = "quic"),

@@ -1,6 +1,6 @@
 //! [dist-agent]: https://github.com/dist-agent/dist-agent/blob/main/dist-agent/README.md#live-workers
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
-//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md#live-workers
+//! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [`raft_fleet::Fleet`]: https://docs.rs/raft-fleet/latest/raft_fleet/struct.Fleet.html
 //! [`StateStore`]: https://docs.rs/fleet-workers/latest/fleet_workers/saving/trait.StateStore.html
 #![doc = include_str!("../README.md")]
