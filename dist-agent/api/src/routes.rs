@@ -74,7 +74,8 @@ routes! {
     AGENT = GET "/v1/agents/{quota}/{module}/{key}", READ, agents::inspect(StoredAgentQuery, ()) -> StoredAgent;
     /// Reads a page of one collection of an agent, in the order of its keys. The module must show its state.
     ROWS = GET "/v1/agents/{quota}/{module}/{key}/collections/{name}", READ, agents::rows(RowPageQuery, ()) -> RowPage;
-    /// Ends an agent: deletes its state, timeout, pending effects and dead letters. A missing agent gives 404.
+    /// Ends an agent: deletes its state, rows, timers, messages, pending effects and dead letters. A missing agent
+    /// gives 404.
     END_AGENT = DELETE "/v1/agents/{quota}/{module}/{key}", WRITE, agents::end((), ()) -> (),
         headers: &[IdempotencyKey, Keep], statuses: &[204];
     /// Lists the agents of all quotas. A page may be empty although more pages follow.

@@ -39,7 +39,7 @@ pub struct CtlArgs {
     )]
     pub(crate) http: Vec<String>,
     /// How long to retry while the nodes cannot serve a request, such as 500ms, 30s or 2m. This applies to requests
-    /// that access an agent or a key, and to each part of a restore
+    /// that access an agent or a key, and to each request of a restore, rewind or purge
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration, global = true)]
     pub(crate) timeout: Duration,
     /// The output format
@@ -69,8 +69,8 @@ pub(crate) enum Language {
 
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(crate) enum CtlCommand {
-    /// Shows whether the cluster serves requests, and whether it is safe to stop a node now. Also lists problems, and
-    /// how to fix them
+    /// Shows whether the cluster serves requests, how many nodes may fail, and whether it is safe to stop a node now.
+    /// Also lists problems, and how to fix them
     #[command(alias = "stat")]
     Status,
     /// Lists the busiest modules (agent types) of the last minute, and the busiest keys of the last few seconds
@@ -81,7 +81,8 @@ pub(crate) enum CtlCommand {
     Nodes,
     /// Lists the Raft groups and their leaders
     Groups,
-    /// Sends a command to an agent, and prints the reply. The command runs once, even if it is retried
+    /// Sends a command to an agent, and prints the reply. The command runs once, even if it is retried. If the agent
+    /// refuses it, prints `refused:` and the error's JSON, and exits with 1
     Command {
         #[command(flatten)]
         agent: AgentArgs,
@@ -102,7 +103,8 @@ pub(crate) enum CtlCommand {
     QueryAll(QueryAllArgs),
     /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it
     Watch(AgentArgs),
-    /// Prints each message that an agent sends to its listeners. Runs until you interrupt it
+    /// Prints each message that an agent sends to its listeners. Continues after a lost connection, and runs until you
+    /// interrupt it
     Listen(ListenArgs),
     /// Shows an agent's state, and lists its collections
     Show(AgentName),
@@ -125,7 +127,7 @@ pub(crate) enum CtlCommand {
     DeadLetters(DeadLetterArgs),
     /// Lists the effects that wait to be carried out, or gives one up
     Effects(EffectArgs),
-    /// Ends an agent: deletes its state, its timeout and its pending effects
+    /// Ends an agent: deletes its state, rows, timers, messages, pending effects and dead letters
     End {
         /// The quota (tenant) that the agent belongs to
         quota: String,
@@ -152,7 +154,7 @@ pub(crate) enum CtlCommand {
     },
     /// Removes deleted data from the files of all nodes now, and waits without a timeout. Fails if a node is down
     Purge,
-    /// Prints the value of a key
+    /// Prints the value of a key, as raw bytes
     Get {
         /// The name of the keyspace
         keyspace: String,
@@ -176,7 +178,8 @@ pub(crate) enum CtlCommand {
         #[command(flatten)]
         once: OnceArgs,
     },
-    /// Prints the keys that begin with a prefix, and then each write and removal. Runs until you interrupt it
+    /// Prints the keys that begin with a prefix, and then each write and removal. Runs until you interrupt it, or until
+    /// no node has answered for a minute
     WatchKeys {
         /// The name of the keyspace
         keyspace: String,
@@ -286,7 +289,8 @@ pub(crate) enum CtlCommand {
 /// The subcommands of `ctl upgrade`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Shows which nodes can be rolled back to the previous program, and for how long
+    /// Shows which nodes can be rolled back to the previous program, and for how long. Also lists the modules whose
+    /// versions differ between the nodes
     Status,
     /// Puts the upgrade on hold, so that it can still be rolled back. During the hold, the nodes write only data that
     /// the previous program can read. They refuse requests that use a new module, a new kind of command, or a new field

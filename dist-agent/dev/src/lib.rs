@@ -86,7 +86,7 @@ use self::session::{AtEndOfInput, Session};
 #[derive(Clone, Debug, Args)]
 #[non_exhaustive]
 pub struct Options {
-    /// Number of nodes, which are named n1, n2, …
+    /// Number of nodes, from 1 to 99. They are named n1, n2, …
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=nodes::MAX_NODES))]
     pub nodes: u64,
     /// Directory for data and logs; existing data is reused [default: a temporary directory, deleted on exit]

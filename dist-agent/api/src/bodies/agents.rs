@@ -97,6 +97,9 @@ answers! {
         /// If the state's JSON has more bytes than this, the answer has `state_missing` instead of `state`.
         max_state_bytes?: usize,
     }
+    /// `active` says whether the agent exists. If it does not, `group`, `leader` and `replicas` say where it would be.
+    /// `next_timeout` is when its timeout is due. `effects_waiting` counts its pending effects, and `dead_letters`
+    /// counts those that have failed permanently.
     StoredAgent {
         active: bool,
         state?: serde_json::Value,

@@ -9,8 +9,11 @@ answers! {
         /// Proceeds even if the node's data may be needed by groups that have lost their majority.
         #[schemars(default)] force: bool,
     }
-    /// With `stale`, the list may be outdated: the answering node is cut off, or the cluster has no majority.
+    /// With `stale`, the list may be outdated, and may omit nodes: the answering node is cut off, or the cluster has no
+    /// majority.
     NodeList { nodes: Vec<NodeRow>, stale: bool, next?: String }
+    /// A node is `unreachable` from about a second after a crash, and `dead` after ten minutes. `started_at` uses the
+    /// node's own clock. `replicas` counts the node's replicas. Only a draining node has `left` and `drain`.
     NodeRow {
         name: String,
         /// A hexadecimal number, because many JSON parsers cannot represent 64-bit integers.
@@ -34,8 +37,10 @@ answers! {
     }
     /// The progress of a draining node. `since` is when these numbers last changed.
     DrainRow { replicas: u64, leaderships: u64, since: String }
-    /// With `stale`, the list may be outdated.
+    /// With `stale`, the list may be outdated: the answering node is cut off, or the cluster has no majority.
     GroupList { groups: Vec<GroupRow>, stale: bool, next?: String }
+    /// `leader` is the node that most recently reported itself as leader. `replicas` names the nodes with voting
+    /// replicas. A `hibernating` group is idle, and sends no heartbeats.
     GroupRow {
         name: String, leader: Option<String>, term: u64, replicas: Vec<String>,
         /// The assigned nodes, with the intended leader first. The replicas may still be moving to these nodes.
@@ -45,15 +50,17 @@ answers! {
         #[schemars(extend("enum" = ["active", "hibernating", "leaderless"]))]
         state: String,
     }
+    /// `safe` says whether you may stop any one node now. If `fewest` is below 3, stopping a node can make a group
+    /// unavailable, even if `safe` is true.
     Redundancy {
         safe: bool, groups: usize,
-        /// The number of groups that lack a replica.
+        /// The number of groups with a replica that is missing, down or not up to date.
         lacking: usize,
         /// The first few missing replicas.
         first: Vec<MissingReplica>,
         /// The lowest replication factor of a group.
         fewest: Option<usize>,
-        /// How many more nodes may fail now.
+        /// How many more nodes may fail now, whichever they are.
         may_fail: Option<usize>,
         /// A group that tolerates only `may_fail` failures.
         weakest: Option<String>,
@@ -68,11 +75,11 @@ answers! {
         version: u32,
         /// The newest version that any node has.
         newest: u32,
-        /// The nodes that do not know the module.
+        /// The nodes that do not know the module. Until this list is empty, the module's commands are refused.
         lacking: Vec<String>,
         /// Whether a GET request for an agent returns its state.
         shows_state: bool,
-        /// The methods that HTTP clients may call, if the module is written with methods.
+        /// The methods that HTTP clients may call, if the module is built in, or is written with methods.
         methods?: Vec<MethodRow>,
     }
     MethodRow {
@@ -96,6 +103,7 @@ answers! {
     /// `unheard` names the nodes that did not answer. Their workers are not listed.
     Workers { workers: Vec<WorkerRow>, unheard: Vec<String>, next?: String }
     /// `type` is `group` or `registry`. A registry has `mode` and `nodes`, and a group has the other optional fields.
+    /// `workers` counts the live workers on `node`, and `waiting` counts messages.
     WorkerRow {
         name: String, r#type: String, kind: String, node: String, workers: usize, mode?: String, nodes?: Vec<String>,
         busy?: usize, waiting?: usize, restarts?: u64,

@@ -45,6 +45,7 @@ answers! {
     HistorySetting { module: String, keep: String, earliest: Option<String> }
     /// `earliest` is the earliest time for a rewind; null if the history is switched off.
     HistoryPage { changes: Vec<ChangeRow>, next: Option<String>, earliest: Option<String> }
+    /// One change of an agent. `caller` describes the sender of the command.
     #[schemars(rename = "Change")]
     ChangeRow {
         /// Later changes have higher ids.
@@ -122,6 +123,6 @@ pub enum RewindOutcome {
     Unchanged,
     /// The agent was skipped, because it has changed since the plan.
     Changed,
-    /// The agent was skipped, because it has sent or received effects since the time.
+    /// The agent was skipped, because it has sent or received effects since the time. `despite_effects` overrides this.
     HasEffects,
 }

@@ -29,7 +29,7 @@ answers! {
     /// The data of the events `put`, `removed` and `ready`.
     KeyEvent { key?: String, etag?: String }
     KeyspaceList { keyspaces: Vec<KeyspaceRow>, next?: String }
-    /// `state` is `creating` or `serving`.
+    /// `state` is `creating` or `serving`. `moves` counts the hash ranges that are moving between shards.
     KeyspaceRow { policy: Policy, name: String, r#type: String, state: String, shards: u32, moves: u32 }
     ShardList { shards: Vec<ShardRow>, next?: String }
     /// A shard with the hashes from `lower` to `upper`. Its numbers are null while it has no leader.
@@ -43,7 +43,8 @@ answers! {
     }
     /// `missing` names the nodes that did not answer within a second.
     AllShards { shards: Vec<ShardOfAll>, missing: Vec<String>, next?: String }
-    /// A shard with the hashes from `lower` to `upper`. Its numbers are null if its leader did not answer.
+    /// A shard with the hashes from `lower` to `upper`, both included. `load_per_second` counts recent commands and
+    /// queries. If the leader does not answer within a second, `phase` is `unknown`, and the numbers are null.
     ShardOfAll {
         keyspace: String, group: String, lower: u32, upper: u32, leader: Option<String>,
         #[schemars(extend("enum" = PHASES))] phase: String,

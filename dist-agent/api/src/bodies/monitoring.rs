@@ -33,12 +33,17 @@ answers! {
         /// A command that helps to solve the problem.
         command: Option<String>,
     }
+    /// One sample per node every `step_ms`, which is 2 s. If one node stops answering, you get no new samples from any
+    /// node for up to 6 s. After that, the answers omit the silent node until it is back.
     Stats { nodes: Vec<NodeSamples>, step_ms: u64, bounds_ms: Vec<f64>, next: u64, missing: Vec<String> }
     NodeSamples { node: String, samples: Vec<Sample> }
-    /// A node's activity since the previous sample, and its current resource usage. Sizes are in bytes.
+    /// A node's activity since the previous sample, and its current resource usage. Sizes are in bytes, and unknown
+    /// values are null. `log_bytes` counts the bytes written to the log, and `sync_p99_ms` is the p99 latency of its
+    /// syncs. If a sample is missing or late, its counts are added to the next sample.
     #[derive(PartialEq)]
     Sample {
-        /// When the sample was taken, in units of `step_ms` since 1970. Between nodes, it counts from the node's start.
+        /// When the sample was taken, in units of `step_ms` since 1970, by the answering node's clock. Between nodes,
+        /// it counts from the node's start.
         at: u64,
         /// The requests by module. Modules without requests are left out.
         types: BTreeMap<String, TypeSample>,
@@ -55,17 +60,21 @@ answers! {
         /// How many blocks were read from these files.
         cache_misses?: u64,
     }
+    /// A request is counted on completion, by the node that first received it. Clients that use the Rust library count
+    /// their own requests, and report the counts to a node.
     #[derive(PartialEq)]
     TypeSample {
         commands: u64, queries: u64,
         /// The number of commands that other agents sent.
         effects: u64,
-        /// The number of failed requests for each error code.
+        /// The number of failed requests for each error code, as in the metric `dist_agent_requests_total`.
         errors: BTreeMap<String, u64>,
         /// `buckets[i]` counts the requests with `bounds_ms[i-1] < latency <= bounds_ms[i]`. The last has no bound.
         buckets: Vec<u64>,
     }
-    /// `per_second` counts the requests to all keys.
+    /// Up to 20 of the busiest keys of the last few seconds, the busiest first. `per_second` counts the requests to all
+    /// keys. All numbers are estimates. Nodes measure the load of small hash ranges, not of single keys. So a key is
+    /// listed only if it causes most of the load in its range.
     Hot { keys: Vec<HotKey>, per_second: f64, missing: Vec<String> }
     /// The `key` of an agent is `QUOTA/MODULE/KEY`. `share` is this key's fraction of all requests.
     HotKey { keyspace: String, key: String, share: f64, per_second: f64, group: String, leader: String }

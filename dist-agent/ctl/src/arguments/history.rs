@@ -61,7 +61,8 @@ pub(crate) struct RewindArgs {
     /// this can create or destroy money
     #[arg(long)]
     pub(crate) despite_effects: bool,
-    /// Carry out the plan without asking
+    /// Carry out the plan without asking. Scripts and the console of `dev` need this flag; without it, they get the
+    /// exit code 2
     #[arg(long)]
     pub(crate) yes: bool,
     /// Print the plan, and change nothing
