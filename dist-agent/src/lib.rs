@@ -104,9 +104,8 @@ pub use rafted_value;
 #[doc(hidden)]
 pub use serde;
 
-/// Runs the examples in the repository's README and in the manual as doctests.
+/// Runs the examples in the manual as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/build/agents.md")]
 #[doc = include_str!("../../docs/build/collections.md")]
 #[doc = include_str!("../../docs/build/versions.md")]
@@ -117,6 +116,7 @@ struct RepositoryPages;
 
 /// Runs the examples that need the feature `node` as doctests.
 #[cfg(all(doctest, feature = "node"))]
+#[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/build/own-server.md")]
 #[doc = include_str!("../../docs/start.md")]
 struct NodePages;
