@@ -12,7 +12,7 @@ const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_activations_total", "agents created by commands sent through this node"),
     (
         "dist_agent_handlers_on_replicas_total",
-        "handler calls that ran on all replicas, not only on the leader; such handlers must be pure (docs/operate/upgrades.md)",
+        "handler calls that ran on all replicas, not only on the leader; such handlers must be pure (docs/reference/trait.md)",
     ),
     ("dist_agent_stuck_effects", "agents with effects undeliverable for 30 s, in the shards that this node leads"),
     ("dist_agent_dead_letters_total", "effects that have failed permanently, counted on the node that tried them"),
