@@ -71,3 +71,6 @@ pub const LASTING_KEYS_FORMS: u32 = 4;
 #[cfg(test)]
 #[cfg(feature = "node")]
 mod tests;
+#[cfg(test)]
+#[cfg(feature = "node")]
+mod fourth_tests;

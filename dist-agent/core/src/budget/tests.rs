@@ -246,11 +246,18 @@ fn the_stored_format_stays_as_it_is() {
     budget_with(&agents, &[("a", Limit::fixed_window(1, MINUTE))]);
     assert!(encode_version(1, &budget.state().unwrap()).is_some(), "a lowered limit must allow a rollback");
     let plan = Limit::resetting(1, Resets::Monthly).anchored_at(UNIX_EPOCH + 20_000 * DAY).for_plan();
-    budget_with(&agents, &[("c", plan.forget_after(DAY).notifying_on_refusal("mail", [80]))]);
+    let plan = plan.forget_after(DAY).notifying_on_refusal("mail", [80]);
+    budget_with(&agents, &[("c", plan.clone())]);
     budget.command(take(&[("c", 2)])).unwrap();
     let state = budget.state().unwrap();
     assert_eq!(encode_version(1, &state), None);
-    expect_test::expect_file!["tests/stored_2.txt"].assert_eq(&hex(&encode_to_vec(&state).unwrap()));
+    let second = encode_to_vec(&state).unwrap();
+    assert_eq!(hex(&second), include_str!("tests/stored_2.txt"), "the bytes that commit 579527fe has stored");
+    assert_eq!(decode_version::<WideBudget>(2, &second).ok(), Some(state));
+    let command = take_from("c", &plan, 2);
+    let logged = encode_to_vec(&command).unwrap();
+    assert_eq!(hex(&logged), include_str!("tests/logged_2.txt"));
+    assert_eq!(decode_version::<BudgetCommand>(2, &logged).ok(), Some(command));
 }
 
 /// A command that fits version 1 is sent in that version until the upgrade is released. The others are refused.

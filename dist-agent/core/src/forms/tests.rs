@@ -8,21 +8,46 @@
 
 use std::vec::IntoIter;
 
-use raft_kv::{Keyspaces, Shard};
-use rafted_value::{Forms, PieceReader, PieceWriter, Value, decode, encode};
+use raft_kv::{Keyspaces, Shard, ShardReply};
+use rafted_value::{Forms, PieceReader, PieceWriter, Value, Wire, decode, encode};
 
-use crate::agent::message::AgentCell;
+use crate::agent::message::{AgentCell, AgentReply};
 use crate::agents::cell_version;
 use crate::blob::Blob;
 use crate::node_support::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
 use crate::quotas::state::QuotaGroup;
 
 /// Pairs of a data format version ("forms") and samples that were stored in that version.
-const STORED: [(u32, &str); 3] = [
+const STORED: [(u32, &str); 4] = [
     (Forms::FIRST, include_str!("first_forms.txt")),
     (2, include_str!("second_forms.txt")),
     (3, include_str!("third_forms.txt")),
+    (4, include_str!("fourth_forms.txt")),
 ];
+
+/// One line of a file in [`STORED`].
+pub(super) struct Sample {
+    pub(super) forms: u32,
+    pub(super) what: &'static str,
+    pub(super) kind: &'static str,
+    pub(super) version: u32,
+    pub(super) pieces: Vec<Vec<u8>>,
+}
+
+pub(super) fn samples() -> impl Iterator<Item = Sample> {
+    let byte = |hex: &[u8]| u8::from_str_radix(str::from_utf8(hex).unwrap(), 16).unwrap();
+    let lines = STORED.iter().flat_map(|(forms, lines)| lines.lines().skip(1).map(move |line| (*forms, line)));
+    lines.map(move |(forms, line)| {
+        let mut words = line.split(' ');
+        let [what, kind, version] = [(); 3].map(|()| words.next().unwrap());
+        let pieces = words.map(|hex| hex.as_bytes().chunks(2).map(byte).collect()).collect();
+        Sample { forms, what, kind, version: version.parse().unwrap(), pieces }
+    })
+}
+
+fn value_again<T: Wire>(bytes: &[u8]) -> Vec<Vec<u8>> {
+    vec![encode(&decode::<T>(bytes).unwrap()).unwrap().to_vec()]
+}
 
 /// Decodes a stored snapshot or command, and encodes it again.
 fn again<V: Value>(forms: u32, kind: &str, version: u32, mut pieces: IntoIter<Vec<u8>>) -> Vec<Vec<u8>> {
@@ -43,36 +68,38 @@ fn again<V: Value>(forms: u32, kind: &str, version: u32, mut pieces: IntoIter<Ve
     again
 }
 
+pub(super) fn blocks(file: &[u8]) -> impl Iterator<Item = Block> {
+    let mut rest = &file[HEAD_BYTES..];
+    std::iter::from_fn(move || {
+        let length = BLOCK_HEAD_BYTES + block_bytes(*rest.first_chunk()?).unwrap();
+        Some(Block::from_bytes(rest.split_off(..length).unwrap()).unwrap())
+    })
+}
+
 /// Decodes a backup, and encodes it again.
 fn backup_again(file: &[u8]) -> Vec<u8> {
-    let (mut rest, mut again) = (&file[HEAD_BYTES..], head());
-    while let Some(head) = rest.first_chunk::<BLOCK_HEAD_BYTES>() {
-        let (bytes, behind) = rest.split_at(BLOCK_HEAD_BYTES + block_bytes(*head).unwrap());
-        let mut block = Block::from_bytes(bytes).unwrap();
+    let mut again = head();
+    for mut block in blocks(file) {
         if let Block::Agents { version, agents } = &mut block {
-            assert_eq!(*version, cell_version(agents), "the first release must be able to read new backups");
+            assert_eq!(*version, cell_version(agents), "the release must be able to read new backups");
             for (_, cell) in agents {
                 *cell = AgentCell::from_saved(cell).unwrap().to_saved().unwrap();
             }
         }
         again.extend(block.to_bytes());
-        rest = behind;
     }
     again
 }
 
 #[test]
 fn with_the_forms_of_a_release_its_bytes_are_written() {
-    let byte = |hex: &[u8]| u8::from_str_radix(str::from_utf8(hex).unwrap(), 16).unwrap();
-    let bytes = |hex: &str| hex.as_bytes().chunks(2).map(byte).collect::<Vec<u8>>();
-    let stored = STORED.iter().flat_map(|(forms, lines)| lines.lines().skip(1).map(move |line| (*forms, line)));
-    for (forms, line) in stored {
-        let mut words = line.split(' ');
-        let [what, kind, version] = [(); 3].map(|()| words.next().unwrap());
-        let (version, pieces) = (version.parse().unwrap(), words.map(bytes).collect::<Vec<_>>());
+    for Sample { forms, what, kind, version, pieces } in samples() {
         let stored = pieces.clone().into_iter();
         let again = match what {
-            "agents" => again::<Shard<AgentCell>>(forms, kind, version, stored),
+            "agents" if kind == "reply" => value_again::<ShardReply<AgentReply>>(&pieces[0]),
+            "cell" => value_again::<AgentCell>(&pieces[0]),
+            "block" => vec![Block::from_bytes(&pieces[0]).unwrap().to_bytes()],
+            "agents" | "parked" => again::<Shard<AgentCell>>(forms, kind, version, stored),
             "keys" => again::<Shard<Blob>>(forms, kind, version, stored),
             "keyspaces" => again::<Keyspaces>(forms, kind, version, stored),
             "quotas" => again::<QuotaGroup>(forms, kind, version, stored),
