@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::task::{JoinError, spawn_blocking};
+use rafted_value::spawn_blocking;
+use tokio::task::JoinError;
 
 /// Runs blocking work on a separate thread, and returns its result. An example of such work is
 /// [`LedShard::read`](crate::LedShard::read), which waits while the shard runs a command.

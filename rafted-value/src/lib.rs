@@ -151,6 +151,7 @@ pub use crate::{
     replica::scrub::{ScrubDelay, Scrubber},
     replica::{IdleState, ReplicaSpec, StatusChanges, UntypedReplica, answer_fingerprint, wrong_replica},
     rpc::{ClusterTag, Envelope, peek},
+    runtime::threads::spawn_blocking,
     sessions::client_session::ClientSession,
     sessions::command_envelope::{CommandId, SessionId},
     sessions::encoding::{
@@ -169,7 +170,7 @@ pub use crate::{
 };
 #[doc(hidden)]
 #[cfg(any(test, feature = "test-store"))]
-pub use crate::{clock::TokioClock, disk::faulty::FaultyDisk};
+pub use crate::{clock::TokioClock, disk::faulty::FaultyDisk, testing::early_flush::plant_early_flush};
 
 // Test harnesses for other crates, such as `raft-kv`. They are used to test implementations of `Decider`, and to test
 // `Value` types whose keys can move from one group to another.

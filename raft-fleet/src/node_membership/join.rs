@@ -102,7 +102,7 @@ async fn bind(node: &Node, cluster: ClusterKey) -> Result<(), NodeFailure> {
     let tag = ClusterTag { id, generation };
     if node.replicas.cluster() != Some(tag) {
         let store = node.store.clone();
-        let stored = tokio::task::spawn_blocking(move || store.set_cluster(tag)).await;
+        let stored = rafted_value::spawn_blocking(move || store.set_cluster(tag)).await;
         stored.map_err(NodeFailure::storage)?.map_err(NodeFailure::storage)?;
         node.endpoint.set_cluster(ClusterId { id, generation });
         node.replicas.set_cluster(tag);

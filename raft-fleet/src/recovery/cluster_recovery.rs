@@ -267,7 +267,7 @@ impl StoppedNode {
         self.state_file.update(move |stored| stored.bootstrap = Bootstrap::Member { cluster: next }).await?;
         let store = self.store.clone();
         let failed = |reason: String| OfflineError::Failed { node: self.node.clone(), reason };
-        let stored = tokio::task::spawn_blocking(move || store.set_cluster(tag)).await;
+        let stored = rafted_value::spawn_blocking(move || store.set_cluster(tag)).await;
         stored.map_err(|error| failed(error.to_string()))??;
         Ok(recovered)
     }

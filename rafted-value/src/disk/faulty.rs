@@ -48,6 +48,8 @@ struct DiskState {
     /// The number of operations so far: writes, syncs, and creating, renaming or removing a file.
     operations: u64,
     fault: Option<(u64, Fault)>,
+    /// The arguments of [`FaultyDisk::cut_power_in`], until a file is created in that folder.
+    aim: Option<(&'static str, u64)>,
     crashed: bool,
     syncs: u64,
     delay: Duration,
@@ -102,6 +104,19 @@ impl FaultyDisk {
     /// Cuts the power during a later operation. This many operations succeed first.
     pub fn cut_power_after(&self, operations: u64) {
         self.fail_at(self.operations() + operations, Fault::Crash);
+    }
+
+    /// Like [`FaultyDisk::cut_power_after`], but counts from the next file that is created in a folder of this name.
+    #[doc(hidden)]
+    pub fn cut_power_in(&self, folder: &'static str, operations: u64) {
+        self.inner.lock().aim = Some((folder, operations));
+    }
+
+    /// Returns the path and the content of each file.
+    #[doc(hidden)]
+    pub fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
+        let inner = self.inner.lock();
+        inner.names.iter().map(|(path, &node)| (path.clone(), inner.nodes[node].content.clone())).collect()
     }
 
     /// Delays each batch of the log in virtual time. A change also applies to a batch that is already waiting.
@@ -402,6 +417,10 @@ impl Disk for FaultyDisk {
         let mut inner = self.inner.lock();
         inner.opening()?;
         inner.failing_operation()?;
+        let is_aimed = |(folder, _): &mut (&str, u64)| path.parent().is_some_and(|dir| dir.ends_with(folder));
+        if let Some((_, operations)) = inner.aim.take_if(is_aimed) {
+            inner.fault = Some((inner.operations + operations, Fault::Crash));
+        }
         let node = inner.nodes.len();
         inner.nodes.push(Inode::default());
         inner.names.insert(path.to_owned(), node);

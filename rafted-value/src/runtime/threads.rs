@@ -31,6 +31,23 @@ const MAX_SIMULATED_WAIT: Duration = Duration::from_millis(4);
 #[cfg(any(test, feature = "test-store"))]
 const WORK_PER_WAIT: u32 = 4;
 
+#[cfg(any(test, feature = "test-store"))]
+thread_local! {
+    /// The threads of the last simulated store that this thread has opened.
+    pub(crate) static SIMULATED: std::cell::RefCell<Option<Threads>> = const { std::cell::RefCell::new(None) };
+}
+
+/// Starts work on one of the current runtime's blocking threads. In a simulation, the work runs as a task instead,
+/// because a real thread would end at a different moment in each run.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
+    #[cfg(any(test, feature = "test-store"))]
+    if let Some(threads) = SIMULATED.with_borrow(Clone::clone) {
+        return threads.spawn_boxed(work);
+    }
+    tokio::task::spawn_blocking(work)
+}
+
 impl Threads {
     /// The threads of a test's own runtime. No thread stays on standby, because that would stop the
     /// runtime's virtual time.

@@ -8,7 +8,7 @@ use super::{Store, StoreConfig, StoreEnvironment};
 use crate::clock::{Clock, TokioClock};
 use crate::disk::{Disk, RealDisk};
 use crate::error::StoreError;
-use crate::runtime::threads::Threads;
+use crate::runtime::threads::{SIMULATED, Threads};
 use crate::storage::node_file::NodeFile;
 #[cfg(test)]
 use crate::storage::wal::Appender;
@@ -16,8 +16,10 @@ use crate::storage::wal::{Wal, WalConfig};
 use crate::storage::{engine, tables};
 
 impl StoreEnvironment {
-    fn simulated(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, threads: Threads::Simulated { are_free: false }, apply_threads: None, engine: None }
+    fn simulated(clock: Arc<dyn Clock>, are_free: bool) -> Self {
+        let threads = Threads::Simulated { are_free };
+        SIMULATED.set(Some(threads.clone()));
+        Self { clock, threads, apply_threads: None, engine: None }
     }
 }
 
@@ -32,7 +34,7 @@ impl Store {
 
     /// Creates a store like [`Store::memory_simulated`], with a clock that the test can set.
     pub fn memory_simulated_with_clock(name: &str, clock: TokioClock) -> Self {
-        let environment = StoreEnvironment::simulated(Arc::new(clock));
+        let environment = StoreEnvironment::simulated(Arc::new(clock), false);
         Self::assemble(environment, name.to_owned(), NodeFile::of_memory(name), Wal::memory(), None)
     }
 
@@ -49,11 +51,11 @@ impl Store {
         config: StoreConfig,
         clock: TokioClock,
     ) -> Result<Self, StoreError> {
-        let threads = Threads::Simulated { are_free: config.has_free_threads };
         let disk = config.disk.clone().map_or::<Arc<dyn Disk>, _>(Arc::new(RealDisk), |disk| Arc::new(disk));
         let engine = || (engine::simulated(disk.clone(), dir.as_ref().join(tables::FOLDER)), config.shares());
         let engine = config.memory_bytes.is_some().then(engine);
-        let environment = StoreEnvironment { threads, engine, ..StoreEnvironment::simulated(Arc::new(clock)) };
+        let environment =
+            StoreEnvironment { engine, ..StoreEnvironment::simulated(Arc::new(clock), config.has_free_threads) };
         Self::open_simulated_in(environment, disk, dir.as_ref(), name, config.into_log())
     }
 
@@ -66,7 +68,7 @@ impl Store {
         config: WalConfig,
         clock: impl Clock,
     ) -> Result<Self, StoreError> {
-        Self::open_simulated_in(StoreEnvironment::simulated(Arc::new(clock)), disk, dir, name, config)
+        Self::open_simulated_in(StoreEnvironment::simulated(Arc::new(clock), false), disk, dir, name, config)
     }
 
     fn open_simulated_in(
@@ -90,7 +92,7 @@ impl Store {
         clock: Arc<dyn Clock>,
         config: WalConfig,
     ) -> Result<(Self, Appender), StoreError> {
-        let environment = StoreEnvironment::simulated(clock);
+        let environment = StoreEnvironment::simulated(clock, false);
         let mut appender = None;
         let store = Self::open_in(environment, disk, dir.to_owned(), name.to_owned(), |disk, dir| {
             let (wal, stepped) = Wal::open_stepped(disk, dir, config)?;
