@@ -72,7 +72,6 @@ mod rehearsing;
 mod replacing;
 mod resizing_over_http;
 mod settings_by_file;
-mod simulation;
 mod slow_agents;
 mod slow_sinks;
 #[cfg(unix)]

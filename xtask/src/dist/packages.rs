@@ -35,8 +35,16 @@ pub(super) fn pack() -> Result<Vec<PathBuf>> {
     let sources = sources()?;
     let packed = directory().join("package");
     remove(&packed)?;
-    let arguments =
-        ["package", "--workspace", "--exclude=xtask", "--exclude=testkit", "--no-verify", "--allow-dirty", "--quiet"];
+    let arguments = [
+        "package",
+        "--workspace",
+        "--exclude=xtask",
+        "--exclude=simulation",
+        "--exclude=testkit",
+        "--no-verify",
+        "--allow-dirty",
+        "--quiet",
+    ];
     run(workspace::cargo(&arguments).env("CARGO_TARGET_DIR", directory()).current_dir(&sources))?;
     let mut packages = Vec::new();
     for entry in fs::read_dir(&packed).with_context(|| format!("cannot read {}", packed.display()))? {
@@ -50,10 +58,7 @@ pub(super) fn pack() -> Result<Vec<PathBuf>> {
     for path in &packages {
         println!("{:>5} kB  {}", path.metadata()?.len() / 1_000, path.display());
     }
-    println!(
-        "to publish them, in {}: cargo publish --workspace --exclude xtask --exclude testkit --allow-dirty",
-        sources.display()
-    );
+    println!("to publish them, in {}: cargo publish --workspace --allow-dirty", sources.display());
     Ok(packages)
 }
 

@@ -1,131 +1,161 @@
-//! A seeded schedule of faults for a simulated [`World`]. In each round, a network fault overlaps with a disk fault.
-//! The two faults may hit different nodes, so a group can lose its majority for a while.
+//! A seeded schedule of faults for a simulated [`World`]. In each round, up to three faults overlap. They may hit
+//! different nodes, so a group can lose its majority for a while.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use raft_fleet::batched_comm::test_net::Link;
-use raft_fleet::rafted_value::{FaultyDisk, Store, StoreConfig};
-use tokio::time::sleep;
+use raft_fleet::rafted_value::FaultyDisk;
+use tokio::time::{Instant, sleep};
 
-use crate::fleet::{DELAY, World, address, eventually};
+use crate::fleet::{DELAY, World, address};
+use crate::machines::Machines;
 use crate::random::Random;
 
-/// Each kind of fault occurs within this many rounds.
-pub const ROUNDS_PER_CYCLE: usize = DISK_FAULTS.len();
+/// The maximum number of faults in a round.
+const MAX_OVERLAP: usize = 3;
 
-const NETWORK_FAULTS: [Fault; 3] = [Fault::Partition, Fault::OneWayCut, Fault::LossAndDelay];
-const DISK_FAULTS: [Fault; 5] = [Fault::TornWrite, Fault::Blackout, Fault::FullDisk, Fault::SlowDisk, Fault::HungDisk];
-/// The size of a log file. It is small, so that files get reused. A record may fill at most half a file.
-const SEGMENT_BYTES: u64 = 192 * 1024;
-/// A node refuses commands if its log cannot preallocate this many files.
-const RESERVE_SEGMENTS: u64 = 2;
+/// How long a [`Fault::TornWrite`] waits for the disk operation that it aims at.
+const MAX_AIMING: Duration = Duration::from_secs(6);
 
-#[derive(Debug, Clone, Copy)]
-enum Fault {
+/// A kind of fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// One node reaches no other node. Clients still reach it.
     Partition,
+    /// One link is cut in one direction.
     OneWayCut,
+    /// All links lose, delay and duplicate datagrams.
     LossAndDelay,
-    /// One node loses power during a disk operation.
+    /// One node is frozen, as by a signal or by its hypervisor.
+    Pause,
+    /// The wall clock of one node is wrong by up to a minute.
+    WrongClock,
+    /// One node loses power during a disk operation on its log, a snapshot or a table.
     TornWrite,
     /// All nodes lose power at the same instant.
     Blackout,
+    /// No file of one node can grow.
     FullDisk,
+    /// Each write to one node's log takes up to 300 ms.
     SlowDisk,
+    /// No write to one node's log ends.
     HungDisk,
 }
 
-/// The faults of one run. They are printed as they happen.
+impl Fault {
+    /// All kinds.
+    pub const ALL: [Self; 10] = {
+        use Fault::*;
+        [Partition, OneWayCut, LossAndDelay, Pause, WrongClock, TornWrite, Blackout, FullDisk, SlowDisk, HungDisk]
+    };
+}
+
+/// The disks of the nodes, and the means to inject faults.
 pub struct Faults<'a> {
     world: &'a World,
-    random: Random,
-    disks: Vec<FaultyDisk>,
-    /// The disk faults and the network faults that must occur before any of them is repeated.
-    remaining: [Vec<Fault>; 2],
+    machines: &'a Machines,
+    disks: RefCell<Vec<FaultyDisk>>,
+}
+
+/// The test's side of a round.
+pub trait Nodes {
+    /// Records that a fault has begun.
+    fn note(&self, event: String);
+    /// Forgets the handles of a node that is losing power.
+    fn forget(&self, node: usize);
+    /// Starts a node on its machine, with [`Faults::disk`], unless it is running.
+    fn start(&self, node: usize);
 }
 
 impl<'a> Faults<'a> {
-    /// Gives all nodes simulated disks. The world must be [on disk](World::on_disk), and have no running nodes.
-    pub fn new(world: &'a World, seed: u64) -> Self {
-        let disks = (0..world.count()).map(|node| install(world, node, FaultyDisk::default())).collect();
-        Self { world, random: Random(seed), disks, remaining: Default::default() }
+    /// Gives each node an empty simulated disk.
+    pub fn new(world: &'a World, machines: &'a Machines) -> Self {
+        Self { world, machines, disks: RefCell::new((0..world.count()).map(|_| FaultyDisk::default()).collect()) }
     }
 
-    /// Injects the faults of one round, and ends them after some seconds. Returns the nodes that have lost power. These
-    /// nodes are cut off from their sockets and disks, and the caller must stop them and start them again. `stores`
-    /// has the store of each node. The test must keep writing, so that the faults take effect.
-    pub fn round(&mut self, stores: Vec<Store>) -> LocalBoxFuture<'_, Vec<usize>> {
+    /// Returns a node's disk. It is replaced whenever the node loses power.
+    pub fn disk(&self, node: usize) -> FaultyDisk {
+        self.disks.borrow()[node].clone()
+    }
+
+    /// Injects some of these faults, each for some seconds. On return, all have ended, and all nodes are starting or
+    /// running. The test must keep writing, so that the faults take effect.
+    pub fn round<'b>(
+        &'b self,
+        kinds: &'b [Fault],
+        random: &mut Random,
+        nodes: &'b dyn Nodes,
+    ) -> LocalBoxFuture<'b, ()> {
+        let seeds: Vec<u64> = (0..=random.below(MAX_OVERLAP)).map(|_| random.number()).collect();
         Box::pin(async move {
-            let mut down = Vec::new();
-            for (kind, all) in [&DISK_FAULTS[..], &NETWORK_FAULTS].into_iter().enumerate() {
-                let remaining = &mut self.remaining[kind];
-                if remaining.is_empty() {
-                    remaining.extend(all);
-                }
-                let fault = remaining.swap_remove(self.random.below(remaining.len()));
-                sleep(self.random.ms(0..500)).await;
-                down.extend(self.inject(fault, &stores).await);
-            }
-            sleep(self.random.ms(1_000..3_000)).await;
-            self.world.net().heal_all();
-            self.world.net().set_default_link(Link::with_delay(DELAY..DELAY));
-            for disk in &self.disks {
-                disk.set_capacity(None);
-                disk.set_delay(Duration::ZERO);
-            }
-            down
+            join_all(seeds.into_iter().map(|seed| self.inject(kinds, Random(seed), nodes))).await;
         })
     }
 
-    /// Starts a fault, and returns the nodes that have lost power.
-    async fn inject(&mut self, fault: Fault, stores: &[Store]) -> Vec<usize> {
+    async fn inject(&self, kinds: &[Fault], mut random: Random, nodes: &dyn Nodes) {
+        let Some(&fault) = random.pick(kinds) else { return };
+        sleep(random.ms(0..1_500)).await;
         let (net, count) = (self.world.net(), self.world.count());
-        let node = self.random.below(count);
-        let disk = self.disks[node].clone();
-        match fault {
-            Fault::LossAndDelay | Fault::Blackout | Fault::FullDisk => println!("{fault:?}"),
-            _ => println!("{fault:?} at {}", self.world.name(node)),
-        }
+        let node = random.below(count);
+        // Short faults end before a node suspects anything. A disk counts as hung only after several seconds.
+        let longest = [400, 3_000, 3_000, 8_000][random.below(4)];
+        let (disk, duration) = (self.disk(node), random.ms(50..longest));
+        nodes.note(format!("{fault:?} at {} for {duration:?}", self.world.name(node)));
+        let other = (node + 1 + random.below(count - 1)) % count;
         match fault {
             Fault::Partition => self.world.isolate(node),
-            Fault::OneWayCut => net.cut_one_way(address(node), address((node + 1) % count)),
+            Fault::OneWayCut => net.cut_one_way(address(node), address(other)),
             Fault::LossAndDelay => {
                 net.set_default_link(Link::with_delay(DELAY..DELAY * 12).with_loss(0.1).with_duplicates(0.05));
             }
+            Fault::Pause => self.machines.set_paused(node, true),
+            Fault::WrongClock => self.world.set_clock(node, random.below(120_000) as i64 - 60_000),
             Fault::TornWrite => {
-                disk.cut_power_after(self.random.below(4) as u64);
-                eventually("the disk loses power", || disk.crashed()).await;
-                return self.cut_power(vec![node]);
+                tear(&disk, &mut random).await;
+                self.cut_power(node, &mut random, nodes);
             }
-            Fault::Blackout => return self.cut_power((0..count).collect()),
-            Fault::FullDisk => {
-                // A log needs space only when it begins a new file. So limit all disks, until one node notices.
-                self.disks.iter().for_each(|disk| disk.set_capacity(Some(0)));
-                let is_full = |store: &Store| store.log_stats().spare_segments < RESERVE_SEGMENTS;
-                let full = eventually("a log is full", || stores.iter().position(is_full)).await;
-                (0..count).filter(|other| *other != full).for_each(|other| self.disks[other].set_capacity(None));
-            }
-            Fault::SlowDisk => disk.set_delay(self.random.ms(50..300)),
-            Fault::HungDisk => {
-                disk.set_delay(Duration::MAX);
-                eventually("the disk counts as hung", || stores[node].open_write_age() > Duration::from_secs(5)).await;
-            }
+            Fault::Blackout => (0..count).for_each(|node| self.cut_power(node, &mut random, nodes)),
+            Fault::FullDisk => disk.set_capacity(Some(0)),
+            Fault::SlowDisk => disk.set_delay(random.ms(50..300)),
+            Fault::HungDisk => disk.set_delay(Duration::MAX),
         }
-        Vec::new()
+        sleep(duration).await;
+        match fault {
+            Fault::Partition => (0..count).for_each(|other| net.heal(address(node), address(other))),
+            Fault::OneWayCut => net.heal(address(node), address(other)),
+            Fault::LossAndDelay => net.set_default_link(Link::with_delay(DELAY..DELAY)),
+            Fault::Pause => self.machines.set_paused(node, false),
+            Fault::WrongClock => self.world.set_clock(node, 0),
+            Fault::TornWrite => nodes.start(node),
+            Fault::Blackout => (0..count).for_each(|node| nodes.start(node)),
+            Fault::FullDisk => self.disk(node).set_capacity(None),
+            Fault::SlowDisk | Fault::HungDisk => disk.set_delay(Duration::ZERO),
+        }
     }
 
-    fn cut_power(&mut self, nodes: Vec<usize>) -> Vec<usize> {
-        for &node in &nodes {
-            self.world.net().crash(address(node));
-            self.disks[node].cut_power_after(0);
-            self.disks[node] = install(self.world, node, self.disks[node].restart(self.random.number()));
-        }
-        nodes
+    fn cut_power(&self, node: usize, random: &mut Random, nodes: &dyn Nodes) {
+        nodes.note(format!("{} loses power", self.world.name(node)));
+        let disk = self.disk(node);
+        disk.cut_power_after(0);
+        self.disks.borrow_mut()[node] = disk.restart(random.number());
+        self.world.net().crash(address(node));
+        nodes.forget(node);
+        self.machines.reset(node);
     }
 }
 
-/// Makes a node use `disk` at its next start.
-fn install(world: &World, node: usize, disk: FaultyDisk) -> FaultyDisk {
-    world.stores.lock()[node] = StoreConfig::default().with_faulty_disk(disk.clone(), SEGMENT_BYTES);
-    disk
+/// Makes a disk lose power during one of its next operations, and waits for that. Snapshots and tables have few
+/// operations, so most attempts aim at them.
+async fn tear(disk: &FaultyDisk, random: &mut Random) {
+    let (began, operations) = (Instant::now(), random.below(8) as u64);
+    match random.below(4) {
+        0 => disk.cut_power_after(operations),
+        1 => disk.cut_power_in("snapshots", operations),
+        _ => disk.cut_power_in("tables", operations),
+    }
+    while !disk.crashed() && began.elapsed() < MAX_AIMING {
+        sleep(DELAY).await;
+    }
 }

@@ -9,10 +9,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt, LocalBoxFuture, join_all};
-use parking_lot::Mutex;
 use raft_fleet::batched_comm::test_net::{Link, TestNet};
 use raft_fleet::batched_comm::{BindError, Identity, MemoryCa};
-use raft_fleet::rafted_value::{StoreConfig, TokioClock};
+use raft_fleet::rafted_value::TokioClock;
 use raft_fleet::{Client, ClientBuilder, ConfigError, Fleet, FleetBuilder, FleetConfig, FleetError};
 use tempfile::TempDir;
 
@@ -33,8 +32,6 @@ pub struct World {
     net: Option<TestNet>,
     addresses: Vec<SocketAddr>,
     clocks: Vec<TokioClock>,
-    /// The settings of each node's store at its next start.
-    pub(crate) stores: Mutex<Vec<StoreConfig>>,
     disk: Option<TempDir>,
     first_number: usize,
     config: FleetConfig,
@@ -68,9 +65,8 @@ impl World {
 
     fn at(addresses: Vec<SocketAddr>, net: Option<TestNet>) -> Self {
         let clocks = addresses.iter().map(|_| TokioClock::default()).collect();
-        let stores = Mutex::new(vec![StoreConfig::default(); addresses.len()]);
         let (ca, config) = (Identity::in_memory_ca().unwrap(), FleetConfig::default());
-        Self { ca, net, addresses, clocks, stores, disk: None, first_number: 0, config, steps: Vec::new() }
+        Self { ca, net, addresses, clocks, disk: None, first_number: 0, config, steps: Vec::new() }
     }
 
     /// Changes the builder of each node. `step` also gets the node's index.
@@ -195,7 +191,7 @@ impl World {
         let name = self.name(node);
         let builder = self.place(Fleet::builder(&name)).listen(self.address(node)).identity(self.identity(&name));
         let builder = builder.seeds(self.addresses.clone()).bootstrap_expect(self.count() as u32);
-        let builder = builder.config(self.config.clone()).store_config(self.stores.lock()[node].clone());
+        let builder = builder.config(self.config.clone());
         let builder = if self.disk.is_some() { builder.data_dir(self.directory(node)) } else { builder.in_memory() };
         self.steps.iter().fold(builder.test_clock(self.clocks[node].clone()), |builder, step| step(node, builder))
     }

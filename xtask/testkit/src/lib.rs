@@ -6,6 +6,8 @@
 pub mod faults;
 #[cfg(feature = "fleet")]
 pub mod fleet;
+#[cfg(feature = "fleet")]
+pub mod machines;
 #[cfg(feature = "metrics")]
 pub mod recorder;
 pub mod relay;

@@ -30,6 +30,11 @@ impl Random {
         Duration::from_millis(range.start + self.number() % (range.end - range.start))
     }
 
+    /// Returns each element with this probability.
+    pub fn subset<T: Copy>(&mut self, of: &[T], percent: usize) -> Vec<T> {
+        of.iter().copied().filter(|_| self.percent(percent)).collect()
+    }
+
     /// Returns an element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         of.get(self.below(of.len()))

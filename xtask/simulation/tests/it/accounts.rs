@@ -1,114 +1,28 @@
-//! Runs agents on real nodes in virtual time, while their shards split and merge, and the network and the disks fail.
-//!
-//! A *workload* sends requests until the faults end, and then checks its agents. To add one, write a function like
-//! [`timers`], and list it in [`WORKLOADS`]. Register a new agent type in [`modules`].
+//! The workloads for agents on the trait. Their callers give up early, and send no idempotency keys. So they cannot
+//! know the exact state, but they check what must hold for any outcome.
 
-mod ledger;
-
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dist_agent::{Agent, AgentError, AgentHandle, AgentId, Agents, Effect, OnTick, Outcome};
-use dist_agent::{Registry, messages};
-use futures_util::future::{LocalBoxFuture, join_all};
-use raft_fleet::FleetConfig;
-use testkit::faults::{Faults, ROUNDS_PER_CYCLE};
-use testkit::fleet::{DEADLINE, WAIT, World, within};
-use testkit::{Random, number_from};
+use dist_agent::{Agent, AgentError, AgentId, Effect, OnTick, Outcome, messages};
+use testkit::Random;
 
-use crate::in_process::{Site, registry, set_shards, stop_all, wait_for_shards};
+use crate::cluster::{Cluster, PATIENT, explained};
 
-type Workload = fn(&Run, Random) -> LocalBoxFuture<'_, ()>;
+/// The longest pause between two requests of a workload, in ms.
+pub const MAX_PAUSE_MS: u64 = 600;
+pub const TIMEOUT: Duration = Duration::from_secs(3);
 
-const WORKLOADS: &[Workload] = &[
-    |run, random| Box::pin(journal(run, random)),
-    |run, random| Box::pin(transfers(run, random)),
-    |run, random| Box::pin(timers(run, random)),
-    |run, random| Box::pin(ballast(run, random)),
-    |run, random| Box::pin(ledger::answered_transfers(run, random)),
-];
-
-fn modules() -> Registry {
-    let mut registry = registry::<Account>();
-    registry.register::<ledger::Ledger>().unwrap();
-    registry
+async fn send(cluster: &Cluster<'_>, key: &str, command: Command) -> Result<u64, AgentError> {
+    let result = cluster.clients[0].agent::<Account>("default", key).unwrap().command(command).timeout(TIMEOUT).await;
+    result.inspect_err(|error| drop(explained(error.clone())))
 }
 
-/// With the default seed, the two rounds have both kinds of power failure, and both kinds of cut links.
-#[tokio::test(start_paused = true)]
-async fn agents_survive_faults_during_a_split_and_a_merge() {
-    simulate(number_from("SIMULATION_SEED", 1), 3, 2).await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn agents_survive_the_faults_of_several_seeds() {
-    for seed in (number_from("SIMULATION_SEED", 0)..).take(number_from("SIMULATION_SEEDS", 3)) {
-        simulate(seed, 3 + seed % 2, ROUNDS_PER_CYCLE).await;
-    }
-}
-
-async fn simulate(seed: usize, count: usize, rounds: usize) {
-    println!("SIMULATION_SEED={seed}");
-    let mut random = Random(seed as u64);
-    let group = FleetConfig::default().group().clone().with_snapshot_after_entries(32).unwrap();
-    let world = World::seeded(count, random.number()).on_disk().with_config(|config| Ok(config.with_group(group)));
-    let site = Site::of(world, 1);
-    let mut faults = Faults::new(&site.world, random.number());
-    let mut nodes = site.start_all(|_| modules()).await;
-    let run = Run { clients: [site.client("writer").await, site.client("reader").await], has_ended: Cell::new(false) };
-    let workloads = join_all(WORKLOADS.iter().map(|workload| workload(&run, Random(random.number()))));
-    let schedule = async {
-        // Each round begins a split or a merge, which must finish despite the round's faults.
-        for shards in [2, 1, 2, 3].into_iter().cycle().take(rounds) {
-            // Retry, because a node needs a moment to notice that its disk has room again.
-            WAIT.until("a new policy", || set_shards(&nodes[0].kv, shards, DEADLINE)).await;
-            let down = faults.round(nodes.iter().map(|node| node.kv.fleet().store().clone()).collect()).await;
-            within("the nodes stop", stop_all(down.iter().rev().map(|&at| nodes.remove(at)).collect())).await;
-            let starting = join_all(down.iter().map(|&at| site.start(at, modules())));
-            for (&at, node) in down.iter().zip(within("the nodes restart", starting).await) {
-                nodes.insert(at, node.unwrap());
-            }
-            wait_for_shards(&nodes[0].kv, shards).await;
-        }
-        run.has_ended.set(true);
-    };
-    tokio::join!(workloads, schedule);
-    let traffic = site.world.net().traffic();
-    assert!(traffic.lost > 0 && (traffic.duplicated > 0 || rounds < ROUNDS_PER_CYCLE), "too few faults: {traffic:?}");
-    stop_all(nodes).await;
-}
-
-/// The state that the workloads share.
-struct Run {
-    /// Each client has its own routes, so one client may still ask a leader that the other knows to be replaced.
-    clients: [Agents; 2],
-    has_ended: Cell<bool>,
-}
-
-impl Run {
-    /// Pauses between two requests. Returns `false` when the faults have ended.
-    async fn continues(&self, random: &mut Random) -> bool {
-        tokio::time::sleep(random.ms(0..600)).await;
-        !self.has_ended.get()
-    }
-
-    fn agent<A: Agent>(&self, client: usize, key: &str) -> AgentHandle<A> {
-        self.clients[client].agent("default", key).unwrap()
-    }
-
-    /// Sends a command. Panics on an error that no fault explains.
-    async fn send(&self, key: &str, command: Command) -> Result<u64, AgentError> {
-        let result = self.agent::<Account>(0, key).command(command).timeout(Duration::from_secs(3)).await;
-        result.inspect_err(|error| assert!(error.is_unknown() || error.is_retryable(), "{key}: {error}"))
-    }
-
-    async fn read(&self, key: &str) -> Result<Account, String> {
-        match self.agent::<Account>(1, key).query(()).await {
-            Err(AgentError::AgentNotFound { .. }) => Ok(Account::default()),
-            answer => answer.map_err(|error| error.to_string()),
-        }
+async fn read(cluster: &Cluster<'_>, key: &str) -> Result<Account, String> {
+    match cluster.clients[1].agent::<Account>("default", key).unwrap().query(()).await {
+        Err(AgentError::AgentNotFound { .. }) => Ok(Account::default()),
+        answer => answer.map_err(explained),
     }
 }
 
@@ -161,13 +75,13 @@ impl Agent for Account {
 }
 
 /// Checks that an acknowledged command runs exactly once, a refused command never runs, and no read is stale.
-async fn journal(run: &Run, mut random: Random) {
+pub async fn journal(cluster: &Cluster<'_>, mut random: Random) {
     let (key, mut pauses) = (format!("journal-{}", random.number()), Random(random.number()));
     let outcomes = RefCell::new(Vec::<Result<u64, AgentError>>::new());
     let seen = RefCell::new(Vec::new());
     let check = async || {
         let before = outcomes.borrow().clone();
-        let entries = run.read(&key).await?.entries;
+        let entries = read(cluster, &key).await?.entries;
         assert!(entries.starts_with(&seen.replace(entries.clone())), "an earlier read had other entries: {entries:?}");
         assert_eq!(BTreeSet::from_iter(&entries).len(), entries.len(), "a command ran twice: {entries:?}");
         for (entry, outcome) in (0..).zip(before) {
@@ -179,60 +93,64 @@ async fn journal(run: &Run, mut random: Random) {
         Ok::<_, String>(())
     };
     let write = async {
-        while run.continues(&mut random).await {
+        while cluster.continues(&mut random, MAX_PAUSE_MS).await {
             let entry = outcomes.borrow().len() as u64;
-            let outcome = run.send(&key, Command::Append(entry)).await;
+            let outcome = send(cluster, &key, Command::Append(entry)).await;
             outcomes.borrow_mut().push(outcome);
         }
     };
     let read = async {
-        while run.continues(&mut pauses).await {
+        while cluster.continues(&mut pauses, MAX_PAUSE_MS).await {
             // A read may fail during a fault.
             let _ = check().await;
         }
     };
     tokio::join!(write, read);
-    WAIT.until("the journal is readable", check).await;
-    assert!(outcomes.borrow().iter().flatten().count() >= 3, "too few commands succeeded: {outcomes:?}");
+    let entry = outcomes.borrow().len() as u64;
+    let last = cluster.clients[0].agent::<Account>("default", &key).unwrap().command(Command::Append(entry));
+    let position = last.timeout(PATIENT.timeout).await.expect("a command succeeds after the faults");
+    outcomes.borrow_mut().push(Ok(position));
+    PATIENT.until("the journal is readable", check).await;
 }
 
 /// Checks that each transfer arrives exactly once, so that the sum of all accounts stays 0.
-async fn transfers(run: &Run, mut random: Random) {
+pub async fn transfers(cluster: &Cluster<'_>, mut random: Random) {
     let (keys, mut acknowledged) = (["ann", "bob", "cy", "dan"], 0);
-    while run.continues(&mut random).await {
+    while cluster.continues(&mut random, MAX_PAUSE_MS).await {
         let [from, to] = [(); 2].map(|()| keys[random.below(keys.len())]);
         let transfer = Command::Transfer { to: to.into(), cents: 1 + random.below(1_000_000) as i64 };
-        acknowledged += u64::from(run.send(from, transfer).await.is_ok());
+        acknowledged += u64::from(send(cluster, from, transfer).await.is_ok());
     }
-    settle(run, &keys, acknowledged).await;
+    settle(cluster, &keys, acknowledged).await;
 }
 
 /// Checks that each timer fires exactly once.
-async fn timers(run: &Run, mut random: Random) {
+pub async fn timers(cluster: &Cluster<'_>, mut random: Random) {
     let (key, mut acknowledged) = (format!("timer-{}", random.number()), 0);
-    while run.continues(&mut random).await {
-        acknowledged += run.send(&key, Command::SetTimer { ticks: 1 + random.below(10) as u64 }).await.unwrap_or(0);
+    while cluster.continues(&mut random, MAX_PAUSE_MS).await {
+        acknowledged +=
+            send(cluster, &key, Command::SetTimer { ticks: 1 + random.below(10) as u64 }).await.unwrap_or(0);
     }
-    settle(run, &[&key], acknowledged).await;
+    settle(cluster, &[&key], acknowledged).await;
 }
 
 /// Writes large states, so that logs fill their files, and snapshots need files of their own.
-async fn ballast(run: &Run, mut random: Random) {
-    while run.continues(&mut random).await {
-        let _ = run.send(&format!("ballast-{}", random.below(4)), Command::Fill(random.number())).await;
+pub async fn ballast(cluster: &Cluster<'_>, mut random: Random) {
+    while cluster.continues(&mut random, MAX_PAUSE_MS).await {
+        let _ = send(cluster, &format!("ballast-{}", random.below(4)), Command::Fill(random.number())).await;
     }
 }
 
 /// Waits until the agents' transfers or timers have all ended, and their cents add up to 0.
-async fn settle(run: &Run, keys: &[&str], acknowledged: u64) {
+async fn settle(cluster: &Cluster<'_>, keys: &[&str], acknowledged: u64) {
     let check = async || {
         let (mut cents, mut begun, mut ended) = (0, 0, 0);
         for key in keys {
-            let account = run.read(key).await?;
+            let account = read(cluster, key).await?;
             (cents, begun, ended) = (cents + account.cents, begun + account.begun, ended + account.ended);
         }
-        assert!((1..=begun).contains(&acknowledged), "{keys:?}: {acknowledged} acknowledged, {begun} begun");
+        assert!(acknowledged <= begun, "{keys:?}: {acknowledged} acknowledged, {begun} begun");
         (cents == 0 && begun == ended).then_some(()).ok_or(format!("{cents} cents, {begun} begun, {ended} ended"))
     };
-    WAIT.until(&format!("{keys:?} settle"), check).await;
+    PATIENT.until(&format!("{keys:?} settle"), check).await;
 }

@@ -1,13 +1,13 @@
 //! The workload for agents with methods. A timer sends each transfer, whose target credits or refuses it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use dist_agent::AgentError;
 use testkit::Random;
-use testkit::fleet::WAIT;
 
 pub use self::agent::Ledger;
-use super::Run;
+use crate::accounts::{MAX_PAUSE_MS, TIMEOUT};
+use crate::cluster::{Cluster, PATIENT, explained};
 
 #[dist_agent::agent("ledger")]
 mod agent {
@@ -46,23 +46,25 @@ mod agent {
 }
 
 /// Checks that each transfer is either credited and confirmed once, or refunded once.
-pub(super) async fn answered_transfers(run: &Run, mut random: Random) {
+pub async fn answered_transfers(cluster: &Cluster<'_>, mut random: Random) {
     let (keys, mut acknowledged) = (["ann", "bob", "cy"], Vec::new());
-    let ledger = |key| run.clients[0].get::<Ledger>("default", key).unwrap();
-    while run.continues(&mut random).await {
+    let ledger = |key| cluster.clients[0].get::<Ledger>("default", key).unwrap();
+    while cluster.continues(&mut random, MAX_PAUSE_MS).await {
         let ([from, to], id) = ([(); 2].map(|()| keys[random.below(keys.len())]), random.number() / 2);
-        acknowledged.extend(ledger(from).transfer(id, to.into()).timeout(Duration::from_secs(3)).await.map(|()| id));
+        acknowledged.extend(ledger(from).transfer(id, to.into()).timeout(TIMEOUT).await.map(|()| id));
     }
-    assert!(!acknowledged.is_empty());
     let check = async || {
         let mut events = BTreeMap::from_iter(acknowledged.iter().map(|id| (*id, Vec::new())));
         for key in keys {
-            let statement = ledger(key).statement().await.unwrap_or_default();
+            let statement = match ledger(key).statement().await {
+                Err(AgentError::AgentNotFound { .. }) => Vec::new(),
+                statement => statement.map_err(explained)?,
+            };
             statement.into_iter().for_each(|(id, event)| events.entry(id).or_default().push(event));
         }
         events.values_mut().for_each(|events| events.sort());
         events.retain(|_, events| *events != ["begun", "confirmed", "credited"] && *events != ["begun", "refunded"]);
         if events.is_empty() { Ok(()) } else { Err(format!("{events:?}")) }
     };
-    WAIT.until("all transfers are answered", check).await;
+    PATIENT.until("all transfers are answered", check).await;
 }

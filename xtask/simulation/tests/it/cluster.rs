@@ -1,0 +1,178 @@
+//! The nodes and clients of a run, and its trace.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dist_agent::agent::module_registry::Registry;
+use dist_agent::{AgentError, Agents, AgentsConfig};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use raft_kv::{KeyedTypes, Kv};
+use rafted_value::StoreConfig;
+use testkit::Random;
+use testkit::faults::{Faults, Nodes};
+use testkit::fleet::World;
+use testkit::machines::Machines;
+use testkit::wait::Wait;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use crate::plan::Plan;
+
+/// All faults end long before this timeout. A request that has not succeeded by then is stuck.
+pub const PATIENT: Wait = Wait { timeout: Duration::from_secs(180), interval: Duration::from_millis(100) };
+
+/// The size of a log file. It is small, so that files get reused. A record may fill at most half a file.
+const SEGMENT_BYTES: u64 = 3 << 20;
+
+/// How long the faults must have ended until no request of a dead caller is in flight.
+const CALM_AFTER: Duration = Duration::from_secs(2);
+
+/// A node's handle, once the node serves.
+type Serving = Arc<Mutex<Option<Agents>>>;
+
+pub struct Cluster<'a> {
+    pub plan: &'a Plan,
+    pub world: &'a World,
+    pub faults: Faults<'a>,
+    /// Each client has its own routes, so one client may still ask a leader that the other knows to be replaced.
+    pub clients: Vec<Agents>,
+    machines: &'a Machines,
+    modules: Box<dyn Fn() -> Registry>,
+    /// The entry of a node is `None` while it has no power.
+    nodes: RefCell<Vec<Option<Serving>>>,
+    began: Instant,
+    /// When the last round of faults has ended; `None` during a round.
+    pub calm_since: Cell<Option<Instant>>,
+    /// How many workloads wait for a calm cluster. The next round waits for them.
+    pub waiting_for_calm: Cell<usize>,
+    pub has_ended: Cell<bool>,
+}
+
+impl<'a> Cluster<'a> {
+    pub async fn new(
+        plan: &'a Plan,
+        (world, machines): (&'a World, &'a Machines),
+        modules: impl Fn() -> Registry + 'static,
+    ) -> Self {
+        let mut cluster = Self {
+            plan,
+            world,
+            faults: Faults::new(world, machines),
+            clients: Vec::new(),
+            machines,
+            modules: Box::new(modules),
+            nodes: RefCell::new(vec![None; world.count()]),
+            began: Instant::now(),
+            calm_since: Cell::new(Some(Instant::now())),
+            waiting_for_calm: Cell::new(0),
+            has_ended: Cell::new(false),
+        };
+        (0..world.count()).for_each(|node| cluster.start(node));
+        cluster.all_serving().await;
+        for name in ["writer", "reader"] {
+            cluster.clients.push(Agents::from_client(raft_kv::Client::new(world.connect(name).await)));
+        }
+        cluster
+    }
+
+    /// Returns the nodes that serve, with their numbers.
+    pub fn serving(&self) -> Vec<(usize, Agents)> {
+        let nodes = self.nodes.borrow();
+        nodes.iter().enumerate().filter_map(|(node, serving)| Some((node, serving.as_ref()?.lock().clone()?))).collect()
+    }
+
+    pub async fn all_serving(&self) {
+        PATIENT.until("all nodes serve", async || self.serving().len() == self.world.count()).await;
+    }
+
+    /// Pauses between two requests. Returns `false` when the faults have ended.
+    pub async fn continues(&self, random: &mut Random, max_pause_ms: u64) -> bool {
+        sleep(random.ms(0..max_pause_ms)).await;
+        !self.has_ended.get()
+    }
+
+    /// Waits until a request with an unknown outcome has either run or never will.
+    pub async fn calm(&self) {
+        self.waiting_for_calm.update(|count| count + 1);
+        PATIENT.until("the faults pause", async || self.calm_since.get().is_some()).await;
+        self.all_serving().await;
+        sleep(CALM_AFTER).await;
+        self.waiting_for_calm.update(|count| count - 1);
+    }
+
+    /// Sends a request from a random client or node.
+    pub async fn anywhere<T: Send + 'static, F: Future<Output = Result<T, AgentError>> + Send + 'static>(
+        &self,
+        random: &mut Random,
+        request: impl FnOnce(Agents) -> F,
+    ) -> Result<T, AgentError> {
+        match random.percent(50) {
+            true => on(Handle::current(), request(self.clients[random.below(2)].clone()).boxed()).await,
+            false => self.on_node(random, request).await,
+        }
+    }
+
+    /// Sends a request from a random node, which may be paused or lose power meanwhile.
+    pub async fn on_node<T: Send + 'static, F: Future<Output = Result<T, AgentError>> + Send + 'static>(
+        &self,
+        random: &mut Random,
+        request: impl FnOnce(Agents) -> F,
+    ) -> Result<T, AgentError> {
+        let Some((node, agents)) = random.pick(&self.serving()).cloned() else {
+            return Err(AgentError::NotHappened { reason: "no node serves".into() });
+        };
+        on(self.machines.handle(node), request(agents).boxed()).await
+    }
+}
+
+async fn on<T: Send + 'static>(
+    machine: Handle,
+    request: BoxFuture<'static, Result<T, AgentError>>,
+) -> Result<T, AgentError> {
+    let lost = |_| Err(AgentError::Unknown { reason: "the calling node has lost power".into() });
+    machine.spawn(request).await.unwrap_or_else(lost)
+}
+
+/// Returns the text of an error that a fault can explain. Panics on any other error.
+#[track_caller]
+pub fn explained(error: AgentError) -> String {
+    assert!(error.is_unknown() || error.is_retryable(), "no fault explains this error: {error}");
+    error.to_string()
+}
+
+impl Nodes for Cluster<'_> {
+    /// Adds a line to the trace. The count of datagrams shows the first line at which two runs differ.
+    fn note(&self, event: String) {
+        println!("{:8.3} {:7} {event}", self.began.elapsed().as_secs_f64(), self.world.net().traffic().sent);
+    }
+
+    fn forget(&self, node: usize) {
+        self.nodes.borrow_mut()[node] = None;
+    }
+
+    fn start(&self, node: usize) {
+        if self.nodes.borrow()[node].is_some() {
+            return;
+        }
+        self.note(format!("{} starts", self.world.name(node)));
+        let serving = Arc::downgrade(self.nodes.borrow_mut()[node].insert(Serving::default()));
+        let store =
+            self.plan.memory_bytes[node].into_iter().fold(StoreConfig::default(), StoreConfig::with_memory_bytes);
+        let builder =
+            self.world.builder(node).store_config(store.with_faulty_disk(self.faults.disk(node), SEGMENT_BYTES));
+        let config = AgentsConfig::default().with_tick_interval(Duration::from_millis(100)).unwrap();
+        let (registry, config) = (Arc::new((self.modules)()), config.with_shards(1).unwrap());
+        let (builder, types) = Agents::register(builder, KeyedTypes::new(), registry.clone(), &config).unwrap();
+        self.machines.handle(node).spawn(async move {
+            let fleet = builder.start().await.unwrap();
+            fleet.ready().await.unwrap();
+            let agents = Agents::start(Kv::start(fleet, types), registry, config).await;
+            serving.upgrade().inspect(|serving| *serving.lock() = Some(agents.clone()));
+            // Keep a handle, so that the node ends together with its machine.
+            std::future::pending::<()>().await;
+        });
+    }
+}

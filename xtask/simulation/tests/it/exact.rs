@@ -1,0 +1,71 @@
+//! The workload with an exact model. Agents come in *pairs*, which call each other. Each pair has one driver, which
+//! takes one step at a time, and retries it until its outcome is known. So the model knows every byte of both agents.
+//! Only the moment at which a timer or a call arrives is open, and the model learns that from the agent's journal.
+//!
+//! To add a feature, add it to `plan.rs`, to the agent (`subject.rs`) and to its model (`model.rs`), and let
+//! `driver.rs` choose it as a step.
+
+mod driver;
+mod backups;
+mod listening;
+mod requests;
+mod model;
+mod subject;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dist_agent::{AgentError, Agents, Delivery, NotDelivered, Sink};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use raft_fleet::PurgeReport;
+use rafted_value::LogTime;
+use testkit::Random;
+use testkit::faults::Nodes as _;
+
+pub use self::subject::{HOUR, SINK, Subject};
+use crate::cluster::{Cluster, PATIENT};
+
+/// The sink of all nodes. It notes the ids of the commands whose deliveries it has got.
+#[derive(Clone, Default)]
+pub struct Deliveries(Arc<Mutex<BTreeSet<u64>>>);
+
+impl Sink for Deliveries {
+    async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
+        self.0.lock().insert(u64::from_le_bytes(delivery.payload.try_into().unwrap()));
+        Ok(())
+    }
+}
+
+/// Drives all pairs until the faults end. Returns the secrets that were erased, and not restored since.
+pub async fn run(cluster: &Cluster<'_>, deliveries: &Deliveries, mut random: Random) -> Vec<u64> {
+    let pairs = (0..cluster.plan.pairs).map(|pair| driver::drive(cluster, deliveries, pair, Random(random.number())));
+    join_all(pairs).await.concat()
+}
+
+/// Requests a purge, or returns the progress of the one that was requested at the time `since`.
+pub async fn purge(cluster: &Cluster<'_>, since: Option<LogTime>, random: &mut Random) -> Result<PurgeReport, String> {
+    let request = async move |agents: Agents| {
+        let report = agents.fleet().unwrap().purge(since, Duration::from_secs(3)).await;
+        report.map_err(|error| AgentError::Unknown { reason: error.to_string() })
+    };
+    cluster.on_node(random, request).await.map_err(|error| error.to_string())
+}
+
+/// Purges all nodes, and then searches all their files for the erased secrets.
+pub async fn check_purge(cluster: &Cluster<'_>, erased: &[u64], mut random: Random) {
+    let since = PATIENT.until("a purge begins", async || purge(cluster, None, &mut random).await).await.since;
+    let is_done = async || match purge(cluster, Some(since), &mut random).await? {
+        report if report.done.len() == cluster.world.count() => Ok(()),
+        report => Err(format!("{report:?}")),
+    };
+    PATIENT.until("the purge ends", is_done).await;
+    for node in 0..cluster.world.count() {
+        for (path, bytes) in cluster.faults.disk(node).files() {
+            let found = subject::secrets_in(&bytes).find(|secret| erased.contains(secret));
+            assert_eq!(found, None, "an erased secret has survived the purge in {}", path.display());
+        }
+    }
+    cluster.note(format!("no file has one of the {} erased secrets", erased.len()));
+}

@@ -1,0 +1,404 @@
+//! Chooses and takes the steps of one pair, and compares each result with the model.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use dist_agent::history::{Cause, Change, Rewound};
+use dist_agent::{AgentError, AgentId, Agents, IdempotencyKey, LogTime};
+use futures_util::future::join_all;
+use testkit::Random;
+use testkit::faults::Nodes as _;
+
+use super::Deliveries;
+use super::backups::{self, Backup};
+use super::listening::Messages;
+use super::model::{Command, Model, Saved};
+use super::requests::{Outcome, Requests, TIMEOUT, handle};
+use super::subject::{ANSWER, ARRIVAL, Action, IDS_PER_COMMAND, REFUSAL, Subject, is_refused};
+use crate::cluster::{Cluster, PATIENT};
+use crate::plan::Feature;
+
+/// An agent remembers this many numbered idempotency keys of a client.
+const WINDOW: u64 = 64;
+/// A query may read 10,000 items of a list.
+const MAX_ITEMS: u64 = 9_000;
+/// Keeps the ids and secrets of different pairs and agents apart.
+const NUMBERS_PER_AGENT: u64 = 1_000_000;
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Note,
+    Rows,
+    Timer,
+    Effect,
+    Fail,
+    Repeat,
+    CheckHistory,
+    Rewind,
+    End,
+    Erase,
+    Save,
+    Restore,
+    AbandonRestore,
+}
+
+/// Each step with the feature that it needs, and its highest weight.
+const STEPS: [(Step, Option<Feature>, usize); 13] = [
+    (Step::Note, None, 6),
+    (Step::Rows, Some(Feature::Rows), 20),
+    (Step::Timer, Some(Feature::Timers), 5),
+    (Step::Effect, Some(Feature::Effects), 8),
+    (Step::Fail, None, 1),
+    (Step::Repeat, Some(Feature::Repeats), 6),
+    (Step::CheckHistory, Some(Feature::Rewind), 1),
+    (Step::Rewind, Some(Feature::Rewind), 3),
+    (Step::End, Some(Feature::End), 1),
+    (Step::Erase, Some(Feature::Erase), 2),
+    (Step::Save, Some(Feature::Restore), 2),
+    (Step::Restore, Some(Feature::Restore), 3),
+    (Step::AbandonRestore, Some(Feature::Restore), 1),
+];
+
+struct Agent<'a> {
+    id: AgentId,
+    model: Model,
+    messages: &'a Messages,
+    /// Each erasure begins a new secret. The current one is at the end of this range.
+    secrets: Range<u64>,
+    erased_secrets: BTreeSet<u64>,
+    sent: Vec<Sent>,
+    /// The highest serial number of an idempotency key.
+    serial: u64,
+}
+
+/// A command that has run.
+struct Sent {
+    command: Command,
+    key: IdempotencyKey,
+    outcome: Outcome,
+}
+
+struct Driver<'a> {
+    requests: Requests<'a>,
+    agents: [Agent<'a>; 2],
+    next_id: u64,
+    deliveries: &'a Deliveries,
+    awaited_deliveries: BTreeSet<u64>,
+    /// The last backup, with what it must have of each agent, and the secrets that it may have.
+    backup: Option<(Arc<Backup>, [(Saved, Range<u64>); 2])>,
+    /// A restore turns pending deliveries into dead letters.
+    may_have_dead_letters: bool,
+}
+
+/// Drives a pair until the faults end. Returns its erased secrets.
+pub async fn drive(cluster: &Cluster<'_>, deliveries: &Deliveries, pair: usize, mut random: Random) -> Vec<u64> {
+    let messages = [Messages::default(), Messages::default()];
+    let agents = [0, 1].map(|at| {
+        let number = (2 * pair + at) as u64;
+        let id = AgentId::of("default", "subject", &format!("s{number}-{}", random.below(1_000))).unwrap();
+        let (secrets, erased_secrets) = (number * NUMBERS_PER_AGENT..number * NUMBERS_PER_AGENT, BTreeSet::new());
+        Agent {
+            id,
+            model: Model::default(),
+            messages: &messages[at],
+            secrets,
+            erased_secrets,
+            sent: Vec::new(),
+            serial: 0,
+        }
+    });
+    let (ids, has_listeners) = (agents.each_ref().map(|agent| agent.id.clone()), cluster.plan.has(Feature::Listeners));
+    let listeners = join_all([0, 1].map(|at| messages[at].listen(cluster, &ids[at], Random(random.number()))));
+    let mut driver = Driver {
+        requests: Requests { cluster, random },
+        agents,
+        next_id: pair as u64 * NUMBERS_PER_AGENT,
+        deliveries,
+        awaited_deliveries: BTreeSet::new(),
+        backup: None,
+        may_have_dead_letters: false,
+    };
+    let steps = async {
+        driver.take_steps().await;
+        let are_received = async || !has_listeners || messages.iter().all(Messages::are_received);
+        PATIENT.until("the listeners get all messages", are_received).await;
+    };
+    tokio::select! {
+        () = steps => {}
+        _ = listeners, if has_listeners => unreachable!("listeners never end"),
+    }
+    driver.agents.into_iter().flat_map(|agent| agent.erased_secrets).collect()
+}
+
+impl Driver<'_> {
+    async fn take_steps(&mut self) {
+        let (cluster, plan) = (self.requests.cluster, self.requests.cluster.plan);
+        let allowed = STEPS.iter().filter(|(_, feature, _)| feature.is_none_or(|feature| plan.has(feature)));
+        let steps = Vec::from_iter(allowed.flat_map(|(step, _, weight)| vec![*step; 1 + self.below(*weight) as usize]));
+        while cluster.continues(&mut self.requests.random, plan.max_pause_ms).await {
+            let (step, at) = (*self.requests.random.pick(&steps).unwrap(), self.below(2) as usize);
+            self.take(step, at).await;
+            if self.requests.random.percent(40) {
+                self.read(at).await;
+            }
+        }
+        self.settle().await;
+        if plan.has(Feature::Rewind) {
+            self.check_history(0).await;
+            self.check_history(1).await;
+        }
+    }
+
+    async fn take(&mut self, step: Step, at: usize) {
+        let scale = self.requests.cluster.plan.scale;
+        let (bytes, is_first_kind) = (self.below(scale.max_row_bytes), self.requests.random.percent(60));
+        let action = match step {
+            Step::Note => Action::Note { bytes },
+            Step::Rows => self.row_action(at, bytes),
+            Step::Timer if is_first_kind => Action::Remind { after_ms: self.below(1_500) },
+            Step::Timer => Action::Toggle { name: format!("later {}", self.below(3)) },
+            Step::Effect if is_first_kind => Action::Call { to: self.agents[1 - at].id.key().into() },
+            Step::Effect => Action::Deliver,
+            Step::Fail => Action::Fail,
+            Step::Repeat => return self.repeat(at).await,
+            Step::CheckHistory => return drop(self.check_history(at).await),
+            Step::Rewind => return self.rewind(at).await,
+            Step::End => return self.end(at, is_first_kind).await,
+            Step::Erase => return self.erase(at, is_first_kind || self.may_have_dead_letters).await,
+            Step::Save => return self.save().await,
+            Step::Restore => return self.restore().await,
+            Step::AbandonRestore => return self.abandon_restore().await,
+        };
+        self.act(at, action).await;
+    }
+
+    fn row_action(&mut self, at: usize, bytes: u64) -> Action {
+        let (model, max_rows) = (&self.agents[at].model, self.requests.cluster.plan.scale.max_rows);
+        let (items, next_number) = model.state().map_or((0, 0), |state| (state.items.len(), state.next_number));
+        let may_grow = (items + (1 + model.unread.len()) * max_rows) as u64 <= MAX_ITEMS;
+        match self.below(20) {
+            0..9 if may_grow => Action::Push { count: 1 + self.below(max_rows), bytes },
+            0..10 => Action::KeepLast { count: self.below(items) },
+            10..12 => Action::Remove { number: next_number.saturating_sub(self.below(items + 1)) },
+            12 => Action::Clear,
+            13..18 => Action::Put { key: self.below(8), bytes },
+            _ => Action::Delete { key: self.below(8) },
+        }
+    }
+
+    async fn act(&mut self, at: usize, action: Action) {
+        self.next_id += IDS_PER_COMMAND;
+        let (id, is_numbered, agent) = (self.next_id, self.requests.random.percent(60), &mut self.agents[at]);
+        agent.serial += u64::from(is_numbered);
+        let key = if is_numbered { format!("web:{}", agent.serial) } else { format!("order/{id}") }.parse().unwrap();
+        if action != Action::Fail {
+            agent.messages.expect(id);
+        }
+        if matches!(action, Action::End | Action::Erase) {
+            agent.messages.end_era();
+        }
+        let command = Command { id, secret: agent.secrets.end, action };
+        let outcome = self.requests.send(&agent.id, &command, &key).await;
+        self.note(at, format!("{command:?} with {key}: {outcome:?}"));
+        match (&command.action, &outcome) {
+            (Action::Fail, Outcome::Refused) => return,
+            (Action::End, Outcome::Replied(_)) => self.agents[at].model.end(),
+            (Action::Erase, Outcome::Replied(_) | Outcome::Forgotten) => {}
+            (_, Outcome::Replied(reply)) => self.await_results(at, &command, reply.clone()),
+            _ => panic!("{command:?} must not end with {outcome:?}"),
+        }
+        self.agents[at].sent.push(Sent { command, key, outcome });
+    }
+
+    fn await_results(&mut self, at: usize, command: &Command, reply: super::subject::Reply) {
+        let (id, [own, other]) = (command.id, self.agents.get_disjoint_mut([at, 1 - at]).unwrap());
+        own.model.unread.push_back((command.clone(), reply));
+        match command.action {
+            Action::Remind { .. } => own.model.awaited.extend([id + ARRIVAL]),
+            Action::Call { .. } if is_refused(id) => own.model.awaited.extend([id + REFUSAL]),
+            Action::Call { .. } => {
+                other.model.awaited.insert(id + ARRIVAL);
+                own.model.awaited.insert(id + ANSWER);
+            }
+            Action::Deliver => self.awaited_deliveries.extend([id]),
+            _ => {}
+        }
+    }
+
+    /// Sends an old command again. Whatever has happened since, it must not run again.
+    async fn repeat(&mut self, at: usize) {
+        let age = if self.requests.random.percent(70) { self.below(6) } else { self.below(200) } as usize;
+        let agent = &self.agents[at];
+        let Some(Sent { command, key, outcome }) = agent.sent.iter().rev().take(age + 1).next_back() else { return };
+        let repeated = self.requests.send(&agent.id, command, key).await;
+        self.note(at, format!("repeats {key}: {repeated:?}"));
+        let has_left_window = key.serial() > 0 && key.serial() + WINDOW <= agent.serial;
+        let is_right = match repeated {
+            Outcome::Forgotten => has_left_window || command.secret < agent.secrets.end,
+            _ => repeated == *outcome && !agent.erased_secrets.contains(&command.secret),
+        };
+        assert!(is_right, "{command:?} with the key {key} has run twice, or its reply is wrong: {repeated:?}");
+        self.read(at).await;
+    }
+
+    async fn read(&mut self, at: usize) {
+        let Agent { id, model, .. } = &mut self.agents[at];
+        let found = self.requests.read(id).await;
+        model.observe(found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
+    }
+
+    /// Waits until all timers, calls and deliveries have arrived.
+    async fn settle(&mut self) {
+        let check = async || {
+            self.awaited_deliveries.retain(|id| !self.deliveries.0.lock().contains(id));
+            let mut waiting = self.awaited_deliveries.len();
+            for at in [0, 1] {
+                self.read(at).await;
+                waiting += self.agents[at].model.awaited.len();
+            }
+            for agent in &self.agents {
+                let (effects, letters) = self.requests.outbox(&agent.id).await;
+                assert!(letters == 0 || self.may_have_dead_letters, "{} has {letters} dead letters", agent.id);
+                waiting += effects;
+            }
+            let awaited = self.agents.each_ref().map(|agent| (agent.id.key(), &agent.model.awaited));
+            if waiting == 0 { Ok(()) } else { Err(format!("{waiting}: {awaited:?} {:?}", self.awaited_deliveries)) }
+        };
+        PATIENT.until("all timers and effects arrive", check).await;
+    }
+
+    /// Returns the history. Its changes correspond to those of the model, one by one.
+    async fn check_history(&mut self, at: usize) -> Vec<Change> {
+        self.settle().await;
+        let Agent { id, model, .. } = &mut self.agents[at];
+        let mut changes = self.requests.history(id).await;
+        let stamps = |change: &Change| change.states::<Subject>().map(|state| state.map(|state| state.stamp));
+        let is_linked = |pair: &[Change]| stamps(&pair[0])[1] == stamps(&pair[1])[0];
+        assert!(changes.windows(2).all(is_linked), "the history of {id} has a gap: {changes:?}");
+        // A retried restore may be recorded several times.
+        let summary = |change: &Change| (change.cause == Cause::Restore, stamps(change)[1]);
+        changes.dedup_by(|next, first| summary(next) == summary(first) && summary(next).0);
+        model.history.dedup_by(|next, first| next.summary() == first.summary() && next.is_restore);
+        let expected = Vec::from_iter(model.history.iter().map(super::model::Change::summary));
+        assert_eq!(Vec::from_iter(changes.iter().map(summary)), expected, "the history of {id}");
+        changes
+    }
+
+    async fn rewind(&mut self, at: usize) {
+        let changes = self.check_history(at).await;
+        let Some(newest) = changes.last().map(|change| change.id) else { return };
+        let undone = 1 + if self.requests.random.percent(50) { self.below(5) } else { self.below(changes.len()) };
+        let first_undone = changes[changes.len().saturating_sub(undone as usize)].time;
+        let to = LogTime::from_millis(first_undone.as_millis() - 1);
+        let kept = changes.partition_point(|change| change.time <= to);
+        self.note(at, format!("is rewound to {kept} of {} changes", changes.len()));
+        let Agent { id, model, messages, .. } = &mut self.agents[at];
+        messages.end_era();
+        let request = |agents: Agents| {
+            let id = id.clone();
+            async move {
+                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
+                    Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
+                    outcome => Ok(outcome),
+                }
+            }
+        };
+        assert_eq!(self.requests.operate("a rewind", request).await, Rewound::Done);
+        model.rewind(kept);
+        self.read(at).await;
+    }
+
+    async fn end(&mut self, at: usize, is_by_request: bool) {
+        self.settle().await;
+        if !is_by_request {
+            return self.act(at, Action::End).await;
+        }
+        self.note(at, "is deleted".into());
+        self.next_id += IDS_PER_COMMAND;
+        let (agent, key): (_, IdempotencyKey) =
+            (&mut self.agents[at], format!("end/{}", self.next_id).parse().unwrap());
+        agent.messages.end_era();
+        let exists = agent.model.state().is_some();
+        let request = |agents| {
+            let request = handle(&agents, &agent.id).end().idempotency(key.clone());
+            async move {
+                match request.await {
+                    Err(AgentError::AgentNotFound { .. }) if !exists => Ok(()),
+                    result => result,
+                }
+            }
+        };
+        self.requests.retried("a deletion", request).await;
+        agent.model.end();
+    }
+
+    async fn erase(&mut self, at: usize, is_by_request: bool) {
+        self.settle().await;
+        if is_by_request {
+            self.note(at, "is erased".into());
+            self.agents[at].messages.end_era();
+            let request = |agents: Agents| {
+                let (id, force) = (self.agents[at].id.clone(), self.may_have_dead_letters);
+                async move { agents.erase(&id, force, TIMEOUT).await }
+            };
+            self.requests.operate("an erasure", request).await;
+        } else {
+            self.act(at, Action::Erase).await;
+        }
+        let agent = &mut self.agents[at];
+        agent.model = Model::default();
+        agent.secrets.end += 1;
+        agent.erased_secrets = agent.secrets.clone().collect();
+    }
+
+    /// Takes a backup while timers and calls may be under way.
+    async fn save(&mut self) {
+        self.read(0).await;
+        self.read(1).await;
+        let saved = self.agents.each_ref().map(|agent| Some((agent.model.save()?, agent.secrets.clone())));
+        let [Some(first), Some(second)] = saved else { return };
+        self.note(0, "and its partner are saved".into());
+        let ids = self.ids();
+        let backup = self.requests.operate("a backup", |agents| backups::save(agents, ids.clone())).await;
+        self.backup = Some((backup, [first, second]));
+    }
+
+    async fn restore(&mut self) {
+        let Some((backup, saved)) = self.backup.clone() else { return };
+        self.settle().await;
+        self.note(0, "and its partner are restored".into());
+        self.agents.iter().for_each(|agent| agent.messages.end_era());
+        self.requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
+        for (Agent { id, model, erased_secrets, .. }, (saved, secrets)) in self.agents.iter_mut().zip(saved) {
+            let found = self.requests.read(id).await;
+            model.restore(&saved, found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
+            erased_secrets.retain(|secret| *secret > secrets.end);
+        }
+        let ids = self.ids();
+        self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.clone())).await;
+        self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);
+    }
+
+    /// Begins a restore that never ends. The agents stay as they are, but the old rows are back on the disks.
+    async fn abandon_restore(&mut self) {
+        let Some((backup, saved)) = self.backup.clone() else { return };
+        self.note(0, "and its partner get the first step of a restore".into());
+        self.requests.operate("a restore", |agents| backups::stage_rows(agents, backup.clone())).await;
+        for (agent, (_, secrets)) in self.agents.iter_mut().zip(saved) {
+            agent.erased_secrets.retain(|secret| *secret > secrets.end);
+        }
+    }
+
+    fn ids(&self) -> [AgentId; 2] {
+        self.agents.each_ref().map(|agent| agent.id.clone())
+    }
+
+    fn below(&mut self, end: usize) -> u64 {
+        self.requests.random.below(end) as u64
+    }
+
+    fn note(&self, at: usize, event: String) {
+        self.requests.cluster.note(format!("{} {event}", self.agents[at].id.key()));
+    }
+}

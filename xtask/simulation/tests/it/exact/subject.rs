@@ -1,0 +1,194 @@
+//! The agent of the exact workload. It notes each event in a journal, so that the model can replay the events in their
+//! real order. Each command has an id. Its timer or call has `id + ARRIVAL`, and the answer to a call `id + ANSWER`.
+
+use std::time::Duration;
+
+use raft_kv::fingerprint;
+use testkit::Random;
+
+pub use self::agent::{Action, Digest, Reply, Subject, SubjectHandle, View};
+
+pub const SINK: &str = "deliveries";
+/// No run lasts this long.
+pub const HOUR: Duration = Duration::from_secs(3_600);
+
+pub const ARRIVAL: u64 = 1;
+pub const ANSWER: u64 = 2;
+/// Replaces [`ANSWER`] if the target refuses the call.
+pub const REFUSAL: u64 = 3;
+pub const IDS_PER_COMMAND: u64 = 4;
+
+const SECRET_BEGINS: &str = "<secret ";
+
+/// Returns a text of about this size that contains the secret. Commands carry only the secret's number, so that an old
+/// command can be repeated after an erasure.
+pub fn text(secret: u64, seed: u64, bytes: u64) -> String {
+    format!("{SECRET_BEGINS}{secret}>{}", format!("{:016x}", Random(seed).number()).repeat(bytes as usize / 16))
+}
+
+pub fn secrets_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    // Most of a log file consists of zeros.
+    let bytes = bytes.chunks(4_096).filter(|page| *page != [0; 4_096]).collect::<Vec<_>>().concat();
+    let text = String::from_utf8_lossy(&bytes);
+    let secrets = text.split(SECRET_BEGINS).skip(1).filter_map(|rest| rest.split_once('>')?.0.parse().ok());
+    secrets.collect::<Vec<_>>().into_iter()
+}
+
+pub fn hash(text: &str) -> u64 {
+    fingerprint(text.as_bytes())
+}
+
+/// Summarizes rows. Each is given as its key and the hash of its text.
+pub fn digest(rows: impl Iterator<Item = (u64, u64)>) -> Digest {
+    let add = |Digest { rows, hash }, (key, text)| Digest { rows: rows + 1, hash: mixed(mixed(hash, key), text) };
+    rows.fold(Digest { rows: 0, hash: 0 }, add)
+}
+
+pub fn mixed(hash: u64, number: u64) -> u64 {
+    Random(hash.rotate_left(17) ^ number).number()
+}
+
+pub fn is_refused(call: u64) -> bool {
+    (call / IDS_PER_COMMAND).is_multiple_of(3)
+}
+
+#[dist_agent::agent("subject", tells = u64)]
+mod agent {
+    use std::time::Duration;
+
+    use dist_agent::{Context, List, Map};
+
+    use super::{ANSWER, ARRIVAL, HOUR, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
+
+    #[derive(Default)]
+    pub struct Subject {
+        /// A hash of the journal.
+        pub stamp: u64,
+        note: String,
+        journal: List<u64>,
+        items: List<String>,
+        entries: Map<u64, String>,
+    }
+
+    pub enum Action {
+        Note {
+            bytes: u64,
+        },
+        Push {
+            count: u64,
+            bytes: u64,
+        },
+        Remove {
+            number: u64,
+        },
+        KeepLast {
+            count: u64,
+        },
+        Clear,
+        Put {
+            key: u64,
+            bytes: u64,
+        },
+        Delete {
+            key: u64,
+        },
+        /// Sets a timer that fires soon.
+        Remind {
+            after_ms: u64,
+        },
+        /// Sets a timer that never fires, or cancels it if it is set.
+        Toggle {
+            name: String,
+        },
+        Call {
+            to: String,
+        },
+        Deliver,
+        /// Does a bit of everything, and then returns an error.
+        Fail,
+        End,
+        Erase,
+    }
+
+    pub struct Reply {
+        pub stamp: u64,
+        /// An erasure must remove remembered replies, too.
+        pub secret: String,
+    }
+
+    pub struct Digest {
+        pub rows: u64,
+        pub hash: u64,
+    }
+
+    pub struct View {
+        pub stamp: u64,
+        pub note: u64,
+        pub items: Digest,
+        pub next_number: u64,
+        pub entries: Digest,
+        pub timers: Vec<String>,
+    }
+
+    impl Subject {
+        pub fn act(&mut self, cx: &mut Context<Self>, id: u64, secret: u64, action: Action) -> Result<Reply, ()> {
+            self.arrive(id);
+            cx.tell(id);
+            match action {
+                Action::Note { bytes } => self.note = text(secret, id, bytes),
+                Action::Push { count, bytes } => self.items.extend((0..count).map(|at| text(secret, id + at, bytes))),
+                Action::Remove { number } => drop(self.items.remove(number)),
+                Action::KeepLast { count } => self.items.keep_last(count),
+                Action::Clear => self.items.clear(),
+                Action::Put { key, bytes } => drop(self.entries.put(key, text(secret, id, bytes))),
+                Action::Delete { key } => drop(self.entries.remove(&key)),
+                Action::Remind { after_ms } => {
+                    cx.timer((id + ARRIVAL).to_string()).after(Duration::from_millis(after_ms)).arrive(id + ARRIVAL);
+                }
+                Action::Toggle { name } => {
+                    if !cx.timer(&name).cancel() {
+                        cx.timer(name).after(HOUR).arrive(id + ARRIVAL);
+                    }
+                }
+                Action::Call { to } => {
+                    let call = cx.to::<Self>(&to).receive(id + ARRIVAL);
+                    call.then(|me| me.arrive(id + ANSWER)).or_else(|me| me.arrive(id + REFUSAL));
+                }
+                Action::Deliver => cx.deliver(SINK, id.to_le_bytes()),
+                Action::Fail => {
+                    self.items.push(text(secret, id, 0));
+                    cx.timer("failed").after(Duration::ZERO).arrive(id + ARRIVAL);
+                    return Err(());
+                }
+                Action::End => cx.end(),
+                Action::Erase => cx.erase(),
+            }
+            Ok(Reply { stamp: self.stamp, secret: text(secret, id, 0) })
+        }
+
+        pub fn arrive(&mut self, event: u64) {
+            self.journal.push(event);
+            self.stamp = mixed(self.stamp, event);
+        }
+
+        pub fn receive(&mut self, call: u64) -> Result<(), ()> {
+            self.arrive(call);
+            if is_refused(call) { Err(()) } else { Ok(()) }
+        }
+
+        pub fn view(&self, cx: &Context<Self>) -> (Vec<u64>, View) {
+            let mut timers = Vec::from_iter(cx.timers().map(|(name, _)| name));
+            timers.sort();
+            let view = View {
+                stamp: self.stamp,
+                note: hash(&self.note),
+                items: digest(self.items.range(..).map(|(number, text)| (number, hash(&text)))),
+                next_number: self.items.next_number(),
+                entries: digest(self.entries.iter().map(|(key, text)| (key, hash(&text)))),
+                timers,
+            };
+            assert_eq!((view.items.rows, view.entries.rows), (self.items.len(), self.entries.len()));
+            (self.journal.iter().collect(), view)
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Simulates whole clusters in virtual time, with the production code from agents down to the log and QUIC. The same
+//! seed gives the same run. Each run has a process of its own, because libraries keep counters in statics.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `SIMULATION_SEED` | the seed of the test `one_seed`, or the first seed of `many_seeds` |
+//! | `SIMULATION_SEEDS` | the number of seeds of `many_seeds` |
+//! | `SIMULATION_PLANT` | if set, `one_seed` has the planted bug |
+//! | `SIMULATION_LOG` | adds the nodes' log to the trace, such as `info` or `raft_kv=debug` |
+
+#![cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
+
+extern crate dist_agent_core as dist_agent;
+
+mod run;
+mod exact;
+mod accounts;
+mod ledger;
+mod replicas;
+mod cluster;
+mod plan;
+mod pinning;
+
+use std::process::{Command, exit};
+use std::time::Duration;
+
+use testkit::faults::Fault;
+use testkit::{Random, number_from};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+use crate::plan::{Feature, Plan};
+
+/// If this variable is set, the process is the child that runs a seed.
+const IS_CHILD: &str = "SIMULATION_CHILD";
+const PLANT: &str = "SIMULATION_PLANT";
+
+/// Futures are large in a debug build.
+const STACK_BYTES: usize = 64 << 20;
+/// A task that never waits would stop the virtual time, so no timeout within the run could end it.
+const MAX_REAL_TIME: Duration = Duration::from_secs(900);
+
+#[test]
+fn one_seed() {
+    let (seed, has_plant) = (number_from("SIMULATION_SEED", 1), std::env::var_os(PLANT).is_some());
+    if std::env::var_os(IS_CHILD).is_some() {
+        run_here(seed as u64, has_plant);
+    }
+    let run = Run::of(seed, has_plant);
+    println!("{}", run.trace);
+    run.assert_passed();
+}
+
+#[test]
+#[ignore = "long"]
+fn many_seeds() {
+    let seeds = (number_from("SIMULATION_SEED", 10)..).take(number_from("SIMULATION_SEEDS", 8));
+    let runs = seeds.map(|seed| Run::of(seed, false)).inspect(|run| println!("seed {}: {}", run.seed, run.verdict()));
+    let failed: Vec<_> = runs.filter_map(|run| run.finding.is_some().then_some(run.seed)).collect();
+    assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
+}
+
+#[test]
+#[ignore = "long"]
+fn the_same_seed_gives_the_same_trace() {
+    let mut traces = Vec::new();
+    for seed in (number_from("SIMULATION_SEED", 2)..).take(number_from("SIMULATION_SEEDS", 3)) {
+        let [first, second] = [(); 2].map(|()| Run::of(seed, false));
+        first.assert_passed();
+        let difference = first.trace.lines().zip(second.trace.lines()).find(|(one, other)| one != other);
+        assert!(first.trace == second.trace, "two runs of the seed {seed} differ: {difference:#?}");
+        assert!(first.trace.contains("have the hash") && !traces.contains(&first.trace), "{}", first.trace);
+        traces.push(first.trace);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_flush_before_its_snapshot_is_found() {
+    const MAX_SEEDS: usize = 30;
+    // The bug shows only if a node with tables loses power during a flush. Skip the seeds that can hardly do that.
+    let may_find = |seed: &usize| {
+        let plan = Plan::new(&mut Random(*seed as u64));
+        let tears_often = plan.faults.len() <= 4 && plan.faults.contains(&Fault::TornWrite);
+        let flushes_often = plan.has(Feature::Rows) && plan.scale.max_row_bytes > 1_000 && plan.max_pause_ms <= 200;
+        tears_often && flushes_often && plan.memory_bytes.iter().all(Option::is_some)
+    };
+    let mut runs = (0..).filter(may_find).take(MAX_SEEDS).map(|seed| Run::of(seed, true));
+    let found = runs.find(|run| run.finding.is_some()).expect("a seed finds the planted bug");
+    println!("{}", found.verdict());
+    Run::of(found.seed, false).assert_passed();
+}
+
+/// The result of a child process.
+struct Run {
+    seed: usize,
+    has_plant: bool,
+    trace: String,
+    finding: Option<String>,
+}
+
+impl Run {
+    fn of(seed: usize, has_plant: bool) -> Self {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--exact", "one_seed", "--nocapture"]).env(IS_CHILD, "1").env("SIMULATION_SEED", seed.to_string());
+        // The child ends without running destructors, so it cannot remove its own temporary files.
+        let directory = tempfile::tempdir().unwrap();
+        child.env("TMPDIR", directory.path());
+        let output = child.env_remove(PLANT).envs(has_plant.then_some((PLANT, "1"))).output().unwrap();
+        let finding = format!("{}\n{}", output.status, String::from_utf8_lossy(&output.stderr).trim_end());
+        let (trace, finding) = (String::from_utf8_lossy(&output.stdout).into(), Some(finding));
+        Self { seed, has_plant, trace, finding: finding.filter(|_| !output.status.success()) }
+    }
+
+    fn verdict(&self) -> String {
+        let Some(finding) = &self.finding else { return "no finding".into() };
+        let plant = if self.has_plant { "SIMULATION_PLANT=1 " } else { "" };
+        let profile = if cfg!(debug_assertions) { "" } else { " --release" };
+        let command = format!("{plant}SIMULATION_SEED={} cargo test{profile} -p simulation one_seed", self.seed);
+        format!("{finding}\nTo repeat this run, with its trace:\n    {command}")
+    }
+
+    #[track_caller]
+    fn assert_passed(&self) {
+        assert!(self.finding.is_none(), "{}", self.verdict());
+    }
+}
+
+/// Runs a seed, and ends the process. Any panic is a finding, even if a node would restart its task.
+fn run_here(seed: u64, has_plant: bool) -> ! {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        exit(1)
+    }));
+    if let Ok(filter) = std::env::var("SIMULATION_LOG") {
+        let log = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+        tracing_subscriber::registry().with(log.with_filter(filter.parse::<Targets>().unwrap())).init();
+    }
+    let run = move || {
+        pinning::pin(seed);
+        if has_plant {
+            rafted_value::plant_early_flush();
+        }
+        let mut random = Random(seed);
+        run::run(&Plan::new(&mut random), random);
+        exit(0)
+    };
+    // Use a new thread, because this one has already drawn the random keys of its hash maps.
+    std::thread::Builder::new().stack_size(STACK_BYTES).spawn::<_, ()>(run).unwrap();
+    std::thread::sleep(MAX_REAL_TIME);
+    panic!("the run has not ended within {MAX_REAL_TIME:?}; a task may be looping without waiting");
+}

@@ -1,0 +1,100 @@
+//! Turns a seed into the settings of a run. Each run leaves out some features and faults, because a rare sequence of
+//! the remaining ones is then much more likely.
+
+use std::time::Duration;
+
+use testkit::Random;
+use testkit::faults::Fault;
+
+/// A part of the product that a run may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    Rows,
+    Timers,
+    Effects,
+    Listeners,
+    /// Callers send old requests again, with their idempotency keys.
+    Repeats,
+    /// Agents have histories, and are rewound.
+    Rewind,
+    /// Agents are deleted.
+    End,
+    Erase,
+    Purge,
+    /// Backups are taken, and agents are restored from them.
+    Restore,
+    /// Shards split and merge.
+    Moves,
+    /// The workloads in `accounts.rs` and `ledger.rs`.
+    Bystanders,
+}
+
+const FEATURES: [Feature; 12] = {
+    use Feature::*;
+    [Rows, Timers, Effects, Listeners, Repeats, Rewind, End, Erase, Purge, Restore, Moves, Bystanders]
+};
+
+/// The memory of a node. Without a limit, a node has no tables in files. With the first limit, it parks every agent
+/// immediately. With the second, it keeps a few kilobytes of agents in memory, and with the third all of them.
+const MEMORY_BYTES: [Option<u64>; 6] =
+    [None, Some(1 << 20), Some(1 << 20), Some((64 << 20) + (32 << 10)), Some((64 << 20) + (32 << 10)), Some(128 << 20)];
+
+/// The size of what one command writes.
+#[derive(Debug, Clone, Copy)]
+pub struct Scale {
+    pub max_rows: usize,
+    pub max_row_bytes: usize,
+}
+
+/// With the last two, backups and rewinds of an agent need several steps.
+const SCALES: [Scale; 6] = {
+    let [small, medium] = [Scale { max_rows: 3, max_row_bytes: 300 }, Scale { max_rows: 6, max_row_bytes: 8_000 }];
+    [
+        small,
+        small,
+        medium,
+        medium,
+        Scale { max_rows: 8, max_row_bytes: 60_000 },
+        Scale { max_rows: 1_500, max_row_bytes: 30 },
+    ]
+};
+
+#[derive(Debug)]
+pub struct Plan {
+    /// The memory of each node.
+    pub memory_bytes: Vec<Option<u64>>,
+    pub features: Vec<Feature>,
+    pub faults: Vec<Fault>,
+    pub rounds: usize,
+    /// The number of pairs of agents in the workload with the exact model.
+    pub pairs: usize,
+    pub scale: Scale,
+    /// The longest pause between two steps of a pair, in ms.
+    pub max_pause_ms: u64,
+    pub snapshot_after_entries: u64,
+    /// How soon an idle group hibernates.
+    pub sleep_after: Option<Duration>,
+}
+
+impl Plan {
+    pub fn new(random: &mut Random) -> Self {
+        let nodes = [3, 3, 3, 4, 5][random.below(5)];
+        let mut faults = random.subset(&Fault::ALL, 50);
+        faults.extend(random.pick(&Fault::ALL));
+        Self {
+            memory_bytes: (0..nodes).map(|_| MEMORY_BYTES[random.below(MEMORY_BYTES.len())]).collect(),
+            features: random.subset(&FEATURES, 70),
+            faults,
+            rounds: 2 + random.below(4),
+            pairs: 1 + random.below(4),
+            scale: SCALES[random.below(SCALES.len())],
+            max_pause_ms: [20, 200, 200, 1_500][random.below(4)],
+            snapshot_after_entries: [16, 32, 200][random.below(3)],
+            sleep_after: [None, Some(Duration::from_millis(300))][random.below(2)],
+        }
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+}

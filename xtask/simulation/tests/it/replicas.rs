@@ -1,0 +1,82 @@
+//! Checks the replicas themselves, because a client sees only the leaders.
+
+use std::collections::BTreeMap;
+
+use dist_agent::agent::message::{AgentCell, AgentQuery};
+use raft_kv::{HashRange, Shard, ShardAnswer, ShardQuery, fingerprint};
+use rafted_value::{Context, LogTime, Value as _, encode_to_vec};
+use testkit::faults::Nodes as _;
+
+use crate::cluster::{Cluster, PATIENT};
+
+/// The rows of a table from this key on are parked agents, which differ between replicas.
+const PARKED_ROWS: u8 = 128;
+
+/// Panics if a replica is damaged. No fault damages a file, and a replaced replica would hide the loss from clients.
+pub fn check_undamaged(cluster: &Cluster<'_>) {
+    for (node, agents) in cluster.serving().into_iter().filter(|(node, _)| !cluster.faults.disk(*node).crashed()) {
+        let fleet = agents.fleet().unwrap();
+        let (tables, replicas) = (fleet.store().table_stats().unwrap_or_default().damaged, fleet.damaged_replicas());
+        let name = cluster.world.name(node);
+        assert!(tables.is_empty() && replicas.is_empty(), "a replica on {name} is damaged: {tables:?} {replicas:?}");
+    }
+}
+
+/// Waits until each shard has three replicas with the same agents and rows.
+pub async fn compare(cluster: &Cluster<'_>) {
+    let check = async || {
+        let mut groups = BTreeMap::<String, Vec<_>>::new();
+        for (node, agents) in cluster.serving() {
+            let (fleet, name) = (agents.fleet().unwrap(), cluster.world.name(node));
+            if let Some(stopped) = fleet.stopped_replicas().first() {
+                return Err(format!("{name}: {stopped:?}"));
+            }
+            for replica in fleet.local_replicas() {
+                let content = replica.read(|shard| content(shard, fleet.store().clock().wall()));
+                groups
+                    .entry(replica.group().into())
+                    .or_default()
+                    .extend(content.map(|content| (name.clone(), content)));
+            }
+        }
+        groups.retain(|_, replicas| !replicas.is_empty());
+        for (group, replicas) in &groups {
+            let [(one, expected), _, _] = &replicas[..] else {
+                return Err(format!("{group}: {} replicas", replicas.len()));
+            };
+            for (other, found) in replicas {
+                if let Some(key) = expected.keys().chain(found.keys()).find(|key| expected.get(*key) != found.get(*key))
+                {
+                    return Err(format!(
+                        "{group}, {key}: {one} has {:?}, {other} {:?}",
+                        expected.get(key),
+                        found.get(key)
+                    ));
+                }
+            }
+        }
+        Ok(groups)
+    };
+    let groups = PATIENT.until("the replicas are equal", check).await;
+    assert!(!groups.is_empty());
+    for (group, replicas) in groups {
+        cluster.note(format!("the replicas of {group} have {} equal entries", replicas[0].1.len()));
+    }
+}
+
+/// Returns a hash of each agent and each row of a replica.
+fn content(shard: &Shard<AgentCell>, now: LogTime) -> BTreeMap<String, u64> {
+    let rows = shard.table().range(&[], &[PARKED_ROWS]);
+    let mut content = BTreeMap::from_iter(rows.map(|(key, row)| (format!("row {key:x?}"), fingerprint(&row))));
+    content.insert("the number of keys".into(), shard.stats().keys);
+    let (range, mut after) = (shard.tenure().map_or(HashRange::ALL, |tenure| tenure.range), None);
+    loop {
+        let scan = ShardQuery::Scan { range, after, limit: 100, query: encode_to_vec(&AgentQuery::Cell).ok() };
+        let ShardAnswer::Scanned(page) = shard.query_in(&Context::new(now, 0, None), scan) else { return content };
+        content.extend(page.keys.into_iter().map(|(key, cell)| (key, fingerprint(&encode_to_vec(&cell).unwrap()))));
+        after = page.next;
+        if after.is_none() {
+            return content;
+        }
+    }
+}

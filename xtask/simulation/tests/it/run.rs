@@ -1,0 +1,113 @@
+//! One run: the workloads send requests while rounds of faults hit the cluster. Then everything is checked.
+
+use std::time::Duration;
+
+use dist_agent::agent::message::AGENTS_KEYSPACE;
+use dist_agent::agent::module_registry::Registry;
+use futures_util::FutureExt as _;
+use futures_util::future::{LocalBoxFuture, join_all};
+use raft_fleet::FleetConfig;
+use raft_kv::{Policy, fingerprint};
+use testkit::Random;
+use testkit::faults::Nodes as _;
+use testkit::fleet::World;
+use testkit::machines::Machines;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, PATIENT};
+use crate::plan::{Feature, Plan};
+use crate::{accounts, exact, ledger, replicas};
+
+/// Runs a plan on the calling thread. A finding is a panic.
+pub fn run(plan: &Plan, mut random: Random) {
+    println!("{plan:?}");
+    let machines = Machines::new(plan.memory_bytes.len());
+    machines.run(async {
+        let group = FleetConfig::default().group().clone().with_snapshot_after_entries(plan.snapshot_after_entries);
+        let world = World::seeded(plan.memory_bytes.len(), random.number()).numbered_from_one().on_disk();
+        let world = world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after));
+        let deliveries = exact::Deliveries::default();
+        let sink = deliveries.clone();
+        let cluster = Cluster::new(plan, (&world, &machines), move || modules(&sink)).await;
+        tokio::select! {
+            () = test(&cluster, &deliveries, random) => {}
+            () = watch_replicas(&cluster) => {}
+        }
+        for node in 0..world.count() {
+            let files = cluster.faults.disk(node).files();
+            let hash = files.iter().fold(0_u64, |hash, (_, bytes)| hash.rotate_left(1) ^ fingerprint(bytes));
+            cluster.note(format!("the {} files of {} have the hash {hash:x}", files.len(), world.name(node)));
+        }
+    });
+}
+
+fn modules(deliveries: &exact::Deliveries) -> Registry {
+    let mut registry = Registry::new();
+    registry.register::<exact::Subject>().unwrap();
+    registry.register::<accounts::Account>().unwrap();
+    registry.register::<ledger::Ledger>().unwrap();
+    registry.sink(exact::SINK, deliveries.clone()).unwrap();
+    registry
+}
+
+async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, mut random: Random) {
+    let mut seed = || Random(random.number());
+    if cluster.plan.has(Feature::Rewind) {
+        let keep = async |agents: dist_agent::Agents| agents.keep_history("*", exact::HOUR, PATIENT.timeout).await;
+        cluster.on_node(&mut seed(), keep).await.unwrap();
+    }
+    let mut workloads: Vec<LocalBoxFuture<'_, ()>> = vec![inject_faults(cluster, seed()).boxed_local()];
+    if cluster.plan.has(Feature::Bystanders) {
+        workloads.push(accounts::journal(cluster, seed()).boxed_local());
+        workloads.push(accounts::transfers(cluster, seed()).boxed_local());
+        workloads.push(accounts::timers(cluster, seed()).boxed_local());
+        workloads.push(accounts::ballast(cluster, seed()).boxed_local());
+        workloads.push(ledger::answered_transfers(cluster, seed()).boxed_local());
+    }
+    let (erased, _) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads));
+    if cluster.plan.has(Feature::Purge) {
+        exact::check_purge(cluster, &erased, seed()).await;
+    }
+    replicas::compare(cluster).await;
+}
+
+async fn watch_replicas(cluster: &Cluster<'_>) {
+    loop {
+        replicas::check_undamaged(cluster);
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Each round may begin a split, a merge or a purge, which must finish despite the faults.
+async fn inject_faults(cluster: &Cluster<'_>, mut random: Random) {
+    let (plan, mut shards) = (cluster.plan, 1);
+    for _ in 0..plan.rounds {
+        sleep(random.ms(0..2_000)).await;
+        PATIENT.until("no workload needs calm", async || cluster.waiting_for_calm.get() == 0).await;
+        if plan.has(Feature::Moves) {
+            shards = 1 + (shards + random.below(2) as u32) % 3;
+            cluster.note(format!("the agents get {shards} shards"));
+            let policy = Policy::new().with_shards(shards..=shards).unwrap();
+            let set = async |agents: dist_agent::Agents, policy| {
+                Ok(agents.kv().unwrap().set_policy(AGENTS_KEYSPACE, policy).await?)
+            };
+            let attempt = async || cluster.on_node(&mut random, |agents| set(agents, policy.clone())).await.ok();
+            PATIENT.until("the policy is set", attempt).await;
+        }
+        if plan.has(Feature::Purge) && random.percent(30) {
+            cluster.note("a purge begins".into());
+            let _ = exact::purge(cluster, None, &mut random).await;
+        }
+        cluster.calm_since.set(None);
+        cluster.faults.round(&plan.faults, &mut random, cluster).await;
+        cluster.calm_since.set(Some(Instant::now()));
+    }
+    cluster.all_serving().await;
+    let info = async |agents: dist_agent::Agents| Ok(agents.kv().unwrap().keyspace_info(AGENTS_KEYSPACE).await?);
+    let check = async || match cluster.on_node(&mut random, info).await {
+        Ok(info) if (info.shards, info.moves) == (shards, 0) => Ok(()),
+        other => Err(format!("{other:?}")),
+    };
+    cluster.has_ended.set(true);
+    PATIENT.until("all splits and merges end", check).await;
+}
