@@ -102,3 +102,6 @@ pub use crate::{
         StepRefused, StepTaken, Transfer, WINDOW,
     },
 };
+
+#[cfg(test)]
+mod forms_tests;
