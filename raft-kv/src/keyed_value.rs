@@ -1,6 +1,7 @@
 //! The trait of a keyspace's values. Its functions are pure: they take the old state by reference and return the new
 //! one.
 
+mod extension;
 mod older;
 
 use std::cell::Cell;
@@ -8,9 +9,9 @@ use std::time::Duration;
 
 use rafted_value::{Context, LogTime, Wire};
 
-use crate::history::{HistoryEntry, Recorder};
 use crate::rows::Rows;
 
+pub use self::extension::{Extension, Label};
 pub use self::older::{OlderForm, OlderForms};
 
 /// The value of one key in a keyspace.
@@ -58,8 +59,8 @@ pub trait KeyedValue: Wire + Clone {
 
     /// Returns the newest [`KeyedValue::VERSION`] that the cluster may use for commands. During an upgrade, all nodes
     /// keep writing older data formats. They share one number that selects these formats, and `forms` is that number.
-    /// This is the counterpart of [`Value::version_in`] for keyed values. Only types inside dist-agent's own crates
-    /// should override the default.
+    /// This is the counterpart of [`Value::version_in`] for keyed values. Only types that are released together with
+    /// this crate should override the default.
     ///
     /// [`Value::version_in`]: rafted_value::Value::version_in
     fn version_in(forms: u32) -> u32 {
@@ -138,14 +139,6 @@ pub trait KeyedValue: Wire + Clone {
         Self::command(current, key, command)
     }
 
-    /// Whether this command is sent even if the shard is overloaded, because it finishes work that was accepted before.
-    /// Its sender must limit the number of such commands.
-    #[doc(hidden)]
-    fn finishes_work(command: &Self::Command) -> bool {
-        let _ = command;
-        false
-    }
-
     /// Whether this command may exceed the shard's size limit for commands; see [`rafted_value::Value::may_be_large`].
     fn may_be_large(command: &Self::Command) -> bool {
         let _ = command;
@@ -164,6 +157,10 @@ pub trait KeyedValue: Wire + Clone {
     #[doc(hidden)]
     const PARKS: bool = false;
 
+    /// Further functions, which only the crates that are released together with this one may set.
+    #[doc(hidden)]
+    const EXTENSION: Extension<Self> = Extension::NONE;
+
     /// Whether the leader passes each command to [`KeyedValue::decide`] before it appends the command to the log.
     const DECIDES: bool = false;
 
@@ -171,14 +168,6 @@ pub trait KeyedValue: Wire + Clone {
     /// later one, the leader continues to decide commands. [`OlderForm::downgrade_command`] must then convert the
     /// decided commands.
     const DECIDES_SINCE: u32 = Self::VERSION;
-
-    /// Whether a command has failed, although it counts as run. If a request is part of a sequence
-    /// (`CommandRequest::in_sequence`), its key keeps only such a reply.
-    #[doc(hidden)]
-    fn is_failure(reply: &Self::Reply) -> bool {
-        let _ = reply;
-        false
-    }
 
     /// Computes the result of a command before the command is appended to the log. This is called *deciding* the
     /// command. The function returns a *decided command*: a new command that contains the result. The log stores the
@@ -215,29 +204,6 @@ pub trait KeyedValue: Wire + Clone {
         self.query(key, query)
     }
 
-    /// Returns the time that a query sees if it runs now. The default is the log time of the shard's last command.
-    #[doc(hidden)]
-    fn query_time(context: &Context<'_>) -> LogTime {
-        context.log_time()
-    }
-
-    /// Like [`KeyedValue::query_in`], for a value that was copied earlier. `copied_at` is the result of
-    /// [`KeyedValue::query_time`] at the moment of the copy.
-    #[doc(hidden)]
-    fn query_at(&self, context: &Context<'_>, copied_at: LogTime, key: &str, query: Self::Query) -> Self::Answer {
-        let _ = copied_at;
-        self.query_in(context, key, query)
-    }
-
-    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses this clock to limit how
-    /// long a shard reads one page of keys. The default implementation always returns zero. Pages then have a size
-    /// limit, but no time limit.
-    #[doc(hidden)]
-    fn scan_clock(context: &Context<'_>) -> Duration {
-        let _ = context;
-        Duration::ZERO
-    }
-
     /// Returns the size of the value in bytes, without the key. This size counts towards the policy's limit on a
     /// shard's bytes. The default implementation does not count memory behind pointers.
     fn size(&self) -> u64 {
@@ -254,78 +220,11 @@ pub trait KeyedValue: Wire + Clone {
         None
     }
 
-    /// Returns a second field of the type [`Rows`], which decisions neither read nor change.
-    #[doc(hidden)]
-    fn side_rows(&self) -> Option<&Rows> {
-        None
-    }
-
-    /// Returns the same field as [`KeyedValue::side_rows`].
-    #[doc(hidden)]
-    fn side_rows_mut(&mut self) -> Option<&mut Rows> {
-        None
-    }
-
-    /// Returns a third field of the type [`Rows`]. A command may move its content to [`KeyedValue::rows`].
-    #[doc(hidden)]
-    fn draft_rows(&self) -> Option<&Rows> {
-        None
-    }
-
-    /// Returns the same field as [`KeyedValue::draft_rows`].
-    #[doc(hidden)]
-    fn draft_rows_mut(&mut self) -> Option<&mut Rows> {
-        None
-    }
-
-    /// Returns the name under which the history of this key is switched on.
-    #[doc(hidden)]
-    fn history_group(_key: &str) -> Option<&str> {
-        None
-    }
-
-    /// Like [`KeyedValue::command_in`], for a type with histories.
-    #[doc(hidden)]
-    fn recorded_command(
-        context: &Context<'_>,
-        current: Option<&Self>,
-        key: &str,
-        command: Self::Command,
-        _: &mut Recorder,
-    ) -> Outcome<Self, Self::Reply> {
-        Self::command_in(context, current, key, command)
-    }
-
-    /// Like [`KeyedValue::timeout`], for a type with histories.
-    #[doc(hidden)]
-    fn recorded_timeout(context: &Context<'_>, current: &Self, key: &str, _: &mut Recorder) -> Outcome<Self, ()> {
-        Self::timeout(context, current, key)
-    }
-
-    /// Returns the entry for a value that is removed with all keys of a prefix.
-    #[doc(hidden)]
-    fn removal_entry(&self, _: &Context<'_>, _key: &str) -> Option<HistoryEntry> {
-        None
-    }
-
-    /// Answers an encoded query about a key's history, which is complete after the time `earliest`.
-    #[doc(hidden)]
-    fn read_history(_: &Context<'_>, _: Option<&Self>, _key: &str, _earliest: Option<LogTime>, _: &[u8]) -> Vec<u8> {
-        Vec::new()
-    }
-
     /// Returns the log time at which [`KeyedValue::timeout`] should run, if any. The result must depend on the value
     /// alone.
     fn deadline(&self) -> Option<LogTime> {
         None
     }
-
-    /// Set this if the value *expires* at its deadline, which means that [`KeyedValue::timeout`] always removes it.
-    /// Queries then treat a value past its deadline as missing, even before the timeout has run. So do the commands
-    /// that were written with this [`KeyedValue::VERSION`] or a later one. Such a type must not set
-    /// [`KeyedValue::DECIDES`].
-    #[doc(hidden)]
-    const EXPIRES_SINCE: Option<u32> = None;
 
     /// Handles a timeout. It runs within about a second after log time has reached the value's deadline. The new value
     /// that this function returns must have a later deadline, or no deadline. If the value does not change, its
@@ -345,41 +244,12 @@ pub trait KeyedValue: Wire + Clone {
         false
     }
 
-    /// Whether the value must stay in memory despite [`KeyedValue::PARKS`]. The leader finds work only in memory.
-    #[doc(hidden)]
-    fn stays_in_memory(&self) -> bool {
-        self.has_work()
-    }
-
     /// Returns the key's *account*, if it has one. An account is a label, such as a tenant's name, under which
     /// [`Keyspace::count_by_account`](crate::Keyspace::count_by_account) counts the key. The result must depend on the
     /// key alone.
     fn account(key: &str) -> Option<&str> {
         let _ = key;
         None
-    }
-
-    /// Returns how the key is counted within its account, for `Shard::tally`. The result must depend on the value
-    /// alone, and the function must not panic.
-    #[doc(hidden)]
-    fn label(&self) -> Label {
-        Label::default()
-    }
-}
-
-/// How a key is counted within its account.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Label {
-    pub(crate) generation: u64,
-    pub(crate) batch: u64,
-    pub(crate) is_active: bool,
-}
-
-impl Label {
-    /// Creates a label. `generation` separates accounts that have had the same name. `batch` is a rising number that
-    /// names a group of keys of one account and generation, or 0 for none. Active keys are also counted separately.
-    pub fn new(generation: u64, batch: u64, is_active: bool) -> Self {
-        Self { generation, batch, is_active }
     }
 }
 

@@ -70,7 +70,7 @@ pub use crate::{
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after},
-    keyed_value::Label,
+    keyed_value::{Extension, Label},
     kv::KnownShards,
     kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,

@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raft_kv::{KeyedValue, OlderForm, OlderForms, Outcome};
+use raft_kv::{Extension, KeyedValue, OlderForm, OlderForms, Outcome};
 use rafted_value::{Context, LogTime};
 
 use crate::forms::{BLOB, HIDES_EXPIRED_SINCE};
@@ -61,7 +61,11 @@ impl KeyedValue for Blob {
     /// Version 2 adds the expiry. Version 3 has the same layout, but its commands treat an expired key as missing.
     const VERSION: u32 = BLOB.newest();
     const PARKS: bool = true;
-    const EXPIRES_SINCE: Option<u32> = Some(HIDES_EXPIRED_SINCE);
+    const EXTENSION: Extension<Self> = Extension {
+        query_time: |context| context.query_time(),
+        expires_since: Some(HIDES_EXPIRED_SINCE),
+        ..Extension::NONE
+    };
     type Command = BlobCommand;
     type Reply = bool;
     type Query = ();
@@ -101,10 +105,6 @@ impl KeyedValue for Blob {
 
     fn query(&self, _: &str, (): ()) -> Vec<u8> {
         self.bytes.clone()
-    }
-
-    fn query_time(context: &Context<'_>) -> LogTime {
-        context.query_time()
     }
 
     fn size(&self) -> u64 {

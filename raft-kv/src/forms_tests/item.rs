@@ -2,7 +2,9 @@
 
 use rafted_value::{Context, LogTime};
 
-use crate::{Collection, History, HistoryEntry, KeyedValue, Label, Next, Outcome, Recorder, RowChanges, Rows};
+use crate::{
+    Collection, Extension, History, HistoryEntry, KeyedValue, Label, Next, Outcome, Recorder, RowChanges, Rows,
+};
 
 rafted_value::messages! {
     #[derive(Default)]
@@ -79,6 +81,21 @@ fn record(next: &Next<Item>, recorder: &mut Recorder) {
 impl KeyedValue for Item {
     const NAME: &'static str = "item";
     const PARKS: bool = true;
+    const EXTENSION: Extension<Self> = Extension {
+        is_failure: Self::is_failure,
+        side_rows: Self::side_rows,
+        side_rows_mut: Self::side_rows_mut,
+        draft_rows: Self::draft_rows,
+        draft_rows_mut: Self::draft_rows_mut,
+        history_group: Self::history_group,
+        recorded_command: Self::recorded_command,
+        recorded_timeout: Self::recorded_timeout,
+        removal_entry: Self::removal_entry,
+        read_history: Self::read_history,
+        label: Self::label,
+        expires_since: Some(1),
+        ..Extension::NONE
+    };
     type Command = Change;
     type Reply = String;
     type Query = ();
@@ -119,9 +136,9 @@ impl KeyedValue for Item {
     fn account(key: &str) -> Option<&str> {
         key.get(..1)
     }
+}
 
-    const EXPIRES_SINCE: Option<u32> = Some(1);
-
+impl Item {
     fn is_failure(reply: &String) -> bool {
         reply == "failed"
     }
@@ -144,14 +161,6 @@ impl KeyedValue for Item {
 
     fn history_group(key: &str) -> Option<&str> {
         key.get(..1)
-    }
-
-    fn label(&self) -> Label {
-        Label::new(self.size() % 2, 0, self.due.is_some())
-    }
-
-    fn removal_entry(&self, _: &Context<'_>, _: &str) -> Option<HistoryEntry> {
-        Some(HistoryEntry { bytes: b"removed with its prefix,".into(), weight: 10 })
     }
 
     fn recorded_command(
@@ -186,9 +195,17 @@ impl KeyedValue for Item {
         outcome
     }
 
+    fn removal_entry(&self, _: &Context<'_>, _: &str) -> Option<HistoryEntry> {
+        Some(HistoryEntry { bytes: b"removed with its prefix,".into(), weight: 10 })
+    }
+
     fn read_history(context: &Context<'_>, _: Option<&Self>, key: &str, since: Option<LogTime>, _: &[u8]) -> Vec<u8> {
         let Some(since) = since else { return Vec::new() };
         let history = History::open(context.table().unwrap(), (&key[..1], key), since);
         history.entries(0, u64::MAX).flat_map(|(_, entry)| entry.bytes).collect()
+    }
+
+    fn label(&self) -> Label {
+        Label::new(self.size() % 2, 0, self.due.is_some())
     }
 }

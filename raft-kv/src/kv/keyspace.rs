@@ -274,7 +274,8 @@ impl<K: KeyedValue> Keyspace<K> {
             unreachable!("`CheckedRun::new` creates this variant")
         };
         let target = Target { id, ..self.target(key) };
-        let party = (permit.is_none() && !K::finishes_work(inner)).then(|| K::account(key).unwrap_or_default());
+        let party =
+            (permit.is_none() && !(K::EXTENSION.finishes_work)(inner)).then(|| K::account(key).unwrap_or_default());
         let done = self.dispatcher.command::<Shard<K>, _>(target, party, command, limit, read).await;
         if let Some(permit) = permit {
             permit.finish_with(&done);

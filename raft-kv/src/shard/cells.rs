@@ -154,7 +154,10 @@ impl<K: KeyedValue> Cells<K> {
             let (load, result) = cell.keys.update(key, version, |record| {
                 let (next, result) = run(record);
                 if let Next::Set(value) = &next {
-                    (before, after) = (record.map(|record| record.value.label()).unwrap_or_default(), value.label());
+                    (before, after) = (
+                        record.map(|record| (K::EXTENSION.label)(&record.value)).unwrap_or_default(),
+                        (K::EXTENSION.label)(value),
+                    );
                 }
                 (next, result)
             });

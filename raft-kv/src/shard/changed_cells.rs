@@ -35,8 +35,8 @@ impl<K: KeyedValue> Shard<K> {
         };
         let read_at = self.cells.clock.now(id.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
-        self.fill_page(&mut page, &asked.prefix, range, asked.since, K::query_time(context));
-        self.add_parked(&mut page, &asked.prefix, K::query_time(context));
+        self.fill_page(&mut page, &asked.prefix, range, asked.since, (K::EXTENSION.query_time)(context));
+        self.add_parked(&mut page, &asked.prefix, (K::EXTENSION.query_time)(context));
         // The reader's query waits at the leader until its answer changes. So `Unchanged` must not contain the current
         // command index. If it did, every command would change the answer and end the wait.
         if page.ranges.is_empty() && served_upper == asked.range.upper() {

@@ -161,7 +161,7 @@ impl<K: KeyedValue> Shard<K> {
         let Some(Copied { cells, table, receipts, at, .. }) = found else { return Box::new(|_| ShardAnswer::NotFound) };
         let (cells, table, receipts) = (cells.clone(), table.clone(), receipts.clone());
         let copy = Self { ownership: self.ownership.clone(), cells, table, receipts, ..Self::default() };
-        let (at, now) = (*at, K::query_time(context));
+        let (at, now) = (*at, (K::EXTENSION.query_time)(context));
         Box::new(move |context| copy.read_copy(&context.with_table(&copy.table, 0), query.read, at, now))
     }
 

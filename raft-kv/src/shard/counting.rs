@@ -30,7 +30,9 @@ impl<K: KeyedValue> Shard<K> {
         let cells = self.cells.cells().filter(move |(_, cell)| cell.keys.tally.has(&name));
         let in_cells = cells.map(move |(_, cell)| {
             let records = cell.keys.records(prefix, after);
-            records.filter(move |(_, record)| record.value.label().generation == generation).map(|(key, _)| key.clone())
+            records
+                .filter(move |(_, record)| (K::EXTENSION.label)(&record.value).generation == generation)
+                .map(|(key, _)| key.clone())
         });
         let keys = in_cells.kmerge().merge(parked.into_iter().flatten());
         keys.filter(move |key| K::account(key.as_str()) == account).map(|key| key.as_str().to_owned())
@@ -47,7 +49,7 @@ mod tests {
 
     use super::*;
     use crate::hash::{HashRange, KeyHash};
-    use crate::keyed_value::{Label, Next, Outcome};
+    use crate::keyed_value::{Extension, Label, Next, Outcome};
 
     rafted_value::messages! {
         struct Item { generation: u64, batch: u64, is_active: bool }
@@ -55,6 +57,7 @@ mod tests {
 
     impl KeyedValue for Item {
         const NAME: &'static str = "item";
+        const EXTENSION: Extension<Self> = Extension { label: Self::label, ..Extension::NONE };
         type Command = ();
         type Reply = ();
         type Query = ();
@@ -69,7 +72,9 @@ mod tests {
         fn account(key: &str) -> Option<&str> {
             key.split_once('/').map(|(account, _)| account)
         }
+    }
 
+    impl Item {
         fn label(&self) -> Label {
             Label::new(self.generation, self.batch, self.is_active)
         }

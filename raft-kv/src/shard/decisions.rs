@@ -477,7 +477,7 @@ impl<K: KeyedValue> Plan<K> {
             Some(Expected::Unknown) => (round.number(), None, None),
         };
         let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
-        let has_history = self.rules.earliest(|| K::history_group(key), LogTime::default()).is_some();
+        let has_history = self.rules.earliest(|| (K::EXTENSION.history_group)(key), LogTime::default()).is_some();
         let inputs = DecisionInputs { since, base, rows, is_settled, is_overdue, has_history };
         match late {
             // The writes of the new value continue the rows that its decision has read.

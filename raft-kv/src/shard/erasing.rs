@@ -80,7 +80,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn erasure_of(key: &str) -> Vec<u8> {
-        Space::Erasures.counterpart(&layout::prefix(K::history_group(key).unwrap_or_default(), key))
+        Space::Erasures.counterpart(&layout::prefix((K::EXTENSION.history_group)(key).unwrap_or_default(), key))
     }
 
     fn drop_reply(&mut self, row: &[u8], now: LogTime) {

@@ -123,7 +123,7 @@ impl<K: KeyedValue> Shard<K> {
                 }
                 _ => {}
             }
-            versions.push(self.live_version(key, K::query_time(context)));
+            versions.push(self.live_version(key, (K::EXTENSION.query_time)(context)));
         }
         ShardAnswer::Versions(versions)
     }

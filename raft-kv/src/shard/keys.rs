@@ -95,19 +95,19 @@ impl<K: KeyedValue> Record<K> {
 
     fn sizes(&self) -> Sizes {
         let (data, memory) = (self.weight(), self.size.saturating_add(OVERHEAD_BYTES_PER_KEY));
-        let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && !self.value.stays_in_memory();
+        let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && !(K::EXTENSION.stays_in_memory)(&self.value);
         Sizes { data, memory, movable: if is_movable { memory + size_of::<K>() as u64 } else { 0 } }
     }
 
     /// The size including the key's rows.
     pub(super) fn weight(&self) -> u64 {
-        let rows = self.value.rows().into_iter().chain(self.value.side_rows());
+        let rows = self.value.rows().into_iter().chain((K::EXTENSION.side_rows)(&self.value));
         self.size.saturating_add(rows.map(Rows::memory_bytes).sum())
     }
 
-    /// Whether the value has expired ([`KeyedValue::EXPIRES_SINCE`]). `now` is called only if the value can expire.
+    /// Whether the value has expired (`Extension::expires_since`). `now` is called only if the value can expire.
     pub(super) fn has_expired(&self, now: impl FnOnce() -> LogTime) -> bool {
-        K::EXPIRES_SINCE.is_some() && self.value.deadline().is_some_and(|deadline| deadline <= now())
+        K::EXTENSION.expires_since.is_some() && self.value.deadline().is_some_and(|deadline| deadline <= now())
     }
 }
 
@@ -159,7 +159,7 @@ impl<K: KeyedValue> Keys<K> {
                 let record = Record { stored: known.stored, ..Record::new(key.as_str(), value, version) };
                 let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.sizes());
                 let (old_deadline, old_size) = (known.value.deadline(), known.sizes());
-                let (label, old_label) = (record.value.label(), known.value.label());
+                let (label, old_label) = ((K::EXTENSION.label)(&record.value), (K::EXTENSION.label)(&known.value));
                 if label != old_label || size.data != old_size.data {
                     let account = K::account(key.as_str());
                     self.tally.count(account, label, size.data, 1);
@@ -225,7 +225,7 @@ impl<K: KeyedValue> Keys<K> {
     pub(crate) fn remove(&mut self, key: &str) {
         let Some((key, old)) = self.by_key.get_key_value(key) else { return };
         let (key, size, deadline) = (key.clone(), old.sizes(), old.value.deadline());
-        self.tally.count(K::account(key.as_str()), old.value.label(), size.data, -1);
+        self.tally.count(K::account(key.as_str()), (K::EXTENSION.label)(&old.value), size.data, -1);
         self.sizes.replace(size, Sizes::default());
         update_index(&mut self.deadlines, &key, deadline, None);
         self.set_working(&key, false);
@@ -250,7 +250,7 @@ impl<K: KeyedValue> Keys<K> {
         self.sizes.replace(Sizes::default(), size);
         update_index(&mut self.deadlines, &key, None, deadline);
         self.set_working(&key, has_work);
-        self.tally.count(account, record.value.label(), size.data, 1);
+        self.tally.count(account, (K::EXTENSION.label)(&record.value), size.data, 1);
         self.by_key.insert(key, record);
     }
 

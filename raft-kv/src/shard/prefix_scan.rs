@@ -84,7 +84,7 @@ impl<K: KeyedValue> Shard<K> {
             cells,
             table: self.table.clone(),
             has_parked: self.has_parked(),
-            copied_at: K::query_time(context),
+            copied_at: (K::EXTENSION.query_time)(context),
         })
     }
 }
@@ -104,8 +104,9 @@ impl<K: KeyedValue> PageCells<K> {
     fn read(&self, context: &Context<'_>, scan: &PrefixScan) -> PrefixPage {
         let parked = self.has_parked.then(|| with_prefix(&self.table, &scan.prefix, self.range));
         let (parked, upper) = parked.unwrap_or((Vec::new(), self.range.upper()));
-        let (range, began) = (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), K::scan_clock(context));
-        let is_late = || K::scan_clock(context).saturating_sub(began) >= PAGE_TIME;
+        let (range, began) =
+            (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), (K::EXTENSION.scan_clock)(context));
+        let is_late = || (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME;
         let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
         let in_cells = self.cells.iter().flat_map(|cell| {
@@ -138,7 +139,7 @@ impl<K: KeyedValue> PageCells<K> {
 
 /// Runs an encoded query on one value. A failure affects only this key.
 fn answer_of<K: KeyedValue>(context: &Context<'_>, at: LogTime, key: &str, value: &K, query: &[u8]) -> KeyAnswer {
-    let run = || encode_to_vec(&value.query_at(context, at, key, decode(query)?));
+    let run = || encode_to_vec(&(K::EXTENSION.query_at)(value, context, at, key, decode(query)?));
     let answer = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(answer)) => KeyAnswer::Encoded(answer),
         Ok(Err(error)) => KeyAnswer::Failed(error.to_string()),
@@ -170,7 +171,7 @@ mod tests {
     use rafted_value::Value as _;
 
     use super::*;
-    use crate::keyed_value::Outcome;
+    use crate::keyed_value::{Extension, Outcome};
     use crate::shard::{Precondition, Run, ShardCommand, ShardId, ShardQuery, Step};
 
     rafted_value::messages! {
@@ -181,6 +182,8 @@ mod tests {
 
     impl KeyedValue for Item {
         const NAME: &'static str = "item";
+        const EXTENSION: Extension<Self> =
+            Extension { query_at: Self::query_at, scan_clock: Self::scan_clock, ..Extension::NONE };
         type Command = ();
         type Reply = ();
         type Query = ();
@@ -193,7 +196,9 @@ mod tests {
         fn query(&self, _: &str, (): ()) -> u64 {
             0
         }
+    }
 
+    impl Item {
         fn query_at(&self, _: &Context<'_>, copied_at: LogTime, key: &str, (): ()) -> u64 {
             assert!(!key.ends_with("00"), "planned");
             copied_at.as_millis()

@@ -34,8 +34,14 @@ impl<K: KeyedValue> Shard<K> {
                 }
             }
             ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
-                let page =
-                    ScanPage { range, after, limit, query, max_bytes: ANSWER_BYTES, now: K::query_time(context) };
+                let page = ScanPage {
+                    range,
+                    after,
+                    limit,
+                    query,
+                    max_bytes: ANSWER_BYTES,
+                    now: (K::EXTENSION.query_time)(context),
+                };
                 self.scan(context, &page).unwrap_or_else(ShardAnswer::Unreadable)
             }
             ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
@@ -89,7 +95,7 @@ impl<K: KeyedValue> Shard<K> {
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
-        let found = self.record(key).filter(|record| !record.has_expired(|| K::query_time(context)));
+        let found = self.record(key).filter(|record| !record.has_expired(|| (K::EXTENSION.query_time)(context)));
         self.count_query(context, hash, || found.as_ref().map(|record| record.value.query_load(&query)));
         let Some(record) = found else { return ShardAnswer::NotFound };
         ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version }
@@ -106,18 +112,20 @@ impl<K: KeyedValue> Shard<K> {
         let found = (self.table.has_files() && self.ownership.owner(hash) == Owner::Here).then(|| self.find(&key));
         let has_rows = |rows: Option<&Rows>| rows.and_then(Rows::identity).is_some();
         let (load, found) = match found {
-            Some(Found::Known(Some(record))) if has_rows(record.value.rows()) || has_rows(record.value.side_rows()) => {
+            Some(Found::Known(Some(record)))
+                if has_rows(record.value.rows()) || has_rows((K::EXTENSION.side_rows)(&record.value)) =>
+            {
                 (record.value.query_load(&query), Found::Known(Some(record)))
             }
             Some(Found::MaybeParked) => (1, Found::MaybeParked),
             _ => return Err(ShardQuery::Get { key, query }),
         };
         self.count_query(context, hash, || Some(load));
-        let (table, now) = (self.table.clone(), K::query_time(context));
+        let (table, now) = (self.table.clone(), (K::EXTENSION.query_time)(context));
         Ok(Box::new(move |context| {
             let found = found.load(&table, &key).filter(|record| !record.has_expired(|| now));
             found.map_or(ShardAnswer::NotFound, |record| {
-                let answer = record.value.query_at(&context.with_table(&table, 0), now, &key, query);
+                let answer = (K::EXTENSION.query_at)(&record.value, &context.with_table(&table, 0), now, &key, query);
                 ShardAnswer::Got { answer, version: record.version }
             })
         }))
@@ -135,7 +143,7 @@ impl<K: KeyedValue> Shard<K> {
     fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {
         let Some(range) = self.ownership.served() else { return self.moved() };
         let (mut keys, mut bytes, mut more) = (Vec::new(), 0, false);
-        for key in self.sorted_keys(range, prefix, after, Some(K::query_time(context))) {
+        for key in self.sorted_keys(range, prefix, after, Some((K::EXTENSION.query_time)(context))) {
             more = keys.len() == limit || bytes >= ANSWER_BYTES;
             if more {
                 break;

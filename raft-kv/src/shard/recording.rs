@@ -41,14 +41,17 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     pub(super) fn recorder(&self, key: &str, now: LogTime) -> Recorder {
-        Recorder { earliest: self.histories.rules.earliest(|| K::history_group(key), now), ..Recorder::default() }
+        Recorder {
+            earliest: self.histories.rules.earliest(|| (K::EXTENSION.history_group)(key), now),
+            ..Recorder::default()
+        }
     }
 
     /// Writes the rows and the entry of the change that has the version `last_version`.
     pub(super) fn finish_change(&mut self, key: &str, rows: Option<RowUpdate>, recorder: Recorder, now: LogTime) {
         let kept = self.update_rows(key, rows, recorder.entry.is_some(), now);
         if let Some(entry) = recorder.entry {
-            let prefix = layout::prefix(K::history_group(key).unwrap_or_default(), key);
+            let prefix = layout::prefix((K::EXTENSION.history_group)(key).unwrap_or_default(), key);
             let content = layout::content(key, &entry);
             let garbage = (!kept.is_empty()).then_some((GARBAGE_PART, &kept.0[..]));
             for (part, value) in (0..GARBAGE_PART).zip(content.chunks(PART_BYTES)).chain(garbage) {
@@ -78,7 +81,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     pub(super) fn answer_history(&self, context: &Context<'_>, query: HistoryQuery) -> ShardAnswer<K::Answer> {
-        let (hash, now) = (query.hash(), K::query_time(context));
+        let (hash, now) = (query.hash(), (K::EXTENSION.query_time)(context));
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
         }
@@ -92,7 +95,7 @@ impl<K: KeyedValue> Shard<K> {
                 let context = if self.is_being_erased(&key) { context.with_table(&no_rows, 0) } else { *context };
                 let record = self.record(&key);
                 let current = record.as_ref().map(|record| &record.value);
-                HistoryAnswer::Read(K::read_history(&context, current, &key, earliest, &query))
+                HistoryAnswer::Read((K::EXTENSION.read_history)(&context, current, &key, earliest, &query))
             }
             HistoryQuery::Changed { prefix, after, from, limit } => {
                 let end = Space::History.range(served).1;
@@ -111,7 +114,7 @@ impl<K: KeyedValue> Shard<K> {
         (from, end): (Vec<u8>, &[u8]),
         limit: usize,
     ) -> (Vec<String>, Option<Vec<u8>>) {
-        let (group, first) = (K::history_group(prefix).map(layout::group_id), first_version_after(time));
+        let (group, first) = ((K::EXTENSION.history_group)(prefix).map(layout::group_id), first_version_after(time));
         let (mut keys, mut from) = (Vec::new(), from.max(vec![Space::History as u8]));
         for _ in 0..READS_PER_PAGE {
             let Some((row, value)) = self.table.range(&from, end).next() else { return (keys, None) };

@@ -89,11 +89,11 @@ impl RowUpdate {
         };
         let generation = next.as_deref().and_then(K::rows).and_then(Rows::generation);
         // A draft that has become the key's rows is no garbage.
-        let draft = current.and_then(K::draft_rows).filter(|draft| draft.generation() != generation);
+        let draft = current.and_then(K::EXTENSION.draft_rows).filter(|draft| draft.generation() != generation);
         let changes = [
             change(current.and_then(K::rows), next.as_deref_mut().and_then(K::rows_mut)),
-            change(current.and_then(K::side_rows), next.as_deref_mut().and_then(K::side_rows_mut)),
-            change(draft, next.and_then(K::draft_rows_mut)),
+            change(current.and_then(K::EXTENSION.side_rows), next.as_deref_mut().and_then(K::EXTENSION.side_rows_mut)),
+            change(draft, next.and_then(K::EXTENSION.draft_rows_mut)),
         ];
         changes.iter().any(Option::is_some).then_some(Self(changes))
     }

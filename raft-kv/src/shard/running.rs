@@ -36,7 +36,9 @@ impl<K: KeyedValue> Shard<K> {
         }
         let now = context.log_time();
         self.wake(hash, &key);
-        let has_rows = |value: &K| value.rows().into_iter().chain(value.side_rows()).find_map(Rows::identity).is_some();
+        let has_rows = |value: &K| {
+            value.rows().into_iter().chain((K::EXTENSION.side_rows)(value)).find_map(Rows::identity).is_some()
+        };
         let mut recorder = self.recorder(&key, now);
         let may_write_rows = || {
             recorder.earliest.is_some()
@@ -74,7 +76,7 @@ impl<K: KeyedValue> Shard<K> {
             let value = current.map(|record| &record.value);
             let context = context.with_table(&self.table, next_version);
             let Outcome { mut next, reply, load, ran } =
-                K::recorded_command(&context, value, &key, command, &mut recorder);
+                (K::EXTENSION.recorded_command)(&context, value, &key, command, &mut recorder);
             let rows = RowUpdate::take(value, &mut next);
             self.load = self.load.saturating_add(u64::from(load));
             let version = match &next {
@@ -119,7 +121,9 @@ impl<K: KeyedValue> Shard<K> {
             if recorder.earliest.is_some() {
                 self.last_version = self.next_version(context.log_time());
                 let context = context.with_table(&self.table, self.last_version);
-                recorder.entry = self.value(key.as_str()).and_then(|value| value.removal_entry(&context, key.as_str()));
+                recorder.entry = self
+                    .value(key.as_str())
+                    .and_then(|value| (K::EXTENSION.removal_entry)(value, &context, key.as_str()));
             }
             let rows = RowUpdate::take(self.value(key.as_str()), &mut Next::Remove);
             self.cells.apply(hash, key.as_str(), Next::Remove, 0, (1, LogTime::default()));

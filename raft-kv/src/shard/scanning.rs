@@ -48,7 +48,7 @@ impl<K: KeyedValue> Shard<K> {
             // (`idempotency.rs`).
             if let Some(record) = self.record(key).filter(|record| !record.has_expired(|| now)) {
                 let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
-                let answer = query.map(|query| record.value.query_at(context, now, key, query));
+                let answer = query.map(|query| (K::EXTENSION.query_at)(&record.value, context, now, key, query));
                 // `KeyedValue::size` says nothing about the size of a query's answer, so encode the answer to measure
                 // it.
                 let answer_bytes = answer.as_ref().map_or(Ok(0), |answer| encode(answer).map(|bytes| bytes.len()));

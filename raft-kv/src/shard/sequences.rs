@@ -136,7 +136,8 @@ impl<K: KeyedValue> Shard<K> {
         if has_run && let ShardReply::Ran(VersionedReply { reply, .. }) = &reply {
             let kept = || encode_to_vec(reply).ok().filter(|bytes| bytes.len() <= MAX_KEPT_REPLY_BYTES);
             let Position { epoch, serial, .. } = position;
-            mark = Mark { epoch, serial, failure: K::is_failure(reply).then(|| kept().unwrap_or_default()) };
+            mark =
+                Mark { epoch, serial, failure: (K::EXTENSION.is_failure)(reply).then(|| kept().unwrap_or_default()) };
         }
         // An erasure writes receipts, which makes the slot outdated.
         let slot = if self.is_being_erased(&key) { self.slot(Space::Marks, &key, name) } else { slot };

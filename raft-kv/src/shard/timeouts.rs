@@ -42,7 +42,7 @@ impl<K: KeyedValue> Shard<K> {
         let mut ticked = Ticked { more: more || self.has_more_to_clean(context.log_time()), ..Ticked::default() };
         for (key, _) in due {
             let Some(current) = self.woken(&key) else { continue };
-            self.run_timeout(context, key, &current, K::recorded_timeout, &mut ticked);
+            self.run_timeout(context, key, &current, K::EXTENSION.recorded_timeout, &mut ticked);
         }
         ShardReply::Ticked(ticked)
     }
@@ -63,13 +63,13 @@ impl<K: KeyedValue> Shard<K> {
                 Some(command) => {
                     let run = |context: &Context<'_>, current: &K, key: &str, recorder: &mut Recorder| {
                         let Outcome { next, load, ran, .. } =
-                            K::recorded_command(context, Some(current), key, command, recorder);
+                            (K::EXTENSION.recorded_command)(context, Some(current), key, command, recorder);
                         Outcome { next, load, ran, reply: () }
                     };
                     self.run_timeout(context, key, &current, run, &mut ticked);
                 }
                 None if current.value.deadline().is_some_and(|due| due <= context.log_time()) => {
-                    self.run_timeout(context, key, &current, K::recorded_timeout, &mut ticked);
+                    self.run_timeout(context, key, &current, K::EXTENSION.recorded_timeout, &mut ticked);
                 }
                 None => {}
             }
@@ -81,11 +81,11 @@ impl<K: KeyedValue> Shard<K> {
     /// second away, or much more if many keys have expired together.
     pub(super) fn remove_if_expired(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) {
         let now = context.log_time();
-        if K::EXPIRES_SINCE.is_some_and(|since| written_version(context) >= since)
+        if K::EXTENSION.expires_since.is_some_and(|since| written_version(context) >= since)
             && self.cells.has_due(now)
             && let Some(current) = self.cells.get(hash, key).filter(|record| record.has_expired(|| now)).cloned()
         {
-            self.run_timeout(context, key.to_owned(), &current, K::recorded_timeout, &mut Ticked::default());
+            self.run_timeout(context, key.to_owned(), &current, K::EXTENSION.recorded_timeout, &mut Ticked::default());
         }
     }
 

@@ -39,7 +39,9 @@
 
 use std::time::Duration;
 
-use raft_kv::{Decided, Deciding, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Rows};
+use raft_kv::{
+    Decided, Deciding, Extension, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Rows,
+};
 use rafted_value::{Context, LogTime};
 
 use super::message::{
@@ -67,6 +69,25 @@ use crate::versions::stored_state::HandlerError;
 impl KeyedValue for AgentCell {
     const NAME: &'static str = TYPE_NAME;
     const VERSION: u32 = CELL.newest();
+    const EXTENSION: Extension<Self> = Extension {
+        finishes_work: Self::finishes_work,
+        is_failure: Self::is_failure,
+        query_time: Self::query_time,
+        query_at: Self::query_at,
+        scan_clock: Self::scan_clock,
+        side_rows: Self::side_rows,
+        side_rows_mut: Self::side_rows_mut,
+        draft_rows: Self::draft_rows,
+        draft_rows_mut: Self::draft_rows_mut,
+        history_group: Self::history_group,
+        recorded_command: Self::recorded_command,
+        recorded_timeout: Self::recorded_timeout,
+        removal_entry: Self::removal_entry,
+        read_history: Self::read_history,
+        stays_in_memory: Self::stays_in_memory,
+        label: Self::label,
+        ..Extension::NONE
+    };
     type Command = AgentCommand;
     type Reply = AgentReply;
     type Query = AgentQuery;
@@ -91,13 +112,6 @@ impl KeyedValue for AgentCell {
         matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. })
     }
 
-    fn finishes_work(command: &AgentCommand) -> bool {
-        matches!(
-            command,
-            AgentCommand::Settle { .. } | AgentCommand::OrElse(_) | AgentCommand::Claim(_) | AgentCommand::Drop { .. }
-        )
-    }
-
     fn shares_entries(_: u32) -> bool {
         true
     }
@@ -105,10 +119,6 @@ impl KeyedValue for AgentCell {
     const PARKS: bool = true;
     const DECIDES: bool = true;
     const DECIDES_SINCE: u32 = LEADER_DECIDES_SINCE;
-
-    fn is_failure(reply: &AgentReply) -> bool {
-        !matches!(reply, AgentReply::Ran { .. })
-    }
 
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {
         decision::decide(deciding, key, command)
@@ -143,49 +153,57 @@ impl KeyedValue for AgentCell {
         Self::recorded_command(context, current, key, command, &mut Recorder::default())
     }
 
-    fn recorded_command(
-        context: &Context<'_>,
-        current: Option<&Self>,
-        key: &str,
-        command: AgentCommand,
-        recorder: &mut Recorder,
-    ) -> Outcome<Self, AgentReply> {
-        let reason = recorder.earliest.and_then(|_| Reason::of(&command));
-        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
-            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
-            None => run(context, current, key, command, recorder),
-        };
-        let reply = match &outcome.reply {
-            AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
-            _ => None,
-        };
-        finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
-        outcome
-    }
-
-    fn history_group(key: &str) -> Option<&str> {
-        key.split('/').nth(1)
-    }
-
-    fn removal_entry(&self, context: &Context<'_>, key: &str) -> Option<HistoryEntry> {
-        recording::entry(context, key, (Some(self), &Next::Remove), (Cause::End.into(), None))
-    }
-
-    fn read_history(
-        context: &Context<'_>,
-        current: Option<&Self>,
-        key: &str,
-        earliest: Option<LogTime>,
-        query: &[u8],
-    ) -> Vec<u8> {
-        reading::answer(context, (key, current), earliest, query).unwrap_or_default()
-    }
-
     fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
         self.query_at(context, Self::query_time(context), key, query)
     }
 
-    fn query_time(context: &Context<'_>) -> LogTime {
+    fn size(&self) -> u64 {
+        let state = self.state.as_ref().map_or(0, Vec::len);
+        let feed = self.feed().map_or(0, StoredFeed::bytes);
+        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + feed) as u64
+    }
+
+    fn rows(&self) -> Option<&Rows> {
+        Some(&self.rows)
+    }
+
+    fn rows_mut(&mut self) -> Option<&mut Rows> {
+        Some(&mut self.rows)
+    }
+
+    /// The leader carries out waiting effects, and reports dead letters and large agents.
+    fn has_work(&self) -> bool {
+        self.may_be_near_limit() || self.stays_in_memory()
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        let paused_until = self.rewinding().map(|rewinding| rewinding.next_step).or(self.held_until());
+        paused_until.or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
+    }
+
+    fn account(key: &str) -> Option<&str> {
+        key.split_once('/').map(|(quota, _)| quota)
+    }
+
+    fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
+        Self::recorded_timeout(context, current, key, &mut Recorder::default())
+    }
+}
+
+/// The functions of [`KeyedValue::EXTENSION`].
+impl AgentCell {
+    fn finishes_work(command: &AgentCommand) -> bool {
+        matches!(
+            command,
+            AgentCommand::Settle { .. } | AgentCommand::OrElse(_) | AgentCommand::Claim(_) | AgentCommand::Drop { .. }
+        )
+    }
+
+    fn is_failure(reply: &AgentReply) -> bool {
+        !matches!(reply, AgentReply::Ran { .. })
+    }
+
+    pub(crate) fn query_time(context: &Context<'_>) -> LogTime {
         let logged = context.log_time();
         context.environment::<Registry>().map_or(logged, |registry| registry.query_time(logged))
     }
@@ -266,20 +284,6 @@ impl KeyedValue for AgentCell {
         context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default()
     }
 
-    fn size(&self) -> u64 {
-        let state = self.state.as_ref().map_or(0, Vec::len);
-        let feed = self.feed().map_or(0, StoredFeed::bytes);
-        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + feed) as u64
-    }
-
-    fn rows(&self) -> Option<&Rows> {
-        Some(&self.rows)
-    }
-
-    fn rows_mut(&mut self) -> Option<&mut Rows> {
-        Some(&mut self.rows)
-    }
-
     fn side_rows(&self) -> Option<&Rows> {
         Some(&self.feed()?.rows)
     }
@@ -296,31 +300,28 @@ impl KeyedValue for AgentCell {
         self.rewinding_mut()?.draft.as_mut()
     }
 
-    /// The leader carries out waiting effects, and reports dead letters and large agents.
-    fn has_work(&self) -> bool {
-        self.may_be_near_limit() || self.stays_in_memory()
+    pub(crate) fn history_group(key: &str) -> Option<&str> {
+        key.split('/').nth(1)
     }
 
-    /// An idle agent does not grow, so the report of its size can wait for its next command.
-    fn stays_in_memory(&self) -> bool {
-        self.outbox.iter().any(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
-    }
-
-    fn deadline(&self) -> Option<LogTime> {
-        let paused_until = self.rewinding().map(|rewinding| rewinding.next_step).or(self.held_until());
-        paused_until.or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
-    }
-
-    fn account(key: &str) -> Option<&str> {
-        key.split_once('/').map(|(quota, _)| quota)
-    }
-
-    fn label(&self) -> Label {
-        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
-    }
-
-    fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
-        Self::recorded_timeout(context, current, key, &mut Recorder::default())
+    fn recorded_command(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: AgentCommand,
+        recorder: &mut Recorder,
+    ) -> Outcome<Self, AgentReply> {
+        let reason = recorder.earliest.and_then(|_| Reason::of(&command));
+        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
+            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
+            None => run(context, current, key, command, recorder),
+        };
+        let reply = match &outcome.reply {
+            AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
+            _ => None,
+        };
+        finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
+        outcome
     }
 
     fn recorded_timeout(
@@ -349,6 +350,29 @@ impl KeyedValue for AgentCell {
         let reason = recorder.earliest.filter(|_| current.held_until().is_none()).map(|_| (cause.into(), None));
         finish(context, (key, Some(current)), &mut outcome.next, reason, recorder);
         outcome
+    }
+
+    fn removal_entry(&self, context: &Context<'_>, key: &str) -> Option<HistoryEntry> {
+        recording::entry(context, key, (Some(self), &Next::Remove), (Cause::End.into(), None))
+    }
+
+    fn read_history(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        earliest: Option<LogTime>,
+        query: &[u8],
+    ) -> Vec<u8> {
+        reading::answer(context, (key, current), earliest, query).unwrap_or_default()
+    }
+
+    /// An idle agent does not grow, so the report of its size can wait for its next command.
+    fn stays_in_memory(&self) -> bool {
+        self.outbox.iter().any(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
+    }
+
+    fn label(&self) -> Label {
+        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
     }
 }
 

@@ -3,7 +3,7 @@
 //! An entry contains the agent as it was before the change. A large state is mostly stored as a patch against the state
 //! after the change, which is in the next entry, or in the agent's cell.
 
-use raft_kv::{History, HistoryEntry, KeyedValue as _, RowBatch, Rows};
+use raft_kv::{History, HistoryEntry, RowBatch, Rows};
 use rafted_value::{Context, LogTime, Table, decode};
 
 use super::{Cause, Encoded, RowChange, SentEffect, TimerChange};

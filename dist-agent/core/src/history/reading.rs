@@ -1,6 +1,6 @@
 //! Answers the queries about an agent's history, on its shard.
 
-use raft_kv::{KeyedValue as _, RowBatch};
+use raft_kv::RowBatch;
 use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::Encoded;

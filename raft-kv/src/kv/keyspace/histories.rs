@@ -51,7 +51,7 @@ impl<K: KeyedValue> Keyspace<K> {
         }
     }
 
-    /// Calls [`KeyedValue::read_history`] on the key's shard.
+    /// Calls `Extension::read_history` on the key's shard.
     #[doc(hidden)]
     pub async fn read_history(&self, key: &str, query: Vec<u8>, limit: Duration) -> Result<Vec<u8>, KvError> {
         match self.ask_history(HistoryQuery::Read { key: key.to_owned(), query }, TimeLimit::new(limit)).await? {

@@ -134,7 +134,7 @@ pub(super) fn store<K: KeyedValue>(
         version: record.version,
         weight: record.weight(),
         deadline,
-        label: record.value.label(),
+        label: (K::EXTENSION.label)(&record.value),
         size,
         schema,
     };

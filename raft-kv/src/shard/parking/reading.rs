@@ -59,7 +59,7 @@ impl<K: KeyedValue> Shard<K> {
     /// Returns the version of a key, unless it has expired by `now`.
     pub(crate) fn live_version(&self, key: &str, now: LogTime) -> Option<u64> {
         let (version, deadline) = self.version_and_deadline(key)?;
-        (K::EXPIRES_SINCE.is_none() || deadline.is_none_or(|deadline| deadline > now)).then_some(version)
+        (K::EXTENSION.expires_since.is_none() || deadline.is_none_or(|deadline| deadline > now)).then_some(version)
     }
 
     pub(crate) fn clients(&self, key: &str) -> Option<Arc<KeyClients>> {
@@ -98,7 +98,7 @@ impl<K: KeyedValue> Shard<K> {
         now: Option<LogTime>,
     ) -> impl Iterator<Item = Key> + use<'a, K> {
         let has_due = |now| self.cells.has_due(now) || self.parked_due(now, range).next().is_some();
-        let expired_by = now.filter(|now| K::EXPIRES_SINCE.is_some() && has_due(*now));
+        let expired_by = now.filter(|now| K::EXTENSION.expires_since.is_some() && has_due(*now));
         let is_live = move |key: &Key| expired_by.is_none_or(|now| self.live_version(key.as_str(), now).is_some());
         self.cells
             .list(range, prefix, after, now)

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::keyed_value::{Label, Outcome};
+use crate::keyed_value::{Extension, Label, Outcome};
 use crate::shard::{
     ChangesSince, Cursor, Frozen, Once, Precondition, PrefixScan, Run, ShardAnswer, ShardCommand, ShardId, ShardQuery,
     ShardReply, Step, StepTaken, Tally, Transfer,
@@ -22,7 +22,7 @@ rafted_value::messages! {
 impl KeyedValue for Item {
     const NAME: &'static str = "item";
     const PARKS: bool = true;
-    const EXPIRES_SINCE: Option<u32> = Some(0);
+    const EXTENSION: Extension<Self> = Extension { label: Self::label, expires_since: Some(0), ..Extension::NONE };
     /// The next value. The reply is the previous one.
     type Command = Option<Self>;
     type Reply = Option<Self>;
@@ -56,7 +56,9 @@ impl KeyedValue for Item {
     fn account(key: &str) -> Option<&str> {
         key.get(..1)
     }
+}
 
+impl Item {
     fn label(&self) -> Label {
         Label::new(self.size() % 2, 0, self.until.is_some())
     }

@@ -4,7 +4,7 @@ use rafted_value::{Forms, Value as _};
 
 use super::*;
 use crate::hash::HashRange;
-use crate::keyed_value::Outcome;
+use crate::keyed_value::{Extension, Outcome};
 use crate::shard::{Precondition, ShardCommand, ShardId, Step};
 
 const HOUR: u64 = 3_600_000;
@@ -17,6 +17,7 @@ rafted_value::messages! {
 
 impl KeyedValue for Count {
     const NAME: &'static str = "count";
+    const EXTENSION: Extension<Self> = Extension { is_failure: Self::is_failure, ..Extension::NONE };
     type Command = Change;
     type Reply = Result<u64, String>;
     type Query = ();
@@ -32,8 +33,10 @@ impl KeyedValue for Count {
     }
 
     fn query(&self, _: &str, (): ()) {}
+}
 
-    fn is_failure(reply: &Self::Reply) -> bool {
+impl Count {
+    fn is_failure(reply: &Result<u64, String>) -> bool {
         reply.is_err()
     }
 }

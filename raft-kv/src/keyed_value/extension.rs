@@ -1,0 +1,100 @@
+//! The features of a shard that are no part of this crate's promise to its users. They may change in any version.
+
+use std::time::Duration;
+
+use rafted_value::{Context, LogTime};
+
+use super::{KeyedValue, Outcome};
+use crate::history::{HistoryEntry, Recorder};
+use crate::rows::Rows;
+
+/// Further functions of the value type `K`. A type sets some of them, and takes the rest from [`Extension::NONE`].
+#[derive(Debug)]
+#[allow(clippy::type_complexity, reason = "each field is the signature of a function")]
+pub struct Extension<K: KeyedValue> {
+    /// Whether this command is sent even if the shard is overloaded, because it finishes work that was accepted before.
+    /// Its sender must limit the number of such commands.
+    pub finishes_work: fn(&K::Command) -> bool,
+    /// Whether a command has failed, although it counts as run. If a request is part of a sequence
+    /// (`CommandRequest::in_sequence`), its key keeps only such a reply.
+    pub is_failure: fn(&K::Reply) -> bool,
+    /// Whether the value must stay in memory despite [`KeyedValue::PARKS`]. The leader finds work only in memory.
+    pub stays_in_memory: fn(&K) -> bool,
+    /// Returns how the key is counted within its account, for `Shard::tally`. The result must depend on the value
+    /// alone, and the function must not panic.
+    pub label: fn(&K) -> Label,
+
+    /// Set this if the value *expires* at its deadline, which means that [`KeyedValue::timeout`] always removes it.
+    /// Queries then treat a value past its deadline as missing, even before the timeout has run. So do the commands
+    /// that were written with this [`KeyedValue::VERSION`] or a later one. Such a type must not set
+    /// [`KeyedValue::DECIDES`].
+    pub expires_since: Option<u32>,
+    /// Returns the time that a query sees if it runs now. The default is the log time of the shard's last command.
+    pub query_time: fn(&Context<'_>) -> LogTime,
+    /// Like [`KeyedValue::query_in`], for a value that was copied earlier. The time is the result of `query_time` at
+    /// the moment of the copy.
+    pub query_at: fn(&K, &Context<'_>, LogTime, &str, K::Query) -> K::Answer,
+    /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses this clock to limit how
+    /// long a shard reads one page of keys. The default always returns zero. Pages then have a size limit, but no time
+    /// limit.
+    pub scan_clock: fn(&Context<'_>) -> Duration,
+
+    /// Returns a second field of the type [`Rows`], which decisions neither read nor change.
+    pub side_rows: fn(&K) -> Option<&Rows>,
+    /// Returns the same field as `side_rows`.
+    pub side_rows_mut: fn(&mut K) -> Option<&mut Rows>,
+    /// Returns a third field of the type [`Rows`]. A command may move its content to [`KeyedValue::rows`].
+    pub draft_rows: fn(&K) -> Option<&Rows>,
+    /// Returns the same field as `draft_rows`.
+    pub draft_rows_mut: fn(&mut K) -> Option<&mut Rows>,
+
+    /// Returns the name under which the history of a key is switched on.
+    pub history_group: fn(&str) -> Option<&str>,
+    /// Like [`KeyedValue::command_in`], for a type with histories.
+    pub recorded_command: fn(&Context<'_>, Option<&K>, &str, K::Command, &mut Recorder) -> Outcome<K, K::Reply>,
+    /// Like [`KeyedValue::timeout`], for a type with histories.
+    pub recorded_timeout: fn(&Context<'_>, &K, &str, &mut Recorder) -> Outcome<K, ()>,
+    /// Returns the entry for the value of a key that is removed with all keys of a prefix.
+    pub removal_entry: fn(&K, &Context<'_>, &str) -> Option<HistoryEntry>,
+    /// Answers an encoded query about a key's history, which is complete after the given time.
+    pub read_history: fn(&Context<'_>, Option<&K>, &str, Option<LogTime>, &[u8]) -> Vec<u8>,
+}
+
+impl<K: KeyedValue> Extension<K> {
+    /// The extension of a type that uses none of these features.
+    pub const NONE: Self = Self {
+        finishes_work: |_| false,
+        is_failure: |_| false,
+        stays_in_memory: K::has_work,
+        label: |_| Label::default(),
+        expires_since: None,
+        query_time: |context| context.log_time(),
+        query_at: |value, context, _, key, query| value.query_in(context, key, query),
+        scan_clock: |_| Duration::ZERO,
+        side_rows: |_| None,
+        side_rows_mut: |_| None,
+        draft_rows: |_| None,
+        draft_rows_mut: |_| None,
+        history_group: |_| None,
+        recorded_command: |context, current, key, command, _| K::command_in(context, current, key, command),
+        recorded_timeout: |context, current, key, _| K::timeout(context, current, key),
+        removal_entry: |_, _, _| None,
+        read_history: |_, _, _, _, _| Vec::new(),
+    };
+}
+
+/// How a key is counted within its account.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Label {
+    pub(crate) generation: u64,
+    pub(crate) batch: u64,
+    pub(crate) is_active: bool,
+}
+
+impl Label {
+    /// Creates a label. `generation` separates accounts that have had the same name. `batch` is a rising number that
+    /// names a group of keys of one account and generation, or 0 for none. Active keys are also counted separately.
+    pub fn new(generation: u64, batch: u64, is_active: bool) -> Self {
+        Self { generation, batch, is_active }
+    }
+}
