@@ -33,33 +33,25 @@ mod moving;
 mod copying;
 mod decisions;
 mod timeouts;
-mod sequences;
 mod running;
 mod recording;
 mod erasing;
-mod saved_requests;
 mod remembering;
 mod moving_rows;
 mod row_store;
 mod parking;
 mod cells;
 mod load;
-mod changes;
-mod named_requests;
+mod requests;
 mod history_rows;
-mod receipt_rows;
-mod receipts;
 mod keys;
 mod tally;
-mod idempotency;
 mod archive;
 mod schema_upgrade;
 mod message;
 mod history_messages;
 mod change_clock;
-mod forwarding;
-mod ownership;
-mod step;
+mod moves;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,20 +63,20 @@ use rafted_value::{
 
 use self::archive::Key;
 use self::cells::Cells;
-use self::changes::Changes;
 use self::checkpoints::Checkpoints;
 use self::copying::Partial;
 use self::decisions::ShardDecider;
 use self::erasing::ERASED_PER_COMMAND;
-use self::forwarding::Redirects;
 use self::history_rows::Histories;
-use self::idempotency::Retention;
 use self::journal::Journal;
 use self::keys::Record;
 use self::load::QueryLoads;
-use self::ownership::Ownership;
+use self::moves::changes::Changes;
+use self::moves::forwarding::Redirects;
+use self::moves::ownership::Ownership;
 use self::parking::Parking;
-use self::receipt_rows::ReceiptRows;
+use self::requests::idempotency::Retention;
+use self::requests::receipt_rows::ReceiptRows;
 use self::schema_upgrade::{IsKnown, ReadCommand, WriteCommand, in_first_format};
 use crate::forms::{
     CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, ROWS_SINCE,
@@ -97,22 +89,22 @@ use crate::keyed_value::KeyedValue;
 pub use self::activity::ShardActivity;
 pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
-pub use self::forwarding::Destination;
 pub use self::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
-pub use self::idempotency::{
-    KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
-    MIN_KEPT_FOR, PROGRAM, TEXT, WINDOW,
-};
 pub use self::message::{
     Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition,
     PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
     ShardStats, StepTaken, Ticked, VersionedReply,
 };
 pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace, RequestCursor, RequestPage, StagedRows};
+pub use self::moves::forwarding::Destination;
+pub use self::moves::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
-pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
-pub use self::sequences::Position;
-pub use self::step::{Cursor, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer};
+pub use self::requests::idempotency::{
+    KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
+    MIN_KEPT_FOR, PROGRAM, TEXT, WINDOW,
+};
+pub use self::requests::receipts::MAX_REQUEST_NAMES_PER_KEY;
+pub use self::requests::sequences::Position;
 pub use self::tally::{KeyCount, Tally};
 
 /// The keys of one hash range, which a shard's group replicates.

@@ -5,7 +5,7 @@
 use rafted_value::LogTime;
 
 use super::load::per_second;
-use super::step::{Phase, ShardId};
+use super::moves::step::{Phase, ShardId};
 use super::{KeyedValue, Shard};
 use crate::hash::{HashRange, KeyHash};
 

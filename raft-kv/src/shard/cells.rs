@@ -24,12 +24,12 @@ use rafted_value::LogTime;
 
 use super::archive::Key;
 use super::change_clock::ChangeClock;
-use super::idempotency::{KEPT_FOR, KeptReply, KeyClients, Verdict, has_expired};
 use super::keys::{Keys, Record, Sizes, update_index};
 use super::load::RecentLoad;
 use super::message::Once;
-use super::named_requests::{NamedRequests, Rules};
-use super::receipts::{NameHash, PageId, Receipt};
+use super::requests::idempotency::{KEPT_FOR, KeptReply, KeyClients, Verdict, has_expired};
+use super::requests::named_requests::{NamedRequests, Rules};
+use super::requests::receipts::{NameHash, PageId, Receipt};
 use super::tally::{Batches, ParkedTotals};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};

@@ -10,7 +10,7 @@ use rafted_value::{Context, LogTime};
 use super::Shard;
 use super::change_clock::ReadAt;
 use super::message::{ChangedCells, ChangesSince, ShardAnswer};
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
 use super::parking::with_prefix;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;

@@ -22,11 +22,11 @@ use std::time::Duration;
 use rafted_value::{Context, LogTime, LongQuery, Table};
 
 use super::cells::Cells;
-use super::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
 use super::message::{CheckpointQuery, CheckpointRead, Once, Refused, Remembered, ShardAnswer, ShardQuery, ShardReply};
-use super::named_requests::Rules;
-use super::ownership::Owner;
-use super::receipt_rows::ReceiptRows;
+use super::moves::ownership::Owner;
+use super::requests::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
+use super::requests::named_requests::Rules;
+use super::requests::receipt_rows::ReceiptRows;
 use super::scanning::ScanPage;
 use super::{SWEPT_AT_ONCE, Shard};
 use crate::hash::{HashRange, KeyHash};

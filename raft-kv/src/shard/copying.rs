@@ -22,11 +22,11 @@ use rafted_value::{Context, Wire, decode, encode};
 
 use super::Shard;
 use super::archive::{AsList, Entries, Key};
-use super::idempotency::KeyClients;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::message::{Chunk, Fragment};
-use super::receipts::{NameHash, PageId, Receipt, take_pages};
-use super::step::{Cursor, StepRefused};
+use super::moves::step::{Cursor, StepRefused};
+use super::requests::idempotency::KeyClients;
+use super::requests::receipts::{NameHash, PageId, Receipt, take_pages};
 use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 use crate::rows::batch::RowBatch;

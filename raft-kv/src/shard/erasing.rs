@@ -8,9 +8,9 @@ use rafted_value::LogTime;
 
 use super::Shard;
 use super::archive::Key;
-use super::idempotency::{KeptReply, has_expired};
-use super::receipt_rows::{prefix_of, value_of};
-use super::receipts::{PageId, Receipt, hash_name};
+use super::requests::idempotency::{KeptReply, has_expired};
+use super::requests::receipt_rows::{prefix_of, value_of};
+use super::requests::receipts::{PageId, Receipt, hash_name};
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{self, GARBAGE_PART, is_history, key_id_of, part_of};
 use crate::keyed_value::KeyedValue;

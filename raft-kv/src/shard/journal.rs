@@ -14,7 +14,7 @@ use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::message::{Follow, JournalPage, JournalPlace, ShardAnswer};
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
 use crate::hash::{KeyHash, fingerprint};
 use crate::keyed_value::KeyedValue;
 

@@ -14,9 +14,9 @@
 use std::collections::BTreeMap;
 
 use super::change_clock::ReadAt;
-use super::forwarding::Destination;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
-use super::step::{Cursor, Phase, Step, StepRefused};
+use super::moves::forwarding::Destination;
+use super::moves::step::{Cursor, Phase, Step, StepRefused};
 use crate::hash::{HashRange, KeyHash};
 use crate::rows::batch::RowBatch;
 

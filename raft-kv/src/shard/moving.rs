@@ -4,10 +4,10 @@
 use rafted_value::{Context, LogTime};
 
 use super::cells::Cells;
-use super::forwarding::Destination;
 use super::message::StepTaken;
-use super::ownership::KeyAction;
-use super::step::{MAX_TIME_JUMP, Phase, Step, StepRefused};
+use super::moves::forwarding::Destination;
+use super::moves::ownership::KeyAction;
+use super::moves::step::{MAX_TIME_JUMP, Phase, Step, StepRefused};
 use super::{SWEPT_AT_ONCE, Shard, time_of_version};
 use crate::keyed_value::KeyedValue;
 use crate::rows::layout::HISTORY_RULES;

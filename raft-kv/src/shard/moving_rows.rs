@@ -13,8 +13,8 @@ use itertools::Either;
 use rafted_value::{LogTime, encode};
 
 use super::Shard;
+use super::moves::step::Phase;
 use super::row_store::{Doomed, SWEPT_PER_TICK};
-use super::step::Phase;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::rows::OVERHEAD_BYTES_PER_ROW;

@@ -20,7 +20,7 @@ pub(super) use self::reading::Found;
 use super::archive::Key;
 use super::cells::Cells;
 use super::keys::{Record, Stored};
-use super::step::Phase;
+use super::moves::step::Phase;
 use super::tally::ParkedTotals;
 use super::{CLEANED_AFTER, SCHEMA_BITS, Shard};
 use crate::forms::ROWS_SINCE;

@@ -16,7 +16,7 @@ use rafted_value::{Context, LogTime, LongQuery, Table, decode, encode_to_vec};
 use super::Shard;
 use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
 use super::parking::{load, with_prefix};
 use crate::blocking::with_pauses;
 use crate::hash::{HashRange, KeyHash};

@@ -5,12 +5,12 @@ use std::time::Duration;
 use rafted_value::{Context, LongQuery};
 
 use super::copying::NotExported;
-use super::idempotency::{KEPT_FOR, Retention, Verdict};
 use super::message::{Once, Refused, ShardAnswer, ShardQuery, ShardStats};
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
+use super::moves::step::Phase;
 use super::parking::Found;
+use super::requests::idempotency::{KEPT_FOR, Retention, Verdict};
 use super::scanning::ScanPage;
-use super::step::Phase;
 use super::{Shard, clamp_limit};
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;

@@ -6,10 +6,10 @@ use rafted_value::{Context, LogTime};
 
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::message::{ShardAnswer, ShardReply};
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
+use super::moves::step::Phase;
 use super::remembering::DELETED_AFTER;
 use super::row_store::RowUpdate;
-use super::step::Phase;
 use super::{Shard, clamp_limit, time_of_version};
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{self, GARBAGE_PART, PART_BYTES, PREFIX_BYTES};

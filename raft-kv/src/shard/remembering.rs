@@ -7,12 +7,12 @@ use rafted_value::{Context, LogTime};
 
 use super::archive::Key;
 use super::cells::Cells;
-use super::idempotency::{KEPT_FOR, KeptReply, MAX_KEPT_FOR, Retention, Verdict, has_expired};
 use super::message::{Once, Refused, ShardReply};
-use super::named_requests::Rules;
-use super::ownership::Owner;
-use super::receipt_rows::{Slot, row_of, value_of};
-use super::receipts::{NameHash, Receipt, hash_name};
+use super::moves::ownership::Owner;
+use super::requests::idempotency::{KEPT_FOR, KeptReply, MAX_KEPT_FOR, Retention, Verdict, has_expired};
+use super::requests::named_requests::Rules;
+use super::requests::receipt_rows::{Slot, row_of, value_of};
+use super::requests::receipts::{NameHash, Receipt, hash_name};
 use super::{SCHEMA_BITS, Shard, has_receipts};
 use crate::forms::RECEIPT_ROWS_SINCE;
 use crate::hash::KeyHash;

@@ -10,8 +10,8 @@ use rafted_value::{Context, LogTime, Table, decode};
 
 use super::Shard;
 use super::message::{ShardReply, StagedRows};
-use super::ownership::Owner;
-use super::receipt_rows::{Slot, is_receipt};
+use super::moves::ownership::Owner;
+use super::requests::receipt_rows::{Slot, is_receipt};
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{cost_of, is_history, part_of};
 use crate::keyed_value::{KeyedValue, Next};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use rafted_value::{Context, LogTime, decode, encode};
 
 use super::archive::Key;
-use super::idempotency::{KeptReply, Verdict};
 use super::message::{Precondition, Refused, Removed, Run, ShardReply, VersionedReply};
-use super::named_requests::Rules;
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
+use super::moves::step::Phase;
+use super::requests::idempotency::{KeptReply, Verdict};
+use super::requests::named_requests::Rules;
 use super::row_store::RowUpdate;
-use super::step::Phase;
 use super::{Shard, clamp_limit};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Next, Outcome};

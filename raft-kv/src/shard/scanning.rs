@@ -3,7 +3,7 @@
 use rafted_value::{Context, LogTime, decode, encode};
 
 use super::message::{Scanned, ShardAnswer};
-use super::ownership::Owner;
+use super::moves::ownership::Owner;
 use super::{Shard, clamp_limit};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;

@@ -8,8 +8,8 @@ use super::{Cell, CellSummary, Measure, Weight};
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 use crate::shard::archive::Key;
-use crate::shard::idempotency::KeyClients;
 use crate::shard::keys::{Record, Sizes};
+use crate::shard::requests::idempotency::KeyClients;
 
 impl<K: KeyedValue> Cell<K> {
     pub(super) fn summary(&self) -> CellSummary {

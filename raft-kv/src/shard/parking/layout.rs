@@ -22,8 +22,8 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Label, OlderForm, OlderForms};
 use crate::rows::layout::{after_prefix, hash_of};
 use crate::shard::archive::Key;
-use crate::shard::idempotency::KeyClients;
 use crate::shard::keys::{Record, Stored};
+use crate::shard::requests::idempotency::KeyClients;
 
 const RECORDS: u8 = 128;
 const CLIENTS: u8 = 130;

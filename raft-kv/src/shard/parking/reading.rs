@@ -13,9 +13,9 @@ use crate::keyed_value::KeyedValue;
 use crate::shard::Shard;
 use crate::shard::archive::Key;
 use crate::shard::cells::Cells;
-use crate::shard::idempotency::KeyClients;
 use crate::shard::keys::Record;
-use crate::shard::step::Phase;
+use crate::shard::moves::step::Phase;
+use crate::shard::requests::idempotency::KeyClients;
 
 /// With more parked keys than this, a split assumes that all but the heavy ones are spread evenly.
 const MAX_WEIGHED_KEYS: u64 = 4_096;

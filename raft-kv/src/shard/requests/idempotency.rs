@@ -42,8 +42,8 @@ use rafted_value::LogTime;
 use rafted_value::rkyv::with::Skip;
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
-use super::archive::{AsBytes, AsMillis, Entries, Key, SharedMap};
-use super::message::{Once, Refused};
+use crate::shard::archive::{AsBytes, AsMillis, Entries, Key, SharedMap};
+use crate::shard::message::{Once, Refused};
 
 /// The maximum number of serials that a client can have in flight on one key. The key keeps the replies to this many of
 /// the client's requests.
@@ -141,13 +141,13 @@ struct Totals {
 
 #[derive(Debug, Clone, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
-pub(super) struct ClientWindow {
-    pub(super) name: Box<str>,
+pub(crate) struct ClientWindow {
+    pub(crate) name: Box<str>,
     /// The client is forgotten one day after this time. Normally, this is the time of the client's last request. A
     /// shorter retention time is stored by backdating. For example, for a retention time of one hour, this field is set
     /// to 23 hours before the request. For more than a day, it is in the future.
     #[rkyv(with = AsMillis)]
-    pub(super) used: LogTime,
+    pub(crate) used: LogTime,
     /// The records, sorted by serial; at least one, and at most [`WINDOW`].
     records: Vec<RequestRecord>,
 }
@@ -326,12 +326,12 @@ impl Clients {
     }
 
     /// Returns all entries in order, for a snapshot.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (&Key, &Arc<KeyClients>)> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&Key, &Arc<KeyClients>)> {
         self.by_key.iter()
     }
 
     /// Adds entries that [`Clients::entries`] returned. Their keys must not have clients here yet.
-    pub(super) fn restore(&mut self, entries: Entries<KeyClients>) {
+    pub(crate) fn restore(&mut self, entries: Entries<KeyClients>) {
         entries.into_iter().for_each(|(key, known)| self.put(key, known));
     }
 
@@ -357,37 +357,37 @@ impl Clients {
 impl Retention {
     /// Returns the time to store for a request that runs at `now`. The request expires a day after the stored time, so
     /// any other retention shifts the time.
-    pub(super) fn timestamp(self, now: LogTime) -> LogTime {
+    pub(crate) fn timestamp(self, now: LogTime) -> LogTime {
         let Self::Requested(keep) = self else { return now };
         LogTime::from_millis(now.saturating_add(keep).as_millis().saturating_sub(KEPT_FOR.as_millis() as u64))
     }
 
     /// Returns the retention that a record with this timestamp has left.
-    pub(super) fn left_of(timestamp: LogTime, now: LogTime) -> Self {
+    pub(crate) fn left_of(timestamp: LogTime, now: LogTime) -> Self {
         Self::Requested(Duration::from_millis(
             timestamp.saturating_add(KEPT_FOR).as_millis().saturating_sub(now.as_millis()),
         ))
     }
 
-    pub(super) fn at_most(self, most: Duration) -> Self {
+    pub(crate) fn at_most(self, most: Duration) -> Self {
         if let Self::Requested(keep) = self { Self::Requested(keep.min(most)) } else { self }
     }
 }
 
 impl KeyClients {
     /// Returns the approximate size in a snapshot, in bytes.
-    pub(super) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         let of = |record: &RequestRecord| record.reply.bytes() + size_of::<RequestRecord>() as u64;
         self.clients.iter().flat_map(|client| &client.records).map(of).sum()
     }
 
     /// Returns the windows of the clients from the name `first` on.
-    pub(super) fn windows_from(&self, first: &str) -> &[ClientWindow] {
+    pub(crate) fn windows_from(&self, first: &str) -> &[ClientWindow] {
         &self.clients[self.clients.partition_point(|client| *client.name < *first)..]
     }
 
     /// Returns the first time at which all clients have expired.
-    pub(super) fn expired_at(&self) -> LogTime {
+    pub(crate) fn expired_at(&self) -> LogTime {
         let used = self.clients.iter().map(|client| client.used).max().unwrap_or_default();
         used.saturating_add(KEPT_FOR + Duration::from_millis(1))
     }
@@ -502,7 +502,7 @@ impl KeyClients {
 
 impl ClientWindow {
     /// Returns the serial, the fingerprint and the reply of each request.
-    pub(super) fn requests(&self) -> impl Iterator<Item = (u64, u64, &KeptReply)> {
+    pub(crate) fn requests(&self) -> impl Iterator<Item = (u64, u64, &KeptReply)> {
         self.records.iter().map(|record| (record.serial, record.fingerprint, &record.reply))
     }
 
@@ -544,7 +544,7 @@ impl KeptReply {
 
 /// Whether more than `KEPT_FOR` has passed between `since` and `now`. Idle clients and kept replies expire after that
 /// time.
-pub(super) fn has_expired(since: LogTime, now: LogTime) -> bool {
+pub(crate) fn has_expired(since: LogTime, now: LogTime) -> bool {
     now > since.saturating_add(KEPT_FOR)
 }
 

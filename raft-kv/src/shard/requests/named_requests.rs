@@ -15,15 +15,15 @@ use std::time::Duration;
 use rafted_value::LogTime;
 
 use super::idempotency::{Clients, KEPT_FOR, KeptReply, PROGRAM, Retention, Verdict, has_expired};
-use super::message::{Once, Refused};
 use super::receipts::{MAX_REQUEST_NAMES_PER_KEY, NameHash, Receipt, Receipts, hash_name};
+use crate::shard::message::{Once, Refused};
 
 /// The named requests that have run on the keys of one cell. A *cell* holds those keys of a shard whose hashes are in
 /// one range (`cells.rs`).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NamedRequests {
-    pub(super) clients: Clients,
-    pub(super) receipts: Receipts,
+    pub(crate) clients: Clients,
+    pub(crate) receipts: Receipts,
 }
 
 /// The rules for remembering one request.
@@ -43,7 +43,7 @@ impl Rules {
         Self { retention, max_receipts: if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 }, has_rows: false }
     }
 
-    pub(super) fn gives_receipt(self, once: &Once) -> bool {
+    pub(crate) fn gives_receipt(self, once: &Once) -> bool {
         self.max_receipts > 0 && once.serial == 0 && !once.client.starts_with(PROGRAM)
     }
 }

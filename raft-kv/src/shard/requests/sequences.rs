@@ -19,16 +19,16 @@ use std::time::Duration;
 
 use rafted_value::{Context, LogTime, Wire, decode, encode_to_vec};
 
-use super::Shard;
 use super::idempotency::{MAX_KEPT_REPLY_BYTES, Retention, has_expired};
-use super::message::{Once, Refused, Remembered, Run, ShardReply, VersionedReply};
 use super::named_requests::Rules;
-use super::ownership::Owner;
 use super::receipt_rows::{Slot, value_of};
 use super::receipts::{NameHash, Receipt, hash_name};
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 use crate::rows::layout::Space;
+use crate::shard::Shard;
+use crate::shard::message::{Once, Refused, Remembered, Run, ShardReply, VersionedReply};
+use crate::shard::moves::ownership::Owner;
 
 /// The first character of [`Once::client`] in a request of a sequence. No other client's name contains it.
 const SEQUENCE: char = '>';
@@ -110,13 +110,13 @@ impl Mark {
 }
 
 impl<C> Run<C> {
-    pub(super) fn is_in_sequence(&self) -> bool {
+    pub(crate) fn is_in_sequence(&self) -> bool {
         self.once.as_ref().is_some_and(|once| once.client.starts_with(SEQUENCE))
     }
 }
 
 impl<K: KeyedValue> Shard<K> {
-    pub(super) fn run_in_sequence(&mut self, context: &Context<'_>, mut run: Run<K::Command>) -> ShardReply<K::Reply> {
+    pub(crate) fn run_in_sequence(&mut self, context: &Context<'_>, mut run: Run<K::Command>) -> ShardReply<K::Reply> {
         let (key, hash, now) = (run.key.clone(), KeyHash::of(&run.key), context.log_time());
         if let Owner::Moved { wait } = self.ownership.owner(hash) {
             return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
@@ -147,7 +147,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     /// Returns whether a request has succeeded, or `None` if it is not part of a sequence.
-    pub(super) fn remembered_in_sequence(&self, key: &str, once: &Once, now: LogTime) -> Option<Remembered> {
+    pub(crate) fn remembered_in_sequence(&self, key: &str, once: &Once, now: LogTime) -> Option<Remembered> {
         let (position, name) = Position::from_once(once)?;
         let mark = Mark::find(&self.slot(Space::Marks, key, name), position, now);
         Some(match mark.map(|mark| mark.repeat::<K::Reply>(position)) {

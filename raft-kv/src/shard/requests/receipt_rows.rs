@@ -36,10 +36,10 @@ const SAMPLED_ROWS: usize = 1_024;
 rafted_value::messages! {
     /// The replicated totals of all receipts and marks in a table, including those of a move.
     #[derive(Default)]
-    pub(super) struct ReceiptRows {
+    pub(crate) struct ReceiptRows {
         /// Whether the shard has switched to rows. It then uses them even for commands in an older format, because
         /// pages are in cells, which may differ between replicas from then on.
-        pub(super) is_in_use: bool,
+        pub(crate) is_in_use: bool,
         count: u64,
         value_bytes: u64,
         /// No entry of the index is below this key. It is `None` if the index is empty.
@@ -48,23 +48,23 @@ rafted_value::messages! {
 }
 
 /// The key of a row with its current content. Writing the row then needs no second read.
-pub(super) struct Slot {
-    pub(super) row: Vec<u8>,
+pub(crate) struct Slot {
+    pub(crate) row: Vec<u8>,
     receipt: Option<Vec<u8>>,
 }
 
 impl Slot {
-    pub(super) fn new(row: Vec<u8>, value: Option<&[u8]>) -> Self {
+    pub(crate) fn new(row: Vec<u8>, value: Option<&[u8]>) -> Self {
         Self { row, receipt: value.map(|value| [&[0; NAME_BYTES], value].concat()) }
     }
 
     /// Returns the receipt, unless it has expired.
-    pub(super) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
+    pub(crate) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
         self.stored().filter(|receipt| !has_expired(receipt.time(), now))
     }
 
     /// If this row has replaced a client's window (`erasing.rs`), returns the highest serial in that window.
-    pub(super) fn erased_up_to(&self, now: LogTime) -> Option<u64> {
+    pub(crate) fn erased_up_to(&self, now: LogTime) -> Option<u64> {
         self.live(now).filter(|receipt| receipt.is_mark()).map(|receipt| receipt.mark().0[0])
     }
 
@@ -83,36 +83,36 @@ impl Slot {
 
 impl ReceiptRows {
     /// Resets the totals, after the table was dropped.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self { is_in_use: self.is_in_use, ..Self::default() };
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.count * FIXED_BYTES + self.value_bytes
     }
 
     /// Returns an upper bound on the memory that the rows need. It is exact if the table has no files.
-    pub(super) fn memory_bytes(&self, table: &Table) -> u64 {
+    pub(crate) fn memory_bytes(&self, table: &Table) -> u64 {
         (self.bytes() + self.count * OVERHEAD_BYTES).min(table.memory_bytes())
     }
 
     /// Returns a time up to which no row is due.
-    pub(super) fn first_expiry(&self) -> Option<LogTime> {
+    pub(crate) fn first_expiry(&self) -> Option<LogTime> {
         self.first.as_deref().map(expiry_of)
     }
 
     /// Whether a row may have been due for longer than `time`.
-    pub(super) fn is_overdue(&self, time: Duration, now: LogTime) -> bool {
+    pub(crate) fn is_overdue(&self, time: Duration, now: LogTime) -> bool {
         self.first_expiry().is_some_and(|expiry| expiry.saturating_add(time) < now)
     }
 
-    pub(super) fn find(&self, table: &Table, row: Vec<u8>) -> Slot {
+    pub(crate) fn find(&self, table: &Table, row: Vec<u8>) -> Slot {
         let value = if self.count > 0 { table.get(&row) } else { None };
         Slot::new(row, value.as_deref())
     }
 
     /// Replaces the content of a row. `None`, or a value that is no receipt, deletes the row.
-    pub(super) fn write(&mut self, table: &mut Table, slot: Slot, value: Option<&[u8]>) {
+    pub(crate) fn write(&mut self, table: &mut Table, slot: Slot, value: Option<&[u8]>) {
         let (before, next) = (slot.entry(), Slot::new(slot.row, value));
         let after = next.entry();
         table.write(&next.row, value.filter(|_| after.is_some()));
@@ -131,7 +131,7 @@ impl ReceiptRows {
     }
 
     /// Deletes up to `limit` rows that are due.
-    pub(super) fn delete_expired(&mut self, table: &mut Table, now: LogTime, limit: usize) {
+    pub(crate) fn delete_expired(&mut self, table: &mut Table, now: LogTime, limit: usize) {
         let Some(first) = self.first.take_if(|first| expiry_of(first) < now) else { return };
         let mut due = Vec::new();
         for (entry, length) in table.range(&first, &[EXPIRIES + 1]) {
@@ -148,7 +148,7 @@ impl ReceiptRows {
     }
 
     /// Returns the hashes of some rows, each with an equal share of the size of all rows.
-    pub(super) fn sample(&self, table: &Table) -> impl Iterator<Item = (KeyHash, u64)> {
+    pub(crate) fn sample(&self, table: &Table) -> impl Iterator<Item = (KeyHash, u64)> {
         let share = self.bytes() / self.count.clamp(1, SAMPLED_ROWS as u64);
         let entries = self.first.iter().flat_map(|first| table.range(first, &[EXPIRIES + 1]));
         entries.take(SAMPLED_ROWS).map(move |(entry, _)| (hash_of(&entry[TIME_END..]), share))
@@ -165,7 +165,7 @@ impl ReceiptRows {
 }
 
 /// Returns the key of the row for a name. Its id is a hash of both the name and the key, so its length is fixed.
-pub(super) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
+pub(crate) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
     let mut hasher = Hasher::new(&SHA256);
     hasher.update(&name.to_le_bytes());
     hasher.update(key.as_bytes());
@@ -173,17 +173,17 @@ pub(super) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
 }
 
 /// Returns the prefix of all receipts or marks of one key.
-pub(super) fn prefix_of(space: Space, hash: KeyHash, key_id: &[u8]) -> Vec<u8> {
+pub(crate) fn prefix_of(space: Space, hash: KeyHash, key_id: &[u8]) -> Vec<u8> {
     space.key(hash, &key_id[..OWNER_BYTES])
 }
 
 /// Returns the value of the row for an encoded receipt.
-pub(super) fn value_of(receipt: &[u8]) -> &[u8] {
+pub(crate) fn value_of(receipt: &[u8]) -> &[u8] {
     &receipt[NAME_BYTES..]
 }
 
 /// Whether this is the key of a receipt or a mark. Only [`ReceiptRows`] may write such a row.
-pub(super) fn is_receipt(row: &[u8]) -> bool {
+pub(crate) fn is_receipt(row: &[u8]) -> bool {
     row.len() == ROW_KEY_BYTES && [Space::Receipts as u8, Space::Marks as u8].contains(&row[0])
 }
 

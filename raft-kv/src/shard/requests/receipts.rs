@@ -24,11 +24,11 @@ use imbl::{OrdMap, OrdSet};
 use rafted_value::LogTime;
 use ring::digest::{SHA256, digest};
 
-use super::archive::Key;
 use super::idempotency::{KeptReply, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, Verdict, has_expired};
-use super::keys::update_index;
-use super::message::Refused;
 use crate::hash::KeyHash;
+use crate::shard::archive::Key;
+use crate::shard::keys::update_index;
+use crate::shard::message::Refused;
 
 /// The maximum number of requests without a serial number that a key remembers before version 4 of the cluster's data
 /// formats. From that version on, there is no limit.
@@ -81,8 +81,8 @@ pub(crate) struct Receipts {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageId {
     hash: KeyHash,
-    pub(super) key: Key,
-    pub(super) lower: NameHash,
+    pub(crate) key: Key,
+    pub(crate) lower: NameHash,
 }
 
 #[derive(Debug, Clone)]
@@ -100,18 +100,18 @@ pub(crate) struct Receipt<'a> {
 }
 
 impl PageId {
-    pub(super) fn new(key: Key, lower: NameHash) -> Self {
+    pub(crate) fn new(key: Key, lower: NameHash) -> Self {
         Self { hash: KeyHash::of(key.as_str()), key, lower }
     }
 
-    pub(super) fn hash(&self) -> KeyHash {
+    pub(crate) fn hash(&self) -> KeyHash {
         self.hash
     }
 }
 
 impl<'a> Receipt<'a> {
     /// Encodes a receipt. It expires a day after `time`.
-    pub(super) fn encode(name: NameHash, fingerprint: u64, time: LogTime, kept: &KeptReply) -> Vec<u8> {
+    pub(crate) fn encode(name: NameHash, fingerprint: u64, time: LogTime, kept: &KeptReply) -> Vec<u8> {
         let (kind, version, reply) = match kept {
             // The cast is lossless, because `MAX_KEPT_REPLY_BYTES` is below `LENGTH_MASK`.
             KeptReply::Reply { bytes, version } if bytes.len() <= MAX_KEPT_REPLY_BYTES => {
@@ -126,16 +126,16 @@ impl<'a> Receipt<'a> {
 
     /// Encodes a mark, which has an epoch in place of the fingerprint and the version. The length of `content`
     /// must not exceed `LENGTH_MASK`.
-    pub(super) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
+    pub(crate) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
     }
 
-    pub(super) fn is_mark(self) -> bool {
+    pub(crate) fn is_mark(self) -> bool {
         self.kind() & IS_MARK == IS_MARK
     }
 
     /// Returns the epoch and the content of a mark.
-    pub(super) fn mark(self) -> ([u64; 2], &'a [u8]) {
+    pub(crate) fn mark(self) -> ([u64; 2], &'a [u8]) {
         ([self.word(2), self.word(3)], self.reply)
     }
 
@@ -145,7 +145,7 @@ impl<'a> Receipt<'a> {
     }
 
     /// Splits an array of encoded receipts.
-    pub(super) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+    pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
             let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
             let reply;
@@ -154,21 +154,21 @@ impl<'a> Receipt<'a> {
         })
     }
 
-    pub(super) fn name(self) -> NameHash {
+    pub(crate) fn name(self) -> NameHash {
         u128::from(self.word(0)) | u128::from(self.word(1)) << 64
     }
 
-    pub(super) fn fingerprint(self) -> u64 {
+    pub(crate) fn fingerprint(self) -> u64 {
         self.word(2)
     }
 
     /// Returns the timestamp. The receipt expires a day after it. If the request's sender has asked for another
     /// expiry, the timestamp is shifted accordingly.
-    pub(super) fn time(self) -> LogTime {
+    pub(crate) fn time(self) -> LogTime {
         LogTime::from_millis(self.word(4) & ((1 << 48) - 1))
     }
 
-    pub(super) fn kept(self) -> KeptReply {
+    pub(crate) fn kept(self) -> KeptReply {
         let version = (self.kind() & HAS_VERSION != 0).then(|| self.word(3));
         match self.kind() {
             kind if kind & IS_GONE != 0 => KeptReply::Gone,
@@ -178,7 +178,7 @@ impl<'a> Receipt<'a> {
     }
 
     /// Returns the verdict on a request that has this receipt's name.
-    pub(super) fn verdict(self, fingerprint: u64) -> Verdict {
+    pub(crate) fn verdict(self, fingerprint: u64) -> Verdict {
         match self.kept() {
             _ if fingerprint != self.fingerprint() => Verdict::Refused(Refused::IdempotencyConflict),
             KeptReply::Gone => Verdict::Refused(Refused::AlreadyDone),
@@ -186,7 +186,7 @@ impl<'a> Receipt<'a> {
         }
     }
 
-    pub(super) fn write(self, bytes: &mut Vec<u8>) {
+    pub(crate) fn write(self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(self.head);
         bytes.extend_from_slice(self.reply);
     }
@@ -267,21 +267,21 @@ impl Receipts {
     }
 
     /// Returns the pages in order. If `from` is given, begins with the page that covers this position.
-    pub(super) fn pages(&self, from: Option<&PageId>) -> impl Iterator<Item = (&PageId, &Arc<[u8]>)> + use<'_> {
+    pub(crate) fn pages(&self, from: Option<&PageId>) -> impl Iterator<Item = (&PageId, &Arc<[u8]>)> + use<'_> {
         use std::ops::Bound::{Included, Unbounded};
         let first = from.map(|from| self.page_of(from).map_or(from, |(id, _)| id).clone());
         self.pages.range((first.map_or(Unbounded, Included), Unbounded)).map(|(id, page)| (id, &page.bytes))
     }
 
     /// Stores a page that [`Receipts::pages`] has returned, or removes the page if `bytes` is empty.
-    pub(super) fn put_page(&mut self, id: PageId, bytes: Arc<[u8]>) {
+    pub(crate) fn put_page(&mut self, id: PageId, bytes: Arc<[u8]>) {
         let oldest = Receipt::all(&bytes).map(Receipt::time).min();
         self.put(id, oldest.map(|oldest| Page { count: Receipt::all(&bytes).count(), oldest, bytes }));
     }
 
     /// Divides the receipts in two. The first part has the keys whose hashes are below `at`, and the second has the
     /// rest.
-    pub(super) fn divide(&self, at: KeyHash) -> (Self, Self) {
+    pub(crate) fn divide(&self, at: KeyHash) -> (Self, Self) {
         let (mut below, mut above) = (Self::default(), Self::default());
         for (id, page) in &self.pages {
             if id.hash < at { &mut below } else { &mut above }.put(id.clone(), Some(page.clone()));
@@ -372,7 +372,7 @@ impl Page {
 
 /// Takes pages until their total size is about `max_bytes`. Returns each page with its key and the lowest name hash
 /// that it covers.
-pub(super) fn take_pages<'a>(
+pub(crate) fn take_pages<'a>(
     pages: &mut impl Iterator<Item = (&'a PageId, &'a Arc<[u8]>)>,
     max_bytes: u64,
 ) -> Vec<(Key, NameHash, Vec<u8>)> {

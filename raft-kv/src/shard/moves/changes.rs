@@ -4,28 +4,28 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use super::archive::Key;
-use super::receipts::NameHash;
+use crate::shard::archive::Key;
+use crate::shard::requests::receipts::NameHash;
 
 /// A set of keys and receipts that have changed while their range was being copied. A *receipt* is the record of one
 /// request that has run on a key (`receipts.rs`). Receipts are tracked separately from their key. Otherwise each new
 /// request would make the move copy all receipts of the key again.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Changes {
-    pub(super) keys: OrdSet<Key>,
-    pub(super) receipts: OrdSet<(Key, NameHash)>,
+pub(crate) struct Changes {
+    pub(crate) keys: OrdSet<Key>,
+    pub(crate) receipts: OrdSet<(Key, NameHash)>,
     /// Keys of the table.
-    pub(super) rows: OrdSet<Arc<[u8]>>,
+    pub(crate) rows: OrdSet<Arc<[u8]>>,
     /// The size of the writes to `rows`.
-    pub(super) row_bytes: u64,
+    pub(crate) row_bytes: u64,
 }
 
 impl Changes {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.keys.len() + self.receipts.len() + self.rows.len()
     }
 
-    pub(super) fn extend(&mut self, other: Self) {
+    pub(crate) fn extend(&mut self, other: Self) {
         self.keys.extend(other.keys);
         self.receipts.extend(other.receipts);
         self.rows.extend(other.rows);

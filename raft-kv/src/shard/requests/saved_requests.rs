@@ -11,17 +11,17 @@
 use itertools::Itertools as _;
 use rafted_value::{Context, LogTime};
 
-use super::Shard;
-use super::archive::Key;
 use super::idempotency::{PROGRAM, has_expired};
-use super::message::{RequestCursor, RequestPage, RequestPlace, ShardAnswer, ShardReply};
-use super::ownership::Owner;
 use super::receipt_rows::{Slot, is_receipt, row_of, value_of};
 use super::receipts::{NameHash, PageId, Receipt};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, hash_of};
+use crate::shard::Shard;
+use crate::shard::archive::Key;
+use crate::shard::message::{RequestCursor, RequestPage, RequestPlace, ShardAnswer, ShardReply};
+use crate::shard::moves::ownership::Owner;
 
 /// The first byte of a window's entry. No row of a table begins with it.
 const WINDOW_ENTRY: u8 = u8::MAX;
@@ -68,7 +68,7 @@ impl RequestCursor {
 
 impl<K: KeyedValue> Shard<K> {
     /// Returns the page that begins at `from`.
-    pub(super) fn save_requests(&self, from: &RequestCursor, now: LogTime) -> ShardAnswer<K::Answer> {
+    pub(crate) fn save_requests(&self, from: &RequestCursor, now: LogTime) -> ShardAnswer<K::Answer> {
         if let Owner::Moved { wait } = self.ownership.owner(from.hash) {
             return ShardAnswer::Moved { wait, to: self.redirects.find(from.hash).filter(|_| !wait) };
         }
@@ -93,7 +93,7 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     /// Adds saved records, up to the first one that the shard does not serve. Existing records stay as they are.
-    pub(super) fn restore_requests(&mut self, context: &Context<'_>, entries: &RowBatch) -> ShardReply<K::Reply> {
+    pub(crate) fn restore_requests(&mut self, context: &Context<'_>, entries: &RowBatch) -> ShardReply<K::Reply> {
         let (now, mut count) = (context.log_time(), 0);
         for (entry, value) in entries.iter() {
             let hash = hash_of(entry);
