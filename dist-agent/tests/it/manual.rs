@@ -1,4 +1,5 @@
-//! Checks the length of the manual and its links. The pages are read at run time, so an edit needs no new build.
+//! Checks the length of the manual, its links, and the schemas that it names. The pages are read at run time, so an
+//! edit needs no new build.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -93,4 +94,17 @@ fn every_link_leads_to_a_file_and_its_heading() {
         broken.extend(targets.map(|link| format!("{}: {link}", file.display())));
     }
     assert!(broken.is_empty(), "these links are broken:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn the_schemas_that_the_routes_for_operators_name_are_in_openapi() {
+    let page = prose(&repository().join("docs/reference/http-admin.md"));
+    let cells = page.split("| `").skip(1).filter_map(|cell| cell.split('`').next());
+    let is_schema = |name: &&str| name.starts_with(char::is_uppercase) && name.chars().all(char::is_alphabetic);
+    let names: Vec<_> = cells.filter(is_schema).collect();
+    assert!(names.contains(&"Redundancy"), "{names:?}");
+    let openapi = dist_agent_api::openapi();
+    for name in names {
+        assert!(openapi["components"]["schemas"].get(name).is_some(), "OpenAPI has no schema {name}");
+    }
 }
