@@ -93,11 +93,16 @@ pub async fn journal(cluster: &Cluster<'_>, mut random: Random) {
         Ok::<_, String>(())
     };
     let write = async {
-        while cluster.continues(&mut random, MAX_PAUSE_MS).await {
+        let append = async || {
             let entry = outcomes.borrow().len() as u64;
             let outcome = send(cluster, &key, Command::Append(entry)).await;
-            outcomes.borrow_mut().push(outcome);
+            outcomes.borrow_mut().push(outcome.clone());
+            outcome.map_err(|error| error.to_string())
+        };
+        while cluster.continues(&mut random, MAX_PAUSE_MS).await {
+            let _ = append().await;
         }
+        PATIENT.until("a command succeeds after the faults", append).await;
     };
     let read = async {
         while cluster.continues(&mut pauses, MAX_PAUSE_MS).await {
@@ -106,10 +111,6 @@ pub async fn journal(cluster: &Cluster<'_>, mut random: Random) {
         }
     };
     tokio::join!(write, read);
-    let entry = outcomes.borrow().len() as u64;
-    let last = cluster.clients[0].agent::<Account>("default", &key).unwrap().command(Command::Append(entry));
-    let position = last.timeout(PATIENT.timeout).await.expect("a command succeeds after the faults");
-    outcomes.borrow_mut().push(Ok(position));
     PATIENT.until("the journal is readable", check).await;
 }
 

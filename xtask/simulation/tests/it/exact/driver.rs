@@ -330,7 +330,9 @@ impl Driver<'_> {
             }
         };
         self.requests.retried("a deletion", request).await;
-        agent.model.end();
+        if exists {
+            agent.model.end();
+        }
     }
 
     async fn erase(&mut self, at: usize, is_by_request: bool) {

@@ -135,9 +135,7 @@ impl Model {
     }
 
     pub fn end(&mut self) {
-        if self.state().is_some() {
-            self.push(None);
-        }
+        self.push(None);
     }
 
     /// Undoes all changes but the first `kept`. All reminders must have fired, and they stay fired. A list never uses a
