@@ -185,7 +185,9 @@ impl FaultyDisk {
         self.inner.lock().full
     }
 
-    pub(crate) fn used_bytes(&self) -> u64 {
+    /// The total size of all files.
+    #[doc(hidden)]
+    pub fn used_bytes(&self) -> u64 {
         self.inner.lock().used_bytes()
     }
 
@@ -269,11 +271,10 @@ fn tear(content: &mut Vec<u8>, change: UnsyncedWrite, kept: f64, random: &mut St
 }
 
 fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    let end = offset + bytes.len();
-    if content.len() < end {
-        content.resize(end, 0);
-    }
-    content[offset..end].copy_from_slice(bytes);
+    content.resize(content.len().max(offset), 0);
+    let (replacing, appended) = bytes.split_at(bytes.len().min(content.len() - offset));
+    content[offset..][..replacing.len()].copy_from_slice(replacing);
+    content.extend_from_slice(appended);
 }
 
 fn lost() -> io::Error {

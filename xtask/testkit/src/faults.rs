@@ -19,6 +19,9 @@ const MAX_OVERLAP: usize = 3;
 /// How long a [`Fault::TornWrite`] waits for the disk operation that it aims at.
 const MAX_AIMING: Duration = Duration::from_secs(6);
 
+/// The free space during half of the [`Fault::FullDisk`]s. The others leave none.
+const LITTLE_ROOM_BYTES: u64 = 100 << 10;
+
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -36,7 +39,7 @@ pub enum Fault {
     TornWrite,
     /// All nodes lose power at the same instant.
     Blackout,
-    /// No file of one node can grow.
+    /// Another program fills the disk of one node.
     FullDisk,
     /// Each write to one node's log takes up to 300 ms.
     SlowDisk,
@@ -117,7 +120,7 @@ impl<'a> Faults<'a> {
                 self.cut_power(node, &mut random, nodes);
             }
             Fault::Blackout => (0..count).for_each(|node| self.cut_power(node, &mut random, nodes)),
-            Fault::FullDisk => disk.set_capacity(Some(0)),
+            Fault::FullDisk => disk.set_capacity(Some(disk.used_bytes() + random.below(2) as u64 * LITTLE_ROOM_BYTES)),
             Fault::SlowDisk => disk.set_delay(random.ms(50..300)),
             Fault::HungDisk => disk.set_delay(Duration::MAX),
         }

@@ -24,8 +24,9 @@ use crate::plan::Plan;
 /// All faults end long before this timeout. A request that has not succeeded by then is stuck.
 pub const PATIENT: Wait = Wait { timeout: Duration::from_secs(180), interval: Duration::from_millis(100) };
 
-/// The size of a log file. It is small, so that files get reused. A record may fill at most half a file.
-const SEGMENT_BYTES: u64 = 3 << 20;
+/// The size of a log file. It is small, so that files get reused. But a record may fill at most half a file, and a move
+/// of a shard writes records of 2 MiB.
+const SEGMENT_BYTES: u64 = 5 << 20;
 
 /// How long the faults must have ended until no request of a dead caller is in flight.
 const CALM_AFTER: Duration = Duration::from_secs(2);

@@ -13,9 +13,9 @@ use testkit::faults::Nodes as _;
 use super::Deliveries;
 use super::backups::{self, Backup};
 use super::listening::Messages;
-use super::model::{Command, Model, Saved};
+use super::model::{Command, Kind, Model, Saved};
 use super::requests::{Outcome, Requests, TIMEOUT, handle};
-use super::subject::{ANSWER, ARRIVAL, Action, IDS_PER_COMMAND, REFUSAL, Subject, is_refused};
+use super::subject::{ANSWER, ARRIVAL, Action, IDS_PER_COMMAND, REFUSAL, Reply, Subject, is_refused};
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::Feature;
 
@@ -211,7 +211,7 @@ impl Driver<'_> {
         self.agents[at].sent.push(Sent { command, key, outcome });
     }
 
-    fn await_results(&mut self, at: usize, command: &Command, reply: super::subject::Reply) {
+    fn await_results(&mut self, at: usize, command: &Command, reply: Reply) {
         let (id, [own, other]) = (command.id, self.agents.get_disjoint_mut([at, 1 - at]).unwrap());
         own.model.unread.push_back((command.clone(), reply));
         match command.action {
@@ -272,16 +272,17 @@ impl Driver<'_> {
     async fn check_history(&mut self, at: usize) -> Vec<Change> {
         self.settle().await;
         let Agent { id, model, .. } = &mut self.agents[at];
-        let mut changes = self.requests.history(id).await;
+        let changes = self.requests.history(id).await;
         let stamps = |change: &Change| change.states::<Subject>().map(|state| state.map(|state| state.stamp));
         let is_linked = |pair: &[Change]| stamps(&pair[0])[1] == stamps(&pair[1])[0];
         assert!(changes.windows(2).all(is_linked), "the history of {id} has a gap: {changes:?}");
-        // A retried restore may be recorded several times.
-        let summary = |change: &Change| (change.cause == Cause::Restore, stamps(change)[1]);
-        changes.dedup_by(|next, first| summary(next) == summary(first) && summary(next).0);
-        model.history.dedup_by(|next, first| next.summary() == first.summary() && next.is_restore);
-        let expected = Vec::from_iter(model.history.iter().map(super::model::Change::summary));
-        assert_eq!(Vec::from_iter(changes.iter().map(summary)), expected, "the history of {id}");
+        let kind = |cause| match cause {
+            Cause::Timer => Kind::Timer,
+            Cause::Restore => Kind::Restore,
+            _ => Kind::Other,
+        };
+        let found = Vec::from_iter(changes.iter().map(|change| (kind(change.cause), stamps(change)[1])));
+        model.observe_history(&found).unwrap_or_else(|difference| panic!("the history of {id} is wrong: {difference}"));
         changes
     }
 

@@ -28,16 +28,24 @@ pub struct Command {
 
 /// An entry of the agent's history.
 #[derive(Debug, Clone)]
-pub struct Change {
-    pub is_restore: bool,
+struct Change {
+    kind: Kind,
     /// `None` if the agent has ended.
-    pub after: Option<State>,
+    after: Option<State>,
+}
+
+/// The causes of a change that the model distinguishes.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Kind {
+    Timer,
+    Restore,
+    Other,
 }
 
 #[derive(Debug, Default)]
 pub struct Model {
     /// The changes that a read has confirmed, since the last erasure.
-    pub history: Vec<Change>,
+    history: Vec<Change>,
     /// The commands that have run, but that no read has confirmed yet.
     pub unread: VecDeque<(Command, Reply)>,
     /// The timers, calls and answers that must still arrive, each exactly once.
@@ -49,13 +57,6 @@ pub struct Model {
 pub struct Saved {
     state: State,
     awaited: BTreeSet<u64>,
-}
-
-impl Change {
-    /// Returns whether this is a restore, and the stamp after it.
-    pub fn summary(&self) -> (bool, Option<u64>) {
-        (self.is_restore, self.after.as_ref().map(|state| state.stamp))
-    }
 }
 
 impl State {
@@ -114,6 +115,7 @@ impl Model {
         let new = journal.strip_prefix(&known.journal[..]);
         for &event in new.ok_or_else(|| format!("its journal is {journal:?}, but was {:?}", known.journal))? {
             let mut state = self.state().cloned().unwrap_or_default();
+            let kind = if state.reminders.contains(&event) { Kind::Timer } else { Kind::Other };
             if self.unread.front().is_some_and(|(command, _)| command.id == event) {
                 let (command, reply) = self.unread.pop_front().unwrap();
                 let expected = state.act(&command);
@@ -125,13 +127,36 @@ impl Model {
             } else {
                 return Err(format!("the event {event} has run twice, or should not have run: {journal:?}"));
             }
-            self.push(Some(state));
+            self.history.push(Change { kind, after: Some(state) });
         }
         if let Some((command, _)) = self.unread.front() {
             return Err(format!("the acknowledged {command:?} is missing: {journal:?}"));
         }
         let (found, expected) = (found.map(|(_, view)| view.clone()), self.state().map(State::view));
         if found == expected { Ok(()) } else { Err(format!("it has {found:?},\n instead of {expected:?}")) }
+    }
+
+    /// Checks the agent's history, which is given as the kind of each change, and the stamp after it. Afterwards, the
+    /// model has the same number of changes.
+    pub fn observe_history(&mut self, found: &[(Kind, Option<u64>)]) -> Result<(), String> {
+        let summary = |change: &Change| (change.kind, change.after.as_ref().map(|state| state.stamp));
+        let mut expected = VecDeque::from(std::mem::take(&mut self.history));
+        for (at, found) in found.iter().enumerate() {
+            // Timers that are due together fire in one change.
+            while expected.front().is_some_and(|next| next.kind == Kind::Timer && summary(next) != *found)
+                && expected.get(1).is_some_and(|next| next.kind == Kind::Timer)
+            {
+                expected.pop_front();
+            }
+            // A retried restore may be recorded several times.
+            let repeated = self.history.last().filter(|last| last.kind == Kind::Restore && summary(last) == *found);
+            let next =
+                if expected.front().map(summary) == Some(*found) { expected.pop_front() } else { repeated.cloned() };
+            let next =
+                next.ok_or_else(|| format!("change {at} is {found:?}, not {:?}", expected.front().map(summary)))?;
+            self.history.push(next);
+        }
+        expected.front().map_or(Ok(()), |next| Err(format!("the change {:?} is missing", summary(next))))
     }
 
     pub fn end(&mut self) {
@@ -157,12 +182,12 @@ impl Model {
         let mut restored = Self { awaited: saved.awaited.clone(), ..Self::default() };
         restored.push(Some(State { next_number, ..saved.state.clone() }));
         restored.observe(found)?;
-        self.history.push(Change { is_restore: true, after: restored.state().cloned() });
+        self.history.push(Change { kind: Kind::Restore, after: restored.state().cloned() });
         self.awaited = restored.awaited;
         Ok(())
     }
 
     fn push(&mut self, after: Option<State>) {
-        self.history.push(Change { is_restore: false, after });
+        self.history.push(Change { kind: Kind::Other, after });
     }
 }
