@@ -1,9 +1,6 @@
 //! The workload with an exact model. Agents come in *pairs*, which call each other. Each pair has one driver, which
 //! takes one step at a time, and retries it until its outcome is known. So the model knows every byte of both agents.
 //! Only the moment at which a timer or a call arrives is open, and the model learns that from the agent's journal.
-//!
-//! To add a feature, add it to `plan.rs`, to the agent (`subject.rs`) and to its model (`model.rs`), and let
-//! `driver.rs` choose it as a step.
 
 mod driver;
 mod backups;

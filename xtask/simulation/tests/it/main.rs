@@ -1,12 +1,6 @@
 //! Simulates whole clusters in virtual time, with the production code from agents down to the log and QUIC. The same
 //! seed gives the same run. Each run has a process of its own, because libraries keep counters in statics.
-//!
-//! | variable | effect |
-//! |---|---|
-//! | `SIMULATION_SEED` | the seed of the test `one_seed`, or the first seed of `many_seeds` |
-//! | `SIMULATION_SEEDS` | the number of seeds of `many_seeds` |
-//! | `SIMULATION_PLANT` | if set, `one_seed` has the planted bug |
-//! | `SIMULATION_LOG` | adds the nodes' log to the trace, such as `info` or `raft_kv=debug` |
+//! The README has the commands.
 
 #![cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
 
